@@ -118,7 +118,7 @@ class BackendContract:
     async def test_a_waiter_that_times_out_leaves_the_queue(self, world: World, name: str) -> None:
         backend, other = await world.backend(), await world.backend()
         hold = await backend.acquire(lock(name))
-        for timeout in doubling(0.1, "it lines up, and is told who holds the lock"):
+        for timeout in doubling(0.1, "the waiter is queued and its error names the holder"):
             # The time can run out before the queue has been listed, or before its holder has been read.
             with pytest.raises(Busy, match=r"pid|without a response|is held$") as refused:
                 await other.acquire(lock(name, timeout=timeout))

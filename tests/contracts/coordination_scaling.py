@@ -40,7 +40,7 @@ class Crowd:
     async def fill(self, *, delay: float = 0) -> None:
         await asyncio.gather(*(self.queue().put("job", delay=delay) for _ in range(self.count)))
 
-    async def until_in_line(self, kind: str) -> None:
+    async def until_queued(self, kind: str) -> None:
         """Waits until every process has joined the queue's line."""
 
         async def have_joined() -> bool:
@@ -83,7 +83,7 @@ async def puts_into_a_full_queue(crowd: Crowd) -> None:
     queue = crowd.queue(maxsize=1)
     await queue.put("job")
     putting = asyncio.gather(*(each.put("job") for each in crowd.queues(maxsize=1)))
-    await crowd.until_in_line("queue-put")
+    await crowd.until_queued("queue-put")
     async with crowd.measuring(crowd.count):
         for _ in range(crowd.count):
             await do_job(queue)
@@ -122,7 +122,7 @@ async def jobs_of_crashed_workers(crowd: Crowd) -> None:
 
 async def idle_workers(crowd: Crowd) -> None:
     working = asyncio.gather(*map(do_job, crowd.queues()))
-    await crowd.until_in_line("queue-get")
+    await crowd.until_queued("queue-get")
     async with crowd.measuring(crowd.count):
         await crowd.fill()
         await working

@@ -158,7 +158,7 @@ class ResourceManagerContract:
         first = await manager.begin(new_branch(), timeout=10 * PATIENCE_S)
         await world.add(first, 1)
 
-        for timeout_s in doubling(1, "the second branch reaches the lock before its own time is over"):
+        for timeout_s in doubling(1, "the second branch reaches the lock before it times out"):
             second = await manager.begin(new_branch(), timeout=timeout_s)
             adding = asyncio.create_task(world.add(second, 1))
             await until(adding.done, "the second branch gives up")

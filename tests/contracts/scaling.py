@@ -18,7 +18,7 @@ WAITERS_PER_PROCESS = 10
 SAMPLE_COUNT = 200
 
 Want = Callable[[str, int, int], LockRequest]
-"""Takes the name, the size of the crowd and the number of the contender. Number 0 holds the lock while the others line up."""
+"""Takes the name, the size of the crowd and the number of the contender. Number 0 holds the lock while the others queue."""
 
 
 def lock(name: str, count: int, number: int) -> LockRequest:

@@ -1,4 +1,4 @@
-"""Which engine a test's nodes run: Raft, or what --engine names. With --all, a test marked `every_engine` runs on a second one, chosen by
+"""Chooses a test's engine: Raft, or the one that --engine names. With --all, a test marked `every_engine` runs on a second one, chosen by
 its name, and with --exhaustive on each."""
 
 from zlib import crc32

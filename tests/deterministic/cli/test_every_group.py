@@ -54,11 +54,11 @@ async def test_the_default_group_is_changed_last_and_completed_groups_are_skippe
 
 
 async def test_only_the_named_group_or_the_only_group_is_changed() -> None:
-    named, lone = Cluster("default", "users"), Cluster("default")
+    named, single = Cluster("default", "users"), Cluster("default")
     await in_every_group(named, "users", change, is_done)  # type: ignore[arg-type]
-    await in_every_group(lone, "", change, is_done)  # type: ignore[arg-type]
+    await in_every_group(single, "", change, is_done)  # type: ignore[arg-type]
 
-    assert [["the one that was named"]] * 2 == [named.asked, lone.asked]
+    assert [["the one that was named"]] * 2 == [named.asked, single.asked]
 
 
 async def test_a_partial_change_reports_its_progress_and_the_remedy() -> None:

@@ -36,14 +36,14 @@ def test_passing_seeds_are_summarized(quorate: Command) -> None:
 
 @pytest.mark.full
 def test_the_number_of_workers_changes_nothing_but_the_speed(quorate: Command) -> None:
-    def told(workers: str) -> dict[str, object]:
+    def reported(workers: str) -> dict[str, object]:
         ran = quorate("sim", "--seeds", "7", "--steps", "300", "--workers", workers, "--json")
         assert (0, "") == (ran.code, ran.err)
         document = json.loads(ran.out)
         return {key: value for key, value in document.items() if key not in ("workers", "seconds", "events_per_s")}
 
-    one = told("1")
-    assert one == told("2") == told("3")
+    one = reported("1")
+    assert one == reported("2") == reported("3")
     assert (7, 0, []) == (one["seeds"], one["first_seed"], one["failures"])
 
 
@@ -240,7 +240,7 @@ def test_the_ablation_table_shows_what_detected_each_ablation(quorate: Command) 
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "output"),
     [
         (("--engine", "zeus"), "unknown engine 'zeus'; the engines are "),
         (("--seed", "1", "--seeds", "2"), "--seeds applies to many seeds and cannot be combined with --seed"),
@@ -264,11 +264,11 @@ def test_the_ablation_table_shows_what_detected_each_ablation(quorate: Command) 
         ),
     ],
 )
-def test_invalid_options_are_refused_with_the_reason(quorate: Command, words: tuple[str, ...], said: str) -> None:
+def test_invalid_options_are_refused_with_the_reason(quorate: Command, words: tuple[str, ...], output: str) -> None:
     ran = quorate("sim", *words)
 
     assert 2 == ran.code
-    assert said in ran.err
+    assert output in ran.err
 
 
 def test_the_default_number_of_steps_matches_the_simulator() -> None:

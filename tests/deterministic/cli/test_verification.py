@@ -105,8 +105,8 @@ def test_a_damaged_file_exits_with_65_and_reports_its_path_and_line(quorate: Com
     assert ran.err.startswith(f"error: {damaged}:12: process 9 has a return event of type 'ok' without an invocation")
 
 
-@pytest.mark.parametrize(("content", "said"), [(b"", "the file is empty"), (b"\x7fELF\x00", "unrecognized format"), (b"[1, 2]", "")])
-def test_a_file_of_another_format_exits_with_65(quorate: Command, tmp_path: Path, content: bytes, said: str) -> None:
+@pytest.mark.parametrize(("content", "output"), [(b"", "the file is empty"), (b"\x7fELF\x00", "unrecognized format"), (b"[1, 2]", "")])
+def test_a_file_of_another_format_exits_with_65(quorate: Command, tmp_path: Path, content: bytes, output: str) -> None:
     path = tmp_path / "foreign"
     path.write_bytes(content)
 
@@ -114,7 +114,7 @@ def test_a_file_of_another_format_exits_with_65(quorate: Command, tmp_path: Path
 
     assert (65, "") == (ran.code, ran.out)
     assert ran.err.startswith(f"error: {path}:1: ")
-    assert said in ran.err
+    assert output in ran.err
 
 
 def test_an_unreadable_file_exits_with_65(quorate: Command, tmp_path: Path) -> None:

@@ -80,7 +80,7 @@ def test_the_command_reference_matches_the_help() -> None:
     if os.environ.get("QUORATE_REWRITE"):
         (ROOT / PAGE).write_text(now, "utf-8")
 
-    assert now == text, "write it anew: QUORATE_REWRITE=1 scripts/test tests/deterministic/documentation/test_commands.py"
+    assert now == text, "regenerate the page: QUORATE_REWRITE=1 scripts/test tests/deterministic/documentation/test_commands.py"
 
 
 def typed(line: str) -> Iterator[list[str]]:

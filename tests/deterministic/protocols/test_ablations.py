@@ -75,9 +75,9 @@ def test_every_engine_has_at_least_six_uniquely_named_ablations() -> None:
 
 @pytest.mark.full
 def test_the_ablation_page_matches_the_runs() -> None:
-    told = document({engine: rows_of(engine) for engine in TABLES}, result_of)
+    reported = document({engine: rows_of(engine) for engine in TABLES}, result_of)
 
-    assert PAGE.read_text() == told, "python -m tests.deterministic.protocols.ablations write"
+    assert PAGE.read_text() == reported, "python -m tests.deterministic.protocols.ablations write"
 
 
 def test_an_ablation_that_its_seed_does_not_detect_is_not_put_into_the_table() -> None:

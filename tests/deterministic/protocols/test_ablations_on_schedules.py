@@ -12,7 +12,7 @@ from tests.deterministic.protocols.ablation_schedules import (
 ROWS = {row.name: row for row in rows_of("raft")}
 
 
-def told(schedule: str, name: str | None = None) -> list[str]:
+def reported(schedule: str, name: str | None = None) -> list[str]:
     if name is None:
         return Scenario(RAFT).run(schedule).splitlines()
     return Scenario(ROWS[name].engine, ROWS[name].node_class).run(schedule).splitlines()
@@ -20,9 +20,9 @@ def told(schedule: str, name: str | None = None) -> list[str]:
 
 @pytest.mark.parametrize(("schedule", "name", "invariant"), SCHEDULES, ids=[name for _, name, _ in SCHEDULES])
 def test_a_fixed_schedule_detects_the_ablation(schedule: str, name: str, invariant: str) -> None:
-    broken = [line for line in told(schedule, name) if line.startswith("VIOLATION")]
+    broken = [line for line in reported(schedule, name) if line.startswith("VIOLATION")]
 
-    assert [] == [line for line in told(schedule) if line.startswith("VIOLATION")]
+    assert [] == [line for line in reported(schedule) if line.startswith("VIOLATION")]
     assert len(broken) == 1
     assert broken[0].startswith(f"VIOLATION {invariant}")
 
@@ -41,5 +41,5 @@ state n1
 
 
 def test_a_node_that_was_cut_off_deposes_the_leader_on_its_return_without_pre_vote() -> None:
-    assert told(COMES_BACK_FROM_ISOLATION)[-1].startswith("n1 leader term=1 ")
-    assert not told(COMES_BACK_FROM_ISOLATION, "NoPreVote")[-1].startswith("n1 leader")
+    assert reported(COMES_BACK_FROM_ISOLATION)[-1].startswith("n1 leader term=1 ")
+    assert not reported(COMES_BACK_FROM_ISOLATION, "NoPreVote")[-1].startswith("n1 leader")

@@ -45,7 +45,7 @@ class IdleCheckingRaft(Raft):
         return effects
 
 
-def _told(name: str) -> Callable[..., object]:
+def _reported(name: str) -> Callable[..., object]:
     plain = getattr(Raft, name)
 
     def event(self: IdleCheckingRaft, *arguments: Any, **options: Any) -> object:
@@ -56,7 +56,7 @@ def _told(name: str) -> Callable[..., object]:
 
 
 for _name in ("receive", "unreachable", "synced", "propose", "read", "reconfigure", "transfer", "compact", "received", "transferred"):
-    setattr(IdleCheckingRaft, _name, _told(_name))
+    setattr(IdleCheckingRaft, _name, _reported(_name))
 
 
 class OverstatesIdleTime(IdleCheckingRaft):

@@ -19,12 +19,12 @@ def test_a_member_number_is_never_reused_for_another_disk() -> None:
     change(cluster, RemoveMember("n4"))
     for member in (Member("n4", 4), Member("n5", 3), Member("n5", 2)):
         change(cluster, AddLearner(member))
-    told = [refused.detail for refused in cluster.seen["n1"].refused]
+    reported = [refused.detail for refused in cluster.seen["n1"].refused]
     change(cluster, AddLearner(Member("n5", 5, "disk")))
     change(cluster, AddLearner(Member("n5", 5, "another disk")))
 
     former = "number {} belonged to a former member; 5 is free"
-    assert [former.format(4), former.format(3), "number 2 belongs to n2; 5 is free"] == told
+    assert [former.format(4), former.format(3), "number 2 belongs to n2; 5 is free"] == reported
     assert "number 5 belongs to the member's previous disk; 6 is free" == cluster.seen["n1"].refused[-1].detail
     assert (3, 4) == cluster.cores["n2"].configuration.former
 

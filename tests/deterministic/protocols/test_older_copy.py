@@ -31,7 +31,7 @@ def leader(world: World) -> Node:
         run(world, SECOND)
         if found := world.leader():
             return found
-    raise AssertionError("nobody leads")
+    raise AssertionError("there is no leader")
 
 
 def write(world: World, count: int) -> int:

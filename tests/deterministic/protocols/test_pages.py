@@ -34,8 +34,8 @@ def check(page: str | None, messages: dict[str, type], elsewhere: str = "") -> N
 
     assert messages.keys() == rows.keys() - {elsewhere}
     for name, one in messages.items():
-        told = set(re.findall(r"\w+", heading + rows[name]))
-        assert [] == [field.name for field in fields(one) if field.name not in told], name
+        reported = set(re.findall(r"\w+", heading + rows[name]))
+        assert [] == [field.name for field in fields(one) if field.name not in reported], name
 
 
 @pytest.mark.parametrize("engine", sorted(ENGINES))

@@ -24,13 +24,13 @@ EXAMPLE = re.compile(r"```scenario\n(.*?)```\n", re.DOTALL)
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_a_scenario_produces_its_recorded_output(path: Path) -> None:
-    told = path.read_text()
-    given = Scenario(load(path.name.partition("_")[0])).run(told, path.name)
+    reported = path.read_text()
+    given = Scenario(load(path.name.partition("_")[0])).run(reported, path.name)
     if os.environ.get("QUORATE_REWRITE"):
         path.write_text(given)
-        told = given
+        reported = given
 
-    assert told == given, f"{path.name}: if the new output is right, QUORATE_REWRITE=1 writes it"
+    assert reported == given, f"{path.name}: if the new output is right, QUORATE_REWRITE=1 writes it"
 
 
 def test_no_scenario_breaks_an_invariant() -> None:

@@ -1,4 +1,4 @@
-"""Which failures count as a timeout, and may therefore be run again."""
+"""Tests which failures count as a timeout, and may therefore be run again."""
 
 import pytest
 

@@ -139,9 +139,9 @@ def test_the_slider_moves_through_the_run_and_updates_the_link_matrix(tmp_path: 
     """Runs the page's own script, and another that simulates user input."""
     found = opened(with_script(render(passed()), SQUARE), tmp_path)
     assert ([], []) == (found.errors, found.violations)
-    said = re.search(r"moments (\[.*\]) end", found.text)
-    assert said is not None
-    first, moved, later, last, earlier, clicked = json.loads(said[1])
+    output = re.search(r"moments (\[.*\]) end", found.text)
+    assert output is not None
+    first, moved, later, last, earlier, clicked = json.loads(output[1])
 
     cut = dict.fromkeys(("n1>n2", "n2>n1", "n1>n3", "n3>n1"), "cut")
     open_ = dict.fromkeys(first[2], "open")

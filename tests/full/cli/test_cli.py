@@ -258,15 +258,15 @@ def test_data_survives_down_and_up(own: Terminal) -> None:
     assert (2, True) == (wrong.code, "has 1 node, not 3" in wrong.err)
     assert 0 == own("up", "--detach").code
     assert (0, "yes\n", "") == own("get", "kept")
-    assert 2 == own("down", "--wipe").code, "not without --yes where nobody can be asked"
+    assert 2 == own("down", "--wipe").code, "--yes is required without a terminal"
     assert {"directory": str(own.directory), "stopped": ["n1"], "removed": "all"} == own.json("down", "--wipe", "--yes")
     assert not own.directory.exists()
 
 
 def voters(terminal: Terminal) -> list[str]:
     """Returns the voters according to the leader."""
-    said = [status.groups["default"] for status in LocalCluster.open(terminal.directory).statuses().values() if status is not None]
-    return [member.name for group in said if group.role == "leader" for member in group.members if member.voter]
+    replies = [status.groups["default"] for status in LocalCluster.open(terminal.directory).statuses().values() if status is not None]
+    return [member.name for group in replies if group.role == "leader" for member in group.members if member.voter]
 
 
 @pytest.mark.failover

@@ -47,10 +47,10 @@ def test_a_force_release_terminates_the_command_and_admits_the_next_waiter(shell
     holder = Holder(shell, "lock", "broken")
     child = holder.child
     taken = shell("locks", "--break", "broken")
-    code, said = holder.end()
+    code, output = holder.end()
 
     assert (0, f"force-released from {os.uname().nodename} (pid {holder.process.pid})\n") == taken[:2]
-    assert (125, True) == (code, "force-released by an operator" in said)
+    assert (125, True) == (code, "force-released by an operator" in output)
     assert not is_alive(child)
     assert 0 == shell("lock", "broken", "-t", "0", "--", "true").code
     assert (1, "broken is not held\n") == shell("locks", "--break", "broken")[:2]
@@ -68,7 +68,7 @@ def test_deadlocked_scripts_are_shown(shell: Terminal, tmp_path: Path) -> None:
     assert "deadlock: " in shell("locks").out
     for holder in holders:
         holder.process.terminate()
-    assert {holder.end()[0] for holder in holders} <= {0, 143}, "the second may have gone on when the first had ended"
+    assert {holder.end()[0] for holder in holders} <= {0, 143}, "the second may continue once the first has exited"
 
 
 def test_the_next_candidate_leads_when_the_leader_dies(shell: Terminal) -> None:
@@ -112,12 +112,12 @@ def test_a_command_reads_from_the_terminal_and_gets_ctrl_c(shell: Terminal) -> N
     if not pid:
         script = "read line; echo got $line; trap 'echo interrupted; exit 9' INT; kill -TSTP $$; echo ready; sleep 600 & wait"
         os.execve(COMMAND[0], [*COMMAND, "lock", "terminal", "--ttl", "30", "--", "sh", "-c", script], shell.environment)
-    said = b""
+    output = b""
 
     def read_until(words: bytes) -> None:
-        nonlocal said
-        while words not in said:
-            said += os.read(terminal, 1024)
+        nonlocal output
+        while words not in output:
+            output += os.read(terminal, 1024)
 
     os.write(terminal, b"hello\n")
     read_until(b"got hello")
@@ -154,7 +154,7 @@ def test_the_command_of_a_holder_paused_past_its_ttl_ends_before_the_next_holder
     holder.process.send_signal(signal.SIGCONT)
 
     assert 0 == looked.code
-    assert looked.out == "" or "Z" == looked.out.split()[2], "it may only wait for its parent to hear of its end"
-    code, said = holder.end()
+    assert looked.out == "" or "Z" == looked.out.split()[2], "the process may remain only as a zombie"
+    code, output = holder.end()
     assert 125 == code
-    assert f"token {holder.fence} is no longer valid" in said
+    assert f"token {holder.fence} is no longer valid" in output

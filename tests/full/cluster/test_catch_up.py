@@ -114,8 +114,8 @@ async def test_an_address_in_use_is_named_with_its_setting(tmp_path: Path, engin
         cluster.start("n1")
         await until(lambda: cluster.exit_code("n1") is not None, "n1 ends", blocking=True)
         taken.close()
-        said = cluster.log_path("n1").read_text()
+        output = cluster.log_path("n1").read_text()
 
         assert 1 == cluster.exit_code("n1")
-        assert f"client.listen = {address}" in said and "address already in use" in said, said
-        assert "Traceback" not in said
+        assert f"client.listen = {address}" in output and "address already in use" in output, output
+        assert "Traceback" not in output

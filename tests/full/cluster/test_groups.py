@@ -37,16 +37,16 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield made
 
 
-def configured(said: NodeStatus | None) -> dict[str, GroupStatus]:
+def configured(replies: NodeStatus | None) -> dict[str, GroupStatus]:
     """The groups of a node without those of services."""
-    return {} if said is None else {group: status for group, status in said.groups.items() if not group.startswith(OWN_GROUP)}
+    return {} if replies is None else {group: status for group, status in replies.groups.items() if not group.startswith(OWN_GROUP)}
 
 
 def leaders(cluster: LocalCluster) -> dict[str, str]:
     """Returns, for each group, the node that claims leadership in the highest term."""
     found: dict[str, tuple[int, str]] = {}
-    for name, said in cluster.statuses(timeout_s=PATIENCE_S).items():
-        for group, status in configured(said).items():
+    for name, replies in cluster.statuses(timeout_s=PATIENCE_S).items():
+        for group, status in configured(replies).items():
             if status.role == "leader":
                 found[group] = max(found.get(group, (0, "")), (status.term, name))
     return {group: name for group, (_, name) in found.items()}
@@ -112,11 +112,11 @@ async def join_as_learner(client: Client, cluster: LocalCluster, name: str) -> N
 
 
 def learns_all(cluster: LocalCluster, name: str) -> bool:
-    said, leading = cluster.statuses(timeout_s=PATIENCE_S), leaders(cluster)
-    status = said[name]
+    replies, leading = cluster.statuses(timeout_s=PATIENCE_S), leaders(cluster)
+    status = replies[name]
     if set(leading) != set(GROUPS) or set(configured(status)) != set(GROUPS):
         return False
-    newest = {group: said[leader].groups[group].commit for group, leader in leading.items()}  # type: ignore[union-attr]
+    newest = {group: replies[leader].groups[group].commit for group, leader in leading.items()}  # type: ignore[union-attr]
     return newest == {group: mine.applied for group, mine in configured(status).items()}
 
 
@@ -159,8 +159,8 @@ async def test_unhosted_and_partly_configured_groups_are_reported_clearly(small:
         small.call("n3", "query", "stock", 0, b"", timeout_s=PATIENCE_S)
     await until(lambda: "stock" in small.log_path("n3").read_text(), "n3 heard of it", blocking=True)
     lines = [json.loads(line) for line in small.log_path("n3").read_text().splitlines()]
-    [told] = [line for line in lines if line["event"] == "a peer sent a message for a group that is not hosted here"]
-    assert "add the group under `groups`" in told["remedy"]
+    [reported] = [line for line in lines if line["event"] == "a peer sent a message for a group that is not hosted here"]
+    assert "add the group under `groups`" in reported["remedy"]
     assert ("stock",) == small.status("n3", timeout_s=PATIENCE_S).unknown_groups
 
     small.configure("n3", {"groups": {"stock": {}}})
@@ -171,10 +171,10 @@ async def test_unhosted_and_partly_configured_groups_are_reported_clearly(small:
 
 def disks(cluster: LocalCluster, name: str) -> dict[str, tuple[str, bool]]:
     """By group: the disk that its leader knows that member by, and whether it votes."""
-    said = cluster.statuses(timeout_s=PATIENCE_S)
+    replies = cluster.statuses(timeout_s=PATIENCE_S)
     found = {}
     for group, leader in leaders(cluster).items():
-        status = said[leader]
+        status = replies[leader]
         for member in status.groups[group].members if status is not None else ():
             if member.name == name:
                 found[group] = member.storage, member.voter
@@ -187,9 +187,9 @@ def test_membership_changes_apply_to_every_group_and_skip_completed_groups(tmp_p
 
         def quorate(*words: str) -> str:
             code = run([*words[:-1], words[-1], "--endpoints", cluster.endpoints])
-            said = capsys.readouterr()
-            assert 0 == code, said.err
-            return said.out
+            replies = capsys.readouterr()
+            assert 0 == code, replies.err
+            return replies.out
 
         lost = disks(cluster, "n2")
         cluster.kill("n2")

@@ -123,12 +123,12 @@ async def heal(cluster: LocalCluster) -> None:
 
 def promote_by_hand(cluster: LocalCluster, node: str) -> str:
     """Promotes a node through the command line."""
-    told = io.StringIO()
-    with redirect_stdout(told):
+    reported = io.StringIO()
+    with redirect_stdout(reported):
         invocation = Invocation(environment={"QUORATE_ENDPOINTS": cluster.endpoints, "HOME": str(cluster.directory.path)})
         code = main(["member", "promote-by-hand", node, "--lose-writes"], invocation=invocation)
-    assert 0 == code, told.getvalue()
-    return told.getvalue()
+    assert 0 == code, reported.getvalue()
+    return reported.getvalue()
 
 
 @pytest.mark.parametrize(("frozen", "dropped"), [(False, "errant truncated"), (True, "started over")])
@@ -163,7 +163,7 @@ async def test_acknowledged_writes_are_lost_by_a_manual_failover_and_the_checker
                 await asyncio.to_thread(cluster.kill, primary)
                 over.set()
                 await asyncio.gather(*tasks)
-            said = await asyncio.to_thread(promote_by_hand, cluster, heir)
+            output = await asyncio.to_thread(promote_by_hand, cluster, heir)
             async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
                 recorded = RecordedClient(client, recorder)
                 for number in range(KEYS):
@@ -171,7 +171,7 @@ async def test_acknowledged_writes_are_lost_by_a_manual_failover_and_the_checker
         verdict = check(recorder.history(), "kv")
         print(verdict.reason, verdict.facts)
 
-        assert f"{heir} is now the primary" in said
+        assert f"{heir} is now the primary" in output
         assert not set(values(cluster, heir, b"k").values()) & set(acknowledged[shipped:])
         assert Validity.INVALID is verdict.answer, verdict
 

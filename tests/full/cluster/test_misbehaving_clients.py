@@ -40,11 +40,11 @@ async def send(address: str, data: bytes, *, wait_for_end: bool) -> bytes:
         await writer.drain()
     async with asyncio.timeout(PATIENCE_S):
         try:
-            said = await (reader.read() if wait_for_end else reader.read(65536))
+            output = await (reader.read() if wait_for_end else reader.read(65536))
         except ConnectionError:
-            said = b""
+            output = b""
     writer.close()
-    return said
+    return output
 
 
 async def serves(cluster: LocalCluster) -> None:
@@ -96,8 +96,8 @@ async def test_garbage_closes_the_connection_and_nothing_else(cluster: LocalClus
 async def test_an_invalid_request_gets_an_error_that_states_what_is_expected(
     cluster: LocalCluster, request_frame: bytes, words: list[str]
 ) -> None:
-    said = await send(cluster.client_address("n1"), request_frame, wait_for_end=False)
-    answer = str(msgpack.unpackb(said))
+    output = await send(cluster.client_address("n1"), request_frame, wait_for_end=False)
+    answer = str(msgpack.unpackb(output))
 
     assert all(word in answer for word in words), answer
 

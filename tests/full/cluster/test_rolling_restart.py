@@ -25,10 +25,10 @@ GRPC_OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.max_reconnect_backoff_ms",
 
 
 async def failures_of_rolling_restart(cluster: LocalCluster, tls: ssl.SSLContext | None = None) -> list[str]:
-    failures, counts, is_over = [], Counter(), asyncio.Event()
+    failures, counts, has_ended = [], Counter(), asyncio.Event()
 
     async def keep_writing(write: Callable[[], Awaitable[object]]) -> None:
-        while not is_over.is_set():
+        while not has_ended.is_set():
             try:
                 await write()
                 counts[write] += 1
@@ -69,7 +69,7 @@ async def failures_of_rolling_restart(cluster: LocalCluster, tls: ssl.SSLContext
                 await asyncio.to_thread(cluster.start, name)
                 await asyncio.to_thread(wait_complete, cluster)
         finally:
-            is_over.set()
+            has_ended.set()
             await writing
     return failures
 

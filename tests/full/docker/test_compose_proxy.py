@@ -38,8 +38,8 @@ def compose(image: str) -> Iterator[Compose]:
 
 def addresses(compose: Compose, service: str) -> dict[str, str]:
     """The container's networks, and its address in each."""
-    told = subprocess.run(["docker", "inspect", compose.container(service)], capture_output=True, text=True, check=True).stdout
-    networks = json.loads(told)[0]["NetworkSettings"]["Networks"]
+    reported = subprocess.run(["docker", "inspect", compose.container(service)], capture_output=True, text=True, check=True).stdout
+    networks = json.loads(reported)[0]["NetworkSettings"]["Networks"]
     return {name: network["IPAddress"] for name, network in networks.items()}
 
 
@@ -57,8 +57,8 @@ async def put_faults(compose: Compose, *faults: object) -> None:
 
 async def heal(compose: Compose) -> None:
     async with aiohttp.ClientSession() as session, session.post(f"http://127.0.0.1:{compose.control}/heal", json={}) as answer:
-        told = await answer.json()
-        assert told["healed"], told
+        reported = await answer.json()
+        assert reported["healed"], reported
 
 
 async def test_nodes_share_no_network_and_an_isolated_leader_is_replaced(compose: Compose) -> None:

@@ -121,7 +121,7 @@ async def an_administrator_is_replaced(operator: Operator) -> None:
 async def nodes_fail(operator: Operator) -> None:
     cluster = operator.cluster
     cluster.kill("n2", "n3")
-    await until(lambda: cluster.leader() is None, "nobody leads", blocking=True)
+    await until(lambda: cluster.leader() is None, "there is no leader", blocking=True)
     assert "Start or check n2" in operator.follow("No leader", code=3)
     cluster.start("n3")
     cluster.wait_ready("n1", "n3")

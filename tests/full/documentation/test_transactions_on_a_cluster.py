@@ -148,8 +148,8 @@ async def test_mistakes_produce_the_documented_errors(tmp_path: Path, postgresql
     await postgresql.execute(*ACCOUNT, database=database)
 
     assert listed
-    for words, (name, said) in listed.items():
+    for words, (name, output) in listed.items():
         mistake = getattr(Mistakes(tmp_path / "log", postgresql, database), re.sub(r"\W+", "_", words.lower()))
-        with pytest.raises(Exception, match=".*".join(map(re.escape, said.split("...")))) as met:
+        with pytest.raises(Exception, match=".*".join(map(re.escape, output.split("...")))) as met:
             await mistake()
         assert name == type(met.value).__name__, words

@@ -74,17 +74,17 @@ class Node:
         """Polls until the node's response meets the condition, and returns it."""
 
         async def wanted_answer() -> dict[str, object] | None:
-            _, told = await self.get(path)
-            return told if is_it(told) else None
+            _, reported = await self.get(path)
+            return reported if is_it(reported) else None
 
         return await until(wanted_answer, f"the wanted answer to GET {path}")
 
-    async def told(self, gid: str, is_it: Callable[[dict[str, object]], object]) -> dict[str, object]:
+    async def reported(self, gid: str, is_it: Callable[[dict[str, object]], object]) -> dict[str, object]:
         return await self.until(f"/transactions/{gid}", is_it)
 
     async def finished(self, gid: str) -> dict[str, object]:
         """Waits until every branch has applied the decision."""
-        return await self.told(gid, lambda told: told.get("finished"))
+        return await self.reported(gid, lambda reported: reported.get("finished"))
 
 
 @pytest.fixture

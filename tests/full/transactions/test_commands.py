@@ -42,7 +42,7 @@ def stuck(world: World, typed: Command) -> Iterator[str]:
     """A committed transaction whose database no running process has declared."""
     gid = asyncio.run(_left(world.cluster.endpoints, decide=True))
     yield gid
-    typed("resolve", gid, "bank", "committed", "--reason", "the test is over")
+    typed("resolve", gid, "bank", "committed", "--reason", "the test has ended")
 
 
 def test_stuck_transactions_are_listed_first_with_their_pending_participants(typed: Command, undecided: str, stuck: str) -> None:
@@ -153,9 +153,9 @@ MISTAKES: list[tuple[list[str], int, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("words", "code", "said"), MISTAKES, ids=[" ".join(each[0][:3]) for each in MISTAKES])
-def test_an_error_has_an_exit_code_and_a_message(typed: Callable[..., Ran], words: list[str], code: int, said: str) -> None:
+@pytest.mark.parametrize(("words", "code", "output"), MISTAKES, ids=[" ".join(each[0][:3]) for each in MISTAKES])
+def test_an_error_has_an_exit_code_and_a_message(typed: Callable[..., Ran], words: list[str], code: int, output: str) -> None:
     ran = typed(*words)
 
     assert code == ran.code, ran
-    assert said in ran.err
+    assert output in ran.err

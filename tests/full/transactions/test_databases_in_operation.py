@@ -154,7 +154,7 @@ async def test_the_worker_finishes_the_branches_of_a_dead_process(bank: Bank, no
         await nodes[0].finished(gid)
     finally:
         worker.send_signal(signal.SIGINT)
-        said, complaints = await worker.communicate()
+        output, complaints = await worker.communicate()
 
     assert 5 == await bank.read()
-    assert (0, b"", b"") == (worker.returncode, said, complaints)
+    assert (0, b"", b"") == (worker.returncode, output, complaints)

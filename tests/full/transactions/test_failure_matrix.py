@@ -92,7 +92,7 @@ async def test_a_deposed_leader_that_resumes_changes_nothing(bank: Bank) -> None
             asked.append(asyncio.create_task(log.decide(bank.gid, commit=False, timeout=PATIENCE_S)))
             await asyncio.to_thread(bank.cluster.resume, leader)
 
-        bank.faults |= {f"{SECOND} votes": pause, f"{SECOND} is told": resume}
+        bank.faults |= {f"{SECOND} votes": pause, f"{SECOND} is notified": resume}
 
         assert [] == await bank.transfer()
         assert Outcome.COMMITTED == (await asked[0])[0]

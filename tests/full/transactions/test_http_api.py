@@ -22,10 +22,10 @@ async def test_a_branch_is_tried_and_confirmed_whichever_node_is_asked(nodes: li
     gid = await nodes[1].begin()
     registered = await nodes[2].post(f"/transactions/{gid}/branches", RESERVE)
     committed = await nodes[1].post(f"/transactions/{gid}/commit")
-    told = await nodes[0].finished(gid)
+    reported = await nodes[0].finished(gid)
 
     assert (201, 200) == (registered.status, committed.status)
-    assert "committed" == committed.body["outcome"] == told["outcome"]
+    assert "committed" == committed.body["outcome"] == reported["outcome"]
     assert ["/reserve", "/reserve/confirm"] == stock.paths(gid)
     assert {(registered.body["branch"], '{"n": 3}')} == {(call.branch, str(call.arguments).replace("'", '"')) for call in stock.calls}
 
@@ -60,11 +60,11 @@ async def test_an_unavailable_service_is_listed_as_pending_until_it_recovers(wor
     await nodes[1].post(f"/transactions/{gid}/branches", RESERVE | {"try": False, "branch": "mine"})
     await nodes[1].post(f"/transactions/{gid}/commit")
 
-    told = await nodes[1].told(gid, lambda told: told["awaited"][0]["error"])
+    reported = await nodes[1].reported(gid, lambda reported: reported["awaited"][0]["error"])
     async with WebService().listen(world.port):
         await nodes[1].finished(gid)
 
-    [awaited] = told["awaited"]
+    [awaited] = reported["awaited"]
     assert ("mine", "service stock", 1) == (awaited["branch"], awaited["participant"], awaited["worker_count"])
     assert "service stock cannot be reached" in str(awaited["error"])
 
@@ -89,9 +89,9 @@ async def test_an_undecided_transaction_is_cancelled_after_its_deadline(nodes: l
         gid = await nodes[1].begin(timeout=timeout)
         if (await nodes[1].post(f"/transactions/{gid}/branches", RESERVE)).status == 201:
             break
-    told = await nodes[1].finished(gid)
+    reported = await nodes[1].finished(gid)
 
-    assert "rolled back" == told["outcome"]
+    assert "rolled back" == reported["outcome"]
     assert ["/reserve/cancel"] == stock.paths(gid)
 
 
@@ -167,10 +167,10 @@ async def test_without_a_leader_a_node_shows_its_local_state(world: World, nodes
     await nodes[0].post(f"/transactions/{gid}/branches", RESERVE)
     [alone, *others] = world.cluster.names
     node = nodes[world.nodes.index(world.cluster.http_address(alone))]
-    await node.told(gid, lambda told: told.get("branches"))
+    await node.reported(gid, lambda reported: reported.get("branches"))
     await asyncio.to_thread(world.cluster.kill, *others)
     try:
-        listed = await node.until("/transactions", lambda told: told["stale"])  # a former leader needs a moment to notice
+        listed = await node.until("/transactions", lambda reported: reported["stale"])  # a former leader needs a moment to notice
         page = await node.page()
     finally:
         await asyncio.to_thread(world.cluster.start, *others)

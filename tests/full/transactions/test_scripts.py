@@ -38,22 +38,22 @@ def test_a_lock_is_held_as_long_as_a_naive_payment_lasts_and_no_longer_than_a_de
 
 
 def test_an_unavailable_participant_receives_the_decision_later() -> None:
-    said = play("second_phase", "--seconds", "1.5")
+    output = play("second_phase", "--seconds", "1.5")
 
-    assert [["1,000", "1,100", "1"], ["900", "1,100", "0"]] == [said["naive"], said["quorate"]]
+    assert [["1,000", "1,100", "1"], ["900", "1,100", "0"]] == [output["naive"], output["quorate"]]
 
 
 def test_a_dead_coordinator_locks_rows_forever_unless_its_log_is_replicated() -> None:
-    said = play("coordinator_dies", "--seconds", "1")
+    output = play("coordinator_dies", "--seconds", "1")
 
-    assert ["longer than 1 s", "1,000", "1,000"] == said["naive"]
-    assert not said["quorate"][0].startswith("longer")
-    assert ["1,000", "1,000"] == said["quorate"][1:]
+    assert ["longer than 1 s", "1,000", "1,000"] == output["naive"]
+    assert not output["quorate"][0].startswith("longer")
+    assert ["1,000", "1,000"] == output["quorate"][1:]
 
 
 def test_every_mode_except_none_preserves_the_total() -> None:
-    said = play("modes", "--seconds", "0.5")
+    output = play("modes", "--seconds", "0.5")
 
-    totals = {name: cells[2] for name, cells in said.items() if name != "MODE"}
+    totals = {name: cells[2] for name, cells in output.items() if name != "MODE"}
     uncoordinated, messages = totals.pop("no coordination"), totals.pop("messages")
     assert ("1,900", "1,900", {"2,000"}) == (uncoordinated, messages, set(totals.values()))

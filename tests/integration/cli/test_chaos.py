@@ -86,12 +86,12 @@ def test_a_stopped_cluster_is_reported(quorate: Command, tmp_path: Path) -> None
 def test_the_status_shows_the_nodes_although_the_proxy_is_dead(quorate: Command, tmp_path: Path) -> None:
     LocalCluster.create(tmp_path / "proxied", proxied=True)
     shown = quorate("chaos", "status", "--data", str(tmp_path / "proxied"))
-    said = json.loads(quorate("chaos", "status", "--json", "--data", str(tmp_path / "proxied")).out)
+    replies = json.loads(quorate("chaos", "status", "--json", "--data", str(tmp_path / "proxied")).out)
 
     assert 0 == shown.code, shown
     assert ["n1    down", "n2    down", "n3    down"] == shown.out.splitlines()[1:4]
     assert "the fault proxy at " in shown.out and " is not responding" in shown.out
-    assert (True, False, ["n1", "n2", "n3"]) == (said["proxy"], said["proxy_answers"], [*said["nodes"]])
+    assert (True, False, ["n1", "n2", "n3"]) == (replies["proxy"], replies["proxy_answers"], [*replies["nodes"]])
 
 
 def link(**fault: object) -> LinkView:
@@ -99,7 +99,7 @@ def link(**fault: object) -> LinkView:
 
 
 @pytest.mark.parametrize(
-    ("said", "words"),
+    ("replies", "words"),
     [
         (LinkView("n1>n2", "open", "message", "", {}, {}), "open"),
         (LinkView("n1>n2", "toxic", "stream", "", {}, {}), "toxics"),
@@ -115,8 +115,8 @@ def link(**fault: object) -> LinkView:
         (link(first=3), "faulty"),
     ],
 )
-def test_link_faults_are_described_in_words(said: LinkView, words: str) -> None:
-    assert words == describe_link(said)
+def test_link_faults_are_described_in_words(replies: LinkView, words: str) -> None:
+    assert words == describe_link(replies)
 
 
 def seen() -> ClusterView:
@@ -141,13 +141,13 @@ def test_the_status_is_a_table_of_nodes_and_one_of_links(capsys: pytest.CaptureF
 
 
 def test_the_status_is_available_as_json() -> None:
-    said = json.loads(json.dumps(as_json(seen())))
+    replies = json.loads(json.dumps(as_json(seen())))
 
-    assert {"does": "cut", "state": "faulty", "mode": "message", "by": "cut-1", "counts": {}} == said["links"]["n2>n1"]
+    assert {"does": "cut", "state": "faulty", "mode": "message", "by": "cut-1", "counts": {}} == replies["links"]["n2>n1"]
     assert ("leader", 3, {"sync_delay_ms": 20}, -5_000) == tuple(
-        said["nodes"]["n1"][name] for name in ("role", "term", "disk", "clock_offset_ms")
+        replies["nodes"]["n1"][name] for name in ("role", "term", "disk", "clock_offset_ms")
     )
-    assert ("paused", False, None) == tuple(said["nodes"]["n2"][name] for name in ("process", "answers", "role"))
+    assert ("paused", False, None) == tuple(replies["nodes"]["n2"][name] for name in ("process", "answers", "role"))
 
 
 def test_an_event_is_printed_on_one_line() -> None:

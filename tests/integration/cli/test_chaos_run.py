@@ -67,8 +67,8 @@ def test_an_unsuitable_local_cluster_is_refused_with_the_command_that_starts_a_s
 
 
 def test_the_scenarios_are_listed_with_their_purpose(quorate: Command) -> None:
-    shown, told = quorate("chaos", "scenarios"), quorate("chaos", "scenarios", "--json")
-    listed = {each["name"]: each for each in json.loads(told.out)}
+    shown, reported = quorate("chaos", "scenarios"), quorate("chaos", "scenarios", "--json")
+    listed = {each["name"]: each for each in json.loads(reported.out)}
 
     assert set(scenario_files.names()) == set(listed)
     assert {name for name in listed if name.startswith("control-")} == {name for name, each in listed.items() if each["control"]}

@@ -192,9 +192,9 @@ def test_a_manual_promotion_is_sent_to_its_target(typed: Command, served: Served
 
 
 def test_up_warns_of_the_engine_that_loses_writes_and_of_no_other() -> None:
-    said: list[str] = []
+    output: list[str] = []
     for engine in ENGINES:
-        local_cluster._warn(engine, said.append)
+        local_cluster._warn(engine, output.append)
 
-    assert 1 == len(said)
-    assert "warning: logship is log shipping, not consensus: it LOSES ACKNOWLEDGED WRITES" in said[0]
+    assert 1 == len(output)
+    assert "warning: logship is log shipping, not consensus: it LOSES ACKNOWLEDGED WRITES" in output[0]

@@ -12,15 +12,15 @@ from tests.support.cli.command import Command
 def test_a_quick_run_prints_the_table_and_writes_page_and_figures(quorate: Command, tmp_path: Path) -> None:
     page, figures = tmp_path / "page.html", tmp_path / "figures.json"
     ran = quorate("compare", "--engines", "zab", "--quick", "--seeds", "1", "--workers", "1", "--html", page, "--json", figures)
-    told = json.loads(figures.read_text())
+    reported = json.loads(figures.read_text())
 
     assert 0 == ran.code, ran.err
     assert f"wrote {figures}\nwrote {page}\n" == ran.err
     assert ["messages", "for", "a", "single", "write", "6", "8"] in [line.split() for line in ran.out.splitlines()]
     assert "a follower 100,000 writes behind: --quick" in ran.out
     assert "raft did not run" in ran.out
-    assert 6 == told["rows"]["write.messages"]["engines"]["zab"]["median"]
-    assert {"date", "machine", "Python", "commit", "timing", "simulated"} <= set(told["facts"])
+    assert 6 == reported["rows"]["write.messages"]["engines"]["zab"]["median"]
+    assert {"date", "machine", "Python", "commit", "timing", "simulated"} <= set(reported["facts"])
     assert "<title>zab - quorate compare</title>" in page.read_text()
 
 
@@ -28,15 +28,15 @@ def test_elections_are_compared_with_and_without_a_log(quorate: Command, tmp_pat
     page, figures = tmp_path / "page.html", tmp_path / "figures.json"
     words = ("--engines", "raft,logship", "--seeds", "1", "--workers", "1", "--html", page, "--json", figures)
     ran = quorate("compare", "--elections", *words)
-    told = json.loads(figures.read_text())
+    reported = json.loads(figures.read_text())
 
     assert 0 == ran.code, ran.err
-    assert ["bully", "chang-roberts", "hirschberg-sinclair", "raft"] == told["engines"]
-    assert [["logship", "an operator promotes its next leader"]] == [list(each.values()) for each in told["not_measured"]]
+    assert ["bully", "chang-roberts", "hirschberg-sinclair", "raft"] == reported["engines"]
+    assert [["logship", "an operator promotes its next leader"]] == [list(each.values()) for each in reported["not_measured"]]
     assert "two leaders at once (bully, chang-roberts, hirschberg-sinclair): yes" in ran.out
     assert "two leaders at once (raft): no" in ran.out
     # Each of the four survivors queries all higher nodes, including the dead one. All but the highest get replies. The winner notifies all.
-    assert (4 + 3 + 2 + 1) + (3 + 2 + 1) + 4 == told["rows"]["succession.messages.5"]["engines"]["bully"]["median"]
+    assert (4 + 3 + 2 + 1) + (3 + 2 + 1) + 4 == reported["rows"]["succession.messages.5"]["engines"]["bully"]["median"]
     assert "Time until all nodes agree on the next leader" in page.read_text()
 
 

@@ -59,17 +59,17 @@ async def test_a_command_killed_by_a_signal_has_the_code_that_shells_give(tmp_pa
 
 
 async def test_the_command_is_signalled_before_the_lease_expires(tmp_path: Path) -> None:
-    ended = await run(tmp_path, "sleep 600 & trap 'echo told >> notes; exit 0' TERM; : > ready; wait")
+    ended = await run(tmp_path, "sleep 600 & trap 'echo signalled >> notes; exit 0' TERM; : > ready; wait")
 
     assert CommandResult(0, is_lost=True) == ended
-    assert "told\n" == (tmp_path / "notes").read_text()
+    assert "signalled\n" == (tmp_path / "notes").read_text()
 
 
 async def test_a_command_that_ignores_the_signal_is_killed_with_its_children_at_lease_expiry(tmp_path: Path) -> None:
-    ended = await run(tmp_path, f"{STARTS_DEAF_CHILD}; trap 'echo told >> notes; : > expire' TERM; : > ready; wait; wait")
+    ended = await run(tmp_path, f"{STARTS_DEAF_CHILD}; trap 'echo signalled >> notes; : > expire' TERM; : > ready; wait; wait")
 
     assert CommandResult(128 + signal.SIGKILL, is_lost=True) == ended
-    assert "told\n" == (tmp_path / "notes").read_text()
+    assert "signalled\n" == (tmp_path / "notes").read_text()
     await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead")
 
 

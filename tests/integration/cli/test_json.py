@@ -32,7 +32,7 @@ def test_every_command_supports_json_except_long_running_commands_and_wrappers()
     assert {"dns", "limit", "lock", "node", "service register", "transactions work"} == without
 
 
-def said(typed: Command, *words: str) -> object:
+def output(typed: Command, *words: str) -> object:
     """The one document that the command prints; it succeeds and says nothing else."""
     ran = typed(*words, "--json")
     assert (0, "") == (ran.code, ran.err), ran
@@ -41,26 +41,26 @@ def said(typed: Command, *words: str) -> object:
 
 
 def test_membership_and_leadership_commands_print_the_new_state(typed: Command, served: Served) -> None:
-    assert {"name": "n2", "voter": True} == said(typed, "member", "promote", "n2")
-    assert {"name": "n3", "removed": True} == said(typed, "member", "remove", "n3")
+    assert {"name": "n2", "voter": True} == output(typed, "member", "promote", "n2")
+    assert {"name": "n3", "removed": True} == output(typed, "member", "remove", "n3")
     served.do(lambda: served.cluster.member_names.discard("n3"))
-    assert {"name": "n3", "number": 4, "storage": "disk-n3", "promote": True} == said(
+    assert {"name": "n3", "number": 4, "storage": "disk-n3", "promote": True} == output(
         typed, "member", "add", "n3", "--client", served.cluster["n3"].address
     )
-    assert {"leader": "n2", "address": served.cluster["n2"].address, "term": 2} == said(typed, "leader", "transfer", "n2")
-    assert {"id": "s-n1", "index": 0, "term": 2, "size": 10} == said(typed, "snapshot", "n1")
+    assert {"leader": "n2", "address": served.cluster["n2"].address, "term": 2} == output(typed, "leader", "transfer", "n2")
+    assert {"id": "s-n1", "index": 0, "term": 2, "size": 10} == output(typed, "snapshot", "n1")
 
 
 def test_lease_and_compaction_commands_print_json(typed: Command) -> None:
-    granted = said(typed, "lease", "grant", "30")
+    granted = output(typed, "lease", "grant", "30")
     assert isinstance(granted, dict)
     lease = granted["id"]
     typed("put", "k", "v", "--lease", str(lease))
 
     assert {"id": lease, "ttl_ms": 30_000} == granted
-    assert {"id": lease, "left_ms": 30_000} == said(typed, "lease", "keep-alive", str(lease), "--once")
-    assert {"id": lease, "deleted": 1, "revision": 2} == said(typed, "lease", "revoke", str(lease))
-    assert {"revision": 2, "compacted": 2} == said(typed, "compact", "2")
+    assert {"id": lease, "left_ms": 30_000} == output(typed, "lease", "keep-alive", str(lease), "--once")
+    assert {"id": lease, "deleted": 1, "revision": 2} == output(typed, "lease", "revoke", str(lease))
+    assert {"revision": 2, "compacted": 2} == output(typed, "compact", "2")
 
 
 def test_an_error_is_a_line_on_standard_error_and_the_same_exit_code(typed: Command) -> None:

@@ -90,12 +90,12 @@ async def test_after_fork_the_child_is_refused_and_the_parent_continues(tmp_path
             finally:
                 await client.close()
 
-        told = in_child(lambda: asyncio.run(ask()))
+        reported = in_child(lambda: asyncio.run(ask()))
         own = in_child(lambda: asyncio.run(read(tmp_path / "other", "k")))
         item = await client.get("k")
 
-    assert isinstance(told, list)
-    assert "run in the parent process" in told[1]
+    assert isinstance(reported, list)
+    assert "run in the parent process" in reported[1]
     assert None is own
     assert item is not None
     assert "of the parent" == item.text

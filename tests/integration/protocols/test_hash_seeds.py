@@ -19,14 +19,14 @@ for seed in (3, 21, 43):
 
 def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
     """Processes with different string hashing print the same events, fingerprints and texts."""
-    told = set()
+    reported = set()
     for hash_seed in ("0", "4242"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        told.add(
+        reported.add(
             subprocess.run([sys.executable, "-c", TRACE_OF_A_SEED], env=environment, capture_output=True, text=True, check=True).stdout
         )
 
-    assert 1 == len(told), told
+    assert 1 == len(reported), reported
 
 
 TRACE_OF_A_ZAB_SEED = """
@@ -42,13 +42,13 @@ for seed in (3, 21, 43):
 
 @pytest.mark.full
 def test_a_zab_seed_gives_the_same_trace_under_any_hash_seed() -> None:
-    told = set()
+    reported = set()
     for hash_seed in ("0", "4242"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         done = subprocess.run([sys.executable, "-c", TRACE_OF_A_ZAB_SEED], env=environment, capture_output=True, text=True, check=True)
-        told.add(done.stdout)
+        reported.add(done.stdout)
 
-    assert 1 == len(told), told
+    assert 1 == len(reported), reported
 
 
 PRINTS = """
@@ -67,11 +67,11 @@ print(measure_partition(RAFT, RAFT_OPTIONS, frame_bytes, 3, SHAPES[2]))
 
 @pytest.mark.full
 def test_a_seed_gives_the_same_figures_under_any_hash_seed() -> None:
-    def said(hash_seed: str) -> str:
+    def output(hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         return subprocess.run([sys.executable, "-c", PRINTS], capture_output=True, text=True, check=True, env=environment).stdout
 
-    first = said("1")
+    first = output("1")
 
     assert 5 == len(first.splitlines())
-    assert first == said("2")
+    assert first == output("2")

@@ -16,6 +16,6 @@ print(sorted(name for name in sys.modules if name.startswith("quorate.testkit.en
 
 
 def test_a_node_imports_nothing_of_the_simulator() -> None:
-    told = subprocess.run([sys.executable, "-c", IMPORT_ALL_THAT_A_NODE_IS], capture_output=True, text=True, check=True).stdout
+    reported = subprocess.run([sys.executable, "-c", IMPORT_ALL_THAT_A_NODE_IS], capture_output=True, text=True, check=True).stdout
 
-    assert "[]" == told.strip()
+    assert "[]" == reported.strip()

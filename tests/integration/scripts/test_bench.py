@@ -81,19 +81,19 @@ def test_an_engine_is_judged_by_its_fraction_of_rafts_rate_within_each_round() -
             for system, round_, rate in cells
         ]
     )
-    judged = [target for target in targets.judge(found) if "of Raft" in target.text]
+    verdict_of = [target for target in targets.judge(found) if "of Raft" in target.text]
 
     assert [0.9, 0.72] == found.quotients("ops_per_s", "write", ("quorate-zab", "quorate"), 64)
-    assert [("writes at 64: zab at least 80% of Raft", "0.81 x", True)] == [(one.text, one.measured, one.met) for one in judged]
+    assert [("writes at 64: zab at least 80% of Raft", "0.81 x", True)] == [(one.text, one.measured, one.met) for one in verdict_of]
 
 
 def test_the_etcd_port_is_judged_by_its_fraction_of_etcds_rate() -> None:
     cells = [("etcd", "write", 100.0), ("etcd-api", "write", 60.0), ("etcd", "read", 100.0), ("etcd-api", "read", 40.0)]
     rows = [{"system": system, "op": op, "in_flight": 64, "round": 0, "ops_per_s": rate, "p99_ms": 1.0} for system, op, rate in cells]
 
-    judged = [(target.measured, target.met) for target in targets.judge(results.Results(rows)) if "etcd port" in target.text]
+    verdict_of = [(target.measured, target.met) for target in targets.judge(results.Results(rows)) if "etcd port" in target.text]
 
-    assert [("0.60 x", True), ("0.40 x", False)] == judged
+    assert [("0.60 x", True), ("0.40 x", False)] == verdict_of
 
 
 def test_the_chart_draws_the_median_of_each_system_to_one_scale() -> None:

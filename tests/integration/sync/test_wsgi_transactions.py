@@ -155,7 +155,7 @@ def test_a_compensation_can_use_the_client_of_the_steps_and_begin_a_transaction(
     def book() -> None: ...
 
     @book.cancel
-    def give_back() -> None:
+    def compensate() -> None:
         with coordinator.begin() as own:
             coordinator.send("refunds", 1)
         coordinator.send("refunds", 2)

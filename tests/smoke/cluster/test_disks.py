@@ -77,9 +77,9 @@ async def test_a_node_with_a_flipped_bit_in_its_log_reports_it_and_is_rebuilt(cl
         file.write(bytes([byte ^ 0x10]))
     cluster.start("n2")
     await asyncio.to_thread(cluster.wait_ready, "n2")
-    [said] = [line["detail"] for line in logged(cluster, "n2") if line["event"] == "alarm raised"]
+    [output] = [line["detail"] for line in logged(cluster, "n2") if line["event"] == "alarm raised"]
 
-    assert f"{segment}: damaged at offset" in said
+    assert f"{segment}: damaged at offset" in output
     assert 200 == cluster.status("n2", timeout_s=PATIENCE_S).groups["default"].keys
 
 

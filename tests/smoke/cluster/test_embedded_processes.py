@@ -69,14 +69,14 @@ async def test_a_killed_program_keeps_every_write_that_was_acknowledged(tmp_path
 
 
 def test_a_program_that_never_closes_its_node_exits_quietly_and_loses_nothing(tmp_path: Path) -> None:
-    told = start(NEVER_CLOSES, tmp_path).communicate()
+    reported = start(NEVER_CLOSES, tmp_path).communicate()
 
-    assert ("", "") == told
+    assert ("", "") == reported
     assert "kept" == asyncio.run(read(tmp_path / "data", "k"))
 
 
 async def test_a_second_process_is_refused_with_the_owner_of_the_directory(tmp_path: Path) -> None:
     async with embedded(tmp_path / "data"):
-        _, told = await asyncio.to_thread(start(WRITER, tmp_path).communicate)
+        _, reported = await asyncio.to_thread(start(WRITER, tmp_path).communicate)
 
-    assert f"{tmp_path}/data is in use by process {os.getpid()}" in told
+    assert f"{tmp_path}/data is in use by process {os.getpid()}" in reported

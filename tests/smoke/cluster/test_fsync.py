@@ -20,13 +20,13 @@ async def main():
     files.faults.skip_sync = sys.argv[2] == "lying"
     group = journal.group("g")
     serial = 0
-    def told(durable):
+    def on_durable(durable):
         nonlocal serial
         if durable:
             print(durable, flush=True)
         serial += 1
-        group.write(Effects(serial, entries=[Entry(serial, 1, serial, 0, b"x" * 100)]), told)
-    told(0)
+        group.write(Effects(serial, entries=[Entry(serial, 1, serial, 0, b"x" * 100)]), on_durable)
+    on_durable(0)
     await asyncio.Event().wait()
 
 asyncio.run(main())

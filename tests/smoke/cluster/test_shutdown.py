@@ -31,7 +31,7 @@ async def test_a_leader_that_is_stopped_hands_over_and_no_client_with_a_session_
 
         assert 0 == cluster.exit_code(leader)
         assert (cluster.data_path(leader) / "clean.json").exists()
-        assert 0 == load.uncertain, "a session made every repetition safe"
+        assert 0 == load.uncertain, "a session made every retry safe"
         assert [] == await load.verify()
 
     started, handed_over = (log_events(cluster, leader, event)[count:] for event, count in transfers.items())

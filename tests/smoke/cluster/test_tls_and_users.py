@@ -45,7 +45,7 @@ def test_users_are_managed_by_commands_and_no_secret_is_kept_anywhere(terminal, 
     done(terminal, "--group _access snapshot")
     backups = [done(terminal, f"backup {terminal.directory}/{name}") for name in ("plain --without-users", "whole")]
 
-    assert [False, True] == ["_access" in told for told in backups]
+    assert [False, True] == ["_access" in reported for reported in backups]
     assert [5, 5] == [terminal("--token-file", str(token), *words).code for words in (["status"], ["user", "list"])]
     assert "user shop is not allowed to administer" in terminal("--token-file", str(token), "user", "list").err
     assert [0, 1] == [terminal("access", "check", "shop", "write", key).code for key in ("app/x", "x")]

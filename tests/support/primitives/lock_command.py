@@ -42,14 +42,14 @@ class Holder:
         assert self.process.stdout is not None
         if line := self.process.stdout.readline():
             return line
-        code, said = self.end()
-        assert NOT_HELD == code, said
-        raise TimedOut(f"the lock was lost, or the cluster did not answer, before the command had started: {said}")
+        code, output = self.end()
+        assert NOT_HELD == code, output
+        raise TimedOut(f"the lock was lost, or the cluster did not answer, before the command had started: {output}")
 
     def end(self) -> tuple[int, str]:
         """Returns the command's exit code and error output."""
-        _, said = self.process.communicate(timeout=RUN_S)
-        return self.process.returncode, said
+        _, output = self.process.communicate(timeout=RUN_S)
+        return self.process.returncode, output
 
 
 def is_alive(pid: int) -> bool:

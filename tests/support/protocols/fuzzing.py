@@ -190,7 +190,7 @@ class Forger:
 
 
 def _is_of(kind: type[Message], engine: Engine) -> bool:
-    """Names of messages repeat from engine to engine; the module tells the engine."""
+    """Names of messages repeat from engine to engine; the module identifies the engine."""
     package = kind.__module__.split(".")[-2]
     shared = {"shared", "voting"} | ({"multipaxos"} if engine.name == "fastpaxos" else set())
     return package in shared or package == engine.name

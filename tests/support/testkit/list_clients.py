@@ -42,8 +42,8 @@ class Lists:
 
     def result(self, call: Call, payload: bytes) -> object:
         assert isinstance(call.argument, tuple), call
-        told = []
+        reported = []
         for (function, key, value), answer in zip(call.argument, payload.split(b";"), strict=True):
             read = tuple(int(part) for part in answer.split(b",")) if answer else ()
-            told.append((function, key, read if function == "r" else value))
-        return tuple(told)
+            reported.append((function, key, read if function == "r" else value))
+        return tuple(reported)

@@ -44,7 +44,7 @@ class WatchedDatabase(SqlDatabase):
         await super().prepare(transaction, branch)
 
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
-        await self._at("is told")
+        await self._at("is notified")
         finished = await super().finish(branch, commit=commit, details=details)
         await self._at("is done")
         return finished
@@ -87,7 +87,7 @@ class Bank:
         outcome = await self.tx.outcome(deal.gid)
         wrong = [f"the fault at {point!r} never struck" for point in self.faults]
         if outcome is not Outcome.COMMITTED or deal.outcome not in (Outcome.COMMITTED, Outcome.UNDECIDED):
-            wrong.append(f"its caller was told {deal.outcome}, and others {outcome}")
+            wrong.append(f"its caller received {deal.outcome}, and others {outcome}")
         transfer = Transfer(1, f"{FIRST}.0", f"{SECOND}.0", AMOUNT, history.Outcome.OK)
         return [*wrong, *await self._audit.check([transfer]), *await self._audit.disagreement([GROUP])]
 

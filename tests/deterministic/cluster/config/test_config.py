@@ -67,7 +67,7 @@ def test_the_environment_wins_over_the_file_and_flags_over_both(path: Path, monk
     config = load(path, {"cluster": "from-flags", "timing": {"heartbeat_ms": 70}})
 
     assert "from-flags" == config.cluster
-    assert (8, 64) == (config.log.segment_mib, config.log.snapshot_mib), "one setting of a section leaves the others"
+    assert (8, 64) == (config.log.segment_mib, config.log.snapshot_mib), "overriding one setting keeps the rest of its section"
     assert 70 == config.timing.heartbeat_ms
     assert "from-environment" == load(path).cluster
 
@@ -116,15 +116,15 @@ def test_a_node_needs_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_every_invalid_setting_is_reported_with_the_accepted_values(path: Path, flags: dict[str, object], words: list[str]) -> None:
-    said = refused(path, **flags)
+    output = refused(path, **flags)
 
-    assert all(word in said for word in (str(path), *words)), said
+    assert all(word in output for word in (str(path), *words)), output
 
 
 def test_all_configuration_errors_are_reported_together(path: Path) -> None:
-    said = refused(path, colour=1, log={"snapshot_mib": 0})
+    output = refused(path, colour=1, log={"snapshot_mib": 0})
 
-    assert "colour" in said and "snapshot_mib" in said
+    assert "colour" in output and "snapshot_mib" in output
 
 
 def test_a_missing_setting_is_named(tmp_path: Path) -> None:
@@ -178,8 +178,8 @@ def test_a_wildcard_address_is_not_advertised(path: Path) -> None:
     config = load(path, wild)
 
     assert ("127.0.0.1:7101", "127.0.0.1:7001") == (config.peer_address, config.client_address), "as `members` says"
-    said = refused(path, node="n3", join=True, **wild)
-    assert "peer.advertise: required, because 0.0.0.0:7101 is a wildcard address that other machines cannot dial" in said
+    output = refused(path, node="n3", join=True, **wild)
+    assert "peer.advertise: required, because 0.0.0.0:7101 is a wildcard address that other machines cannot dial" in output
     assert "client.advertise: required" in refused(path, node="n3", join=True, client={"listen": ":7001"})
 
 

@@ -94,10 +94,10 @@ def test_numeric_settings_accept_only_numbers_in_their_range() -> None:
             settings = converter.convert(model, nested(names, value))
             try:
                 model.model_validate(settings)
-                said = ""
+                output = ""
             except ValueError as error:
-                said = converter.explain(error, model)
-            assert f"{'.'.join(names)}: " in said + " ".join(converter.soft_errors), (names, value)
+                output = converter.explain(error, model)
+            assert f"{'.'.join(names)}: " in output + " ".join(converter.soft_errors), (names, value)
 
     assert len(numeric) > 15
 

@@ -436,7 +436,7 @@ async def test_a_contender_does_not_wait_on_a_stopped_replica(node, method):
     node.world.core.leader = None
     node.world.clock.pass_ms(10_000)
     await asyncio.sleep(1)
-    assert call.is_open, "its key is written, so it cannot be told that there is no leader"
+    assert call.is_open, "its key is written, so the call must not fail for lack of a leader"
 
     node.world.replica.fail(OSError("the disk is gone"))
     await asyncio.sleep(1)

@@ -111,8 +111,8 @@ class Model:
             case (codes.LEASE_REVOKE, int() as id):
                 self._lease(id)
                 return self._end(id)
-            case (codes.LEASE_EXPIRE, int() as id, int() as granted, int() as judged):
-                if self._lease(id)[1] != granted or judged != term:
+            case (codes.LEASE_EXPIRE, int() as id, int() as granted, int() as verdict_of):
+                if self._lease(id)[1] != granted or verdict_of != term:
                     raise Refused(LeaseNotFound)
                 return self._end(id)
             case (codes.COMPACT, int() as revision):

@@ -144,7 +144,7 @@ async def test_a_forward_clock_jump_shortens_a_lease_by_at_most_the_jump(served:
     served.world.clock.jump_ms(-60_000)
     served.world.pass_time(TTL_MS)
 
-    assert [] == expiries(served), "set back, a lease lives longer"
+    assert [] == expiries(served), "a clock that is set back extends the lease"
 
     served.world.pass_time(60_000)
 

@@ -1,4 +1,4 @@
-"""Leases: a TTL is a lower bound, judged by one leader at a time, decided by the log. Times are explicit."""
+"""Leases: a TTL is a lower bound, measured by one leader at a time, decided by the log. Times are explicit."""
 
 import pytest
 

@@ -161,7 +161,7 @@ def test_a_branch_that_was_rolled_back_cannot_be_prepared_any_more(world: World,
     assert world.do(finish(commit=False)) == FinishResult(ROLLED_BACK, 0)
 
     assert world.do(prepare("t1", (b"a", b"1", 0))) is Refused
-    assert world.do(finish(commit=True)) == FinishResult(ROLLED_BACK, 0), "it tells what the store holds, not what was asked for"
+    assert world.do(finish(commit=True)) == FinishResult(ROLLED_BACK, 0), "the result describes the store, not the request"
     assert world.do(commands.put(b"a", b"free")) == PutResult(4)
 
 

@@ -292,7 +292,7 @@ def test_a_state_rollback_ends_the_watches_that_saw_later_revisions(world: World
     """With log shipping, delivered events can be rolled back, and other changes then reuse their revisions."""
     world.puts(3)
     image = list(world.machine.freeze()())
-    told, _ = world.watch()
+    reported, _ = world.watch()
     world.puts(2)
     world.settle()
     restore(world.machine, image)
@@ -302,9 +302,9 @@ def test_a_state_rollback_ends_the_watches_that_saw_later_revisions(world: World
     world.puts(1)
     world.settle()
 
-    assert isinstance(told.error, Compacted)
-    assert "this node rolled back to revision 3" in str(told.error)
-    assert [(4, b"k"), (5, b"k")] == told.seen
+    assert isinstance(reported.error, Compacted)
+    assert "this node rolled back to revision 3" in str(reported.error)
+    assert [(4, b"k"), (5, b"k")] == reported.seen
     assert [(4, b"k")] == again.seen
 
 

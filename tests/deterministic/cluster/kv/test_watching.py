@@ -43,7 +43,7 @@ async def test_a_new_watch_starts_after_a_barrier_and_reports_its_revision(serve
     watching.watch(client.connection, 1, 7, every())
     client.take()
 
-    assert {} == client.replies, "what others were told before this call must not come as news"
+    assert {} == client.replies, "events from before this call must not be delivered"
 
     await served.barrier()
     await served.do(*puts(2))
@@ -135,7 +135,7 @@ async def test_a_stalled_client_blocks_no_others_and_catches_up_from_history(ser
     await served.do(*puts(3))
 
     assert [1, 2, 3, 4, 5, 6] == quick.revisions
-    assert [1, 2, 3] == slow.revisions, "what was given to it, and nothing more"
+    assert [1, 2, 3] == slow.revisions, "only the events that were passed to the watcher"
 
     slow.read_again()
     await served.world.turn()

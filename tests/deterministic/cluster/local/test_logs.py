@@ -5,12 +5,12 @@ from pathlib import Path
 from quorate.cluster.local.logs import follow, merged, readable, tail
 
 EARLY = '{"term": 3, "event": "became leader", "level": "info", "timestamp": "2026-11-23T15:30:01.123456Z", "node": "n1"}'
-LATE = '{"event": "stopped", "level": "warning", "timestamp": "2026-11-23T15:30:02.000000Z", "why": "told to"}'
+LATE = '{"event": "stopped", "level": "warning", "timestamp": "2026-11-23T15:30:02.000000Z", "why": "on request"}'
 
 
 def test_a_json_line_becomes_one_readable_line() -> None:
     assert "15:30:01.123 n1   info    became leader  term=3" == readable("n1", EARLY)
-    assert "15:30:02.000 n1   warning stopped  why='told to'" == readable("n1", LATE)
+    assert "15:30:02.000 n1   warning stopped  why='on request'" == readable("n1", LATE)
 
 
 def test_a_non_json_line_is_shown_unchanged() -> None:

@@ -52,20 +52,20 @@ class RecordingService(Service):
 
     def __init__(self, node: HostingNode) -> None:
         super().__init__(node, NoSettings())
-        self.said: list[str] = []
+        self.output: list[str] = []
         self.errors: list[BaseException] = []
         self.may_end = asyncio.Event()
         self.may_end.set()
 
     async def lead(self, replica: Replica) -> None:
-        self.said.append("begins")
+        self.output.append("begins")
         if self.errors:
             raise self.errors.pop(0)
         try:
             await asyncio.Event().wait()
         finally:
             await self.may_end.wait()
-            self.said.append("ends")
+            self.output.append("ends")
 
 
 class LeaderTaskRunner:
@@ -100,13 +100,13 @@ async def led(tmp_path: Path) -> LeaderTaskRunner:
 
 async def test_a_leader_task_starts_after_a_barrier_and_is_cancelled_when_leadership_ends(led: LeaderTaskRunner) -> None:
     await led.leader("n1", 2)
-    assert [] == led.service.said
+    assert [] == led.service.output
     await led.barrier()
-    assert ["begins"] == led.service.said
+    assert ["begins"] == led.service.output
     await led.leader("n2", 3)
     await asyncio.wait(led.node.tasks)
 
-    assert ["begins", "ends"] == led.service.said
+    assert ["begins", "ends"] == led.service.output
     assert not led.world.replica.is_leader
 
 
@@ -116,13 +116,13 @@ async def test_a_new_term_restarts_the_task_after_the_previous_run_has_ended(led
     led.service.may_end.clear()
     await led.leader("n1", 4)
     await led.barrier()
-    assert ["begins"] == led.service.said
+    assert ["begins"] == led.service.output
     led.service.may_end.set()
     await asyncio.wait(led.node.tasks[:1])
     await asyncio.sleep(0)
     await led.barrier()
 
-    assert ["begins", "ends", "begins"] == led.service.said
+    assert ["begins", "ends", "begins"] == led.service.output
 
 
 @pytest.mark.parametrize("error", [ValueError("a mistake"), asyncio.CancelledError()])
@@ -134,7 +134,7 @@ async def test_a_leader_task_restarts_after_an_error(led: LeaderTaskRunner, erro
     await asyncio.sleep(0.01)
     await led.barrier()
 
-    assert ["begins", "begins"] == led.service.said
+    assert ["begins", "begins"] == led.service.output
 
 
 @pytest.mark.parametrize("end", ["fail", "stop"])
@@ -147,4 +147,4 @@ async def test_stopping_the_replica_cancels_the_leader_task(led: LeaderTaskRunne
         led.world.replica.stop()
     await asyncio.wait(led.node.tasks)
 
-    assert ["begins", "ends"] == led.service.said
+    assert ["begins", "ends"] == led.service.output

@@ -32,7 +32,7 @@ RELEASED_VERSIONS = {1: {DEFAULT_GROUP: 1}, 2: {DEFAULT_GROUP: 2}, 3: {DEFAULT_G
 """The version of each group's state machine, if it is not 0, in the release with each earlier command version."""
 
 
-def told(cluster: SimulatedCluster, field: str) -> set[object]:
+def reported(cluster: SimulatedCluster, field: str) -> set[object]:
     return {host.node.identity()[field] for host in cluster.hosts.values() if host.node is not None}
 
 
@@ -47,7 +47,7 @@ def test_nothing_new_is_written_until_the_upgrade_is_finished_with_all_members(i
         with pytest.raises(ChangeRefused, match="n3 is not connected"):
             do(cluster, client.call("finish_upgrade"))
         assert {(group, FIRST_COMMANDS_VERSION) for group in (DEFAULT_GROUP, *FIRST_OWN_GROUPS)} == versions(cluster)
-        assert {False} == told(cluster, "upgrade_finished")
+        assert {False} == reported(cluster, "upgrade_finished")
         cluster.hosts["n3"].start()
         cluster.run_for(SECOND)
 
@@ -56,7 +56,7 @@ def test_nothing_new_is_written_until_the_upgrade_is_finished_with_all_members(i
 
         newest = {(group, COMMANDS_VERSION) for group in cluster.groups}
         assert cluster.run_until(lambda: is_quiet(cluster) and newest == versions(cluster), LIMIT)
-        assert {True} == told(cluster, "upgrade_finished")
+        assert {True} == reported(cluster, "upgrade_finished")
         do(cluster, client.call("finish_upgrade"))
 
 
@@ -72,8 +72,8 @@ def test_a_cluster_keeps_its_version_and_its_features_until_the_finish(install_w
 
         assert {earlier} == {version for _, version in versions(cluster)}
         assert {earlier} == {host.node.opened.directory.commands_version for host in cluster.hosts.values()}
-        assert {oldest_protocol} == told(cluster, "oldest_protocol")
-        assert {False} == told(cluster, "upgrade_finished")
+        assert {oldest_protocol} == reported(cluster, "oldest_protocol")
+        assert {False} == reported(cluster, "upgrade_finished")
         do(cluster, client.call("finish_upgrade"))
         assert cluster.run_until(lambda: {COMMANDS_VERSION} == {version for _, version in versions(cluster)}, LIMIT)
 
@@ -122,9 +122,9 @@ def test_the_writes_of_a_connected_client_are_batched_only_after_an_upgrade_from
 def test_a_new_cluster_is_fully_upgraded_and_a_joiner_persists_that_and_the_cluster_id() -> None:
     with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
         client, _ = cluster.client("c1")
-        [cluster_id] = told(cluster, "cluster_id") - {""}
+        [cluster_id] = reported(cluster, "cluster_id") - {""}
         do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001"))
-        assert cluster.run_until(lambda: {True} == told(cluster, "upgrade_finished"), LIMIT)
+        assert cluster.run_until(lambda: {True} == reported(cluster, "upgrade_finished"), LIMIT)
         cluster.hosts["n2"].crash(power_loss=True)
 
         with opened(cluster.hosts["n2"]) as directory:
@@ -141,12 +141,12 @@ def test_a_cluster_whose_first_members_left_under_the_older_release_gets_an_id_a
         do(cluster, removed(client, "n1"))
         cluster.hosts["n1"].crash(power_loss=False)
         do(cluster, client.put("x", "1", timeout=20))
-        assert {""} == told(cluster, "cluster_id")
+        assert {""} == reported(cluster, "cluster_id")
 
         do(cluster, client.call("finish_upgrade"))
         do(cluster, client.put("x", "2", timeout=20))
 
-        [cluster_id] = told(cluster, "cluster_id")
+        [cluster_id] = reported(cluster, "cluster_id")
         assert cluster_id
 
 

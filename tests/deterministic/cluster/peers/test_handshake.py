@@ -1,4 +1,4 @@
-"""Which peers may connect. A node must not vote under its old name with a new disk, and foreign peers are refused by name."""
+"""Tests which peers may connect. A node must not vote under its old name with a new disk, and foreign peers are refused by name."""
 
 import pytest
 
@@ -116,7 +116,7 @@ def test_an_accepted_disk_is_ignored_by_a_group_that_still_lists_the_lost_disk()
 
     node.welcome(hello(storage="disk-9"))
     assert {"orders"} == node.unrecognized_in(hello(storage="disk-9"))
-    assert set() == node.unrecognized_in(hello(source="n3", storage="disk-3")), "whom a group does not know it may come to know"
+    assert set() == node.unrecognized_in(hello(source="n3", storage="disk-3")), "an unknown peer may join the group later"
 
 
 def test_a_group_accepts_a_disk_named_by_a_newer_configuration() -> None:

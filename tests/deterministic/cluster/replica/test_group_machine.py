@@ -197,8 +197,8 @@ def test_a_machine_that_had_no_versions_keeps_version_0_until_the_upgrade_is_fin
 
 def test_the_leader_marks_the_log_and_then_creates_missing_groups_with_the_current_members() -> None:
     present = [MEMBERS]
-    told: list[str] = []
-    machine = GroupMachine(Words(), ("_a", "_b"), lambda: present[0], lambda: told.append("founded"))
+    reported: list[str] = []
+    machine = GroupMachine(Words(), ("_a", "_b"), lambda: present[0], lambda: reported.append("founded"))
     [mark] = machine.due(0, 1)
     assert [] == list(machine.due(RETRY_MS - 1, 1)), "it is being replicated"
     assert [mark] == list(machine.due(RETRY_MS, 1))
@@ -209,7 +209,7 @@ def test_the_leader_marks_the_log_and_then_creates_missing_groups_with_the_curre
     machine.apply(entry(4, create_group_envelope("_b", OTHERS)))
 
     assert {"_a": OTHERS, "_b": MEMBERS} == machine.created_groups
-    assert ["founded", "founded"] == told
+    assert ["founded", "founded"] == reported
     assert [] == list(machine.due(RETRY_MS, 2))
 
 

@@ -80,7 +80,7 @@ async def test_an_exhausted_counter_starts_a_new_incarnation(world: World, answe
 
 
 async def test_a_node_that_gets_its_old_number_back_repeats_no_origin(world: World, answers: Answers) -> None:
-    """1. Number 1 proposes; its entry lingers in somebody's log.
+    """1. Number 1 proposes; its entry lingers in another node's log.
     2. The node is taken out and comes back as number 9, then once more as number 1, all in one incarnation.
     3. Its next proposal must not be answered by the old entry.
     """

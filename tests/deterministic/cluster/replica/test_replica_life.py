@@ -44,14 +44,14 @@ async def test_pending_requests_become_uncertain_when_the_replica_stops(world: W
 
 
 async def test_a_failed_replica_answers_every_request_with_the_failure_reason(world: World, answers: Answers) -> None:
-    told: list[str] = []
-    world.replica.on_failed.append(told.append)
+    reported: list[str] = []
+    world.replica.on_failed.append(reported.append)
     world.replica.propose_for(answers, 1, b"a")
     world.replica.fail(OSError("the disk is gone"))
     world.replica.fail(OSError("again"))
 
     assert isinstance(answers.errors[1], Uncertain)
-    assert ["OSError: the disk is gone"] == told
+    assert ["OSError: the disk is gone"] == reported
     for ask in (
         lambda: world.replica.propose_for(answers, 2, b"b"),
         lambda: world.replica.read_for(answers, 3, b"", Consistency.LOCAL),

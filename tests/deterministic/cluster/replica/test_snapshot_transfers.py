@@ -157,7 +157,7 @@ async def test_a_corrupt_chunk_is_detected_before_the_core_is_notified(pair: Pai
     pair.offer()
     await pair.pass_all()
 
-    assert [("n1", pair.snapshot)] == pair.received(), "and begun anew, not gone on with"
+    assert [("n1", pair.snapshot)] == pair.received(), "the transfer restarts instead of resuming"
 
 
 async def test_a_chunk_longer_than_the_snapshot_ends_the_transfer(pair: Pair) -> None:

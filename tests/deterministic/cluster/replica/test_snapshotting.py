@@ -121,7 +121,7 @@ async def test_a_snapshot_that_the_core_ignores_is_retried_early(world: World) -
         world.pass_time()
     world.work.logged(1)
 
-    assert [] == world.tasks, "whoever holds two back needs no third"
+    assert [] == world.tasks, "no third snapshot is taken while two are pending"
 
 
 async def test_after_compaction_no_snapshot_is_taken_until_the_log_has_grown(world: World) -> None:

@@ -26,8 +26,8 @@ async def test_a_transfer_request_is_answered_however_late_the_new_leader_appear
 
     assert [1] == list(answers.errors)
 
-    told = world.effects()
-    told.done.append(transfer)
-    await world.turn(told)
+    reported = world.effects()
+    reported.done.append(transfer)
+    await world.turn(reported)
 
     assert {2: None} == answers.replies

@@ -194,7 +194,7 @@ async def test_an_idle_core_receives_its_ticks_together_when_something_is_due() 
 
 
 async def test_an_idle_core_catches_up_on_ticks_before_it_handles_an_event() -> None:
-    """Otherwise its election timer would count from too early, and fire while the leader is heard."""
+    """Otherwise its election timer would count from too early, and fire while the leader is reachable."""
     world = World()
     group = world.group("a", due_ticks=100)
     group.driver.start()
@@ -209,7 +209,7 @@ async def test_an_idle_core_catches_up_on_ticks_before_it_handles_an_event() -> 
     await asyncio.sleep(0)
     group.core.fed.clear()
     group.driver.unreachable("n2")
-    assert [("unreachable", "n2")] == group.core.fed, "what passed was told already"
+    assert [("unreachable", "n2")] == group.core.fed, "earlier events are not reported again"
 
 
 async def test_a_stall_counts_for_an_idle_core_as_one_turn_and_all_its_ticks() -> None:

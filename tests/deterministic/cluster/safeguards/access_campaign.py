@@ -59,7 +59,7 @@ class RightsCampaign(UsersCampaign):
             return
         self.violations.append(f"impostor accepted: {asked.name} welcomed {machine} as {named.name}")
 
-    # How answers are judged
+    # Checks of the responses
 
     async def _ask(self, caller, connection, request) -> bool:
         """Sends a request and returns whether it was served."""

@@ -38,7 +38,7 @@ def any_former_password(access, login):
     return len(login.secret) > hashlib.sha256().digest_size or _has_secret(access, login)
 
 
-def whoever_it_was_before(access, request, known, user, secret):
+def previous_user(access, request, known, user, secret):
     return _log_in(access, request, Login(), user, secret)
 
 
@@ -89,7 +89,7 @@ ABLATIONS = {
         "ProvenForAnybody": Ablation([PasswordChecker], "matches", proven_for_anybody, 1, "served without the password: login"),
         "ChangedWhileChecked": Ablation([AccessControl], "_login_by_secret", without_a_second_look, 1, "served without the password"),
         "FormerPasswordStays": Ablation([AccessControl], "_has_secret", any_former_password, 1, "served without the password"),
-        "TwoUsersAtOnce": Ablation([AccessControl], "log_in", whoever_it_was_before, 1, "two users on one connection"),
+        "TwoUsersAtOnce": Ablation([AccessControl], "log_in", previous_user, 1, "two users on one connection"),
         "PasswordInTheLog": Ablation([secrets], "_salted", readable, 1, "secret stored"),
         "AnyNumberOfChecks": Ablation([secrets], "CHECKS_MAX", 1_000, 1, "unbounded queue"),
     },

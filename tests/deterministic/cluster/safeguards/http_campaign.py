@@ -1,6 +1,6 @@
 """Users, anonymous callers and the pages of other sites make random requests of the HTTP ports, while permissions change.
 
-They are judged by the section "HTTP" of docs/operations/security.md. The server is the real one, on simulated connections.
+They are checked against the section "HTTP" of docs/operations/security.md. The server is the real one, on simulated connections.
 """
 
 import asyncio

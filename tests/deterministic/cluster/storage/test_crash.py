@@ -101,7 +101,7 @@ def life(
         world = JournalWorld(str(directory), files)
         run(world, models, Random(seed))
     except (Crash, OSError) as end:
-        assert isinstance(end, Crash) or world is None, "only opening the log may say so with an exception"
+        assert isinstance(end, Crash) or world is None, "only opening the log may raise an exception"
     steps = files.step_count
     files.crash(Random(seed * 1000 + steps) if tear else None)
     again = JournalWorld(str(directory), files)
@@ -109,7 +109,7 @@ def life(
         back = again.storage(name).load()
         wrote = [number for number, state in enumerate(model.states) if state == back]
         assert wrote, f"{name}: a state that never was: {back}"
-        assert wrote[-1] >= model.acknowledged, f"{name}: batch {model.acknowledged} was told durable, recovered {wrote}"
+        assert wrote[-1] >= model.acknowledged, f"{name}: batch {model.acknowledged} was reported as durable, recovered {wrote}"
     # The recovered log must accept further writes.
     acknowledged: list[int] = []
     again.storage("busy").write(batch(1, entry(10_000)), acknowledged.append)

@@ -42,7 +42,7 @@ def test_slots_out_of_order_and_with_gaps_are_recovered(tmp_path: Path) -> None:
 
 
 def test_rewriting_an_idle_group_keeps_all_its_current_votes(tmp_path: Path) -> None:
-    """1. Slots 1 to 4 stand in one segment. 2. Slot 2 is voted for again, in a later segment, which holds nothing higher. 3. Others
+    """1. Slots 1 to 4 are in one segment. 2. Slot 2 is voted for again, in a later segment, which holds nothing higher. 3. Others
     write, and the idle group's votes are gathered into the newest segment: those above slot 2 are still votes."""
     world = JournalWorld(str(tmp_path))
     world.storage("idle").write(Effects(1, entries=[vote(slot, 5, b"first") for slot in range(1, 5)]), ignore_result)

@@ -84,6 +84,6 @@ def test_complete_frames_and_slow_frames_keep_the_connection_open() -> None:
         assert not wire.is_aborted
         stream.connection_lost(None)
         await asyncio.sleep(10 * WITHIN_S)
-        assert not wire.is_aborted, "nobody looks at a connection that is gone"
+        assert not wire.is_aborted, "a closed connection is no longer monitored"
 
     in_virtual_time(work())

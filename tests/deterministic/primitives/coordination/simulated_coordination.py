@@ -81,7 +81,7 @@ class QueueWorld(World):
 
     def __init__(self, cluster: SimulatedCluster, seed: int, keeps: Holds | None = None) -> None:
         self.history = Recorder(now_ns=lambda: cluster.loop.now_ns)
-        self.is_over = False
+        self.has_ended = False
         self.put: set[bytes] = set()
         """The jobs whose put was acknowledged."""
         self.done: Tally[bytes] = Tally()
@@ -98,7 +98,7 @@ class QueueWorld(World):
     async def produce(self, queue: Queue, name: str) -> None:
         writer = self.history.client()
         number = 0
-        while not self.is_over:
+        while not self.has_ended:
             number += 1
             value = f"{name}/{number}".encode()
             writer.invoke("enqueue", None, value)
@@ -184,7 +184,7 @@ def run_queue(seed: int, faults: int, keeps: Holds | None = None) -> QueueWorld:
         sizes: list[int] = []
 
         async def look() -> None:
-            while not (world.is_over and sizes and not sizes[-1]):
+            while not (world.has_ended and sizes and not sizes[-1]):
                 await asyncio.sleep(0.1)
                 with suppress(QuorateError):
                     sizes.append(await queue.size())
@@ -193,7 +193,7 @@ def run_queue(seed: int, faults: int, keeps: Holds | None = None) -> QueueWorld:
         queue = Queue("x", on=client)
         process.spawn(look())
         disturb(world, faults)
-        world.is_over = True
+        world.has_ended = True
         assert cluster.run_until(lambda: bool(sizes) and not sizes[-1], QUIET_NS), f"{sizes[-1:]} jobs are never done"
         cluster.run_for(SECOND)
         world.wrong += [f"there were {size} jobs" for size in sizes if not 0 <= size <= SIZE_MAX]
@@ -206,7 +206,7 @@ class RetryWorld(World):
     """Jobs are delayed, fail, die and are revived. A job's value tells whether it always fails, and when it may run at the earliest."""
 
     def __init__(self, cluster: SimulatedCluster, seed: int, keeps: Holds | None = None) -> None:
-        self.is_over = False
+        self.has_ended = False
         self.put: set[bytes] = set()
         self.done: Tally[bytes] = Tally()
         self.unsure: set[bytes] = set()
@@ -224,7 +224,7 @@ class RetryWorld(World):
 
     async def produce(self, queue: Queue, name: str) -> None:
         number = 0
-        while not self.is_over:
+        while not self.has_ended:
             number += 1
             delay, kind = self.rng.choice((0, 0, 0.3, 2.0)), self.rng.choice(("good", "good", "flaky", "bad"))
             value = f"{kind} {name}/{number} {self.cluster.loop.now_ns // MILLISECOND + round(delay * 1000)}".encode()
@@ -261,7 +261,7 @@ class RetryWorld(World):
         while True:
             await asyncio.sleep(2 - self.cluster.loop.now_ns % (2 * SECOND) / SECOND)
             with suppress(QuorateError):
-                for letter in [] if self.is_over else await queue.dead_letters(limit=1):
+                for letter in [] if self.has_ended else await queue.dead_letters(limit=1):
                     self.revivals[letter.value] += letter.number not in self.revived_numbers
                     self.revived_numbers.add(letter.number)
                     await queue.revive([letter.number])
@@ -281,7 +281,7 @@ def run_retries(seed: int, faults: int, keeps: Holds | None = None) -> RetryWorl
     with quiet_cluster(seed) as cluster:
         world = RetryWorld(cluster, seed, keeps)
         disturb(world, faults)
-        world.is_over = True
+        world.has_ended = True
 
         async def drain() -> list[DeadLetter]:
             empty_count = 0
@@ -344,7 +344,7 @@ def run_barrier(seed: int, faults: int, keeps: Holds | None = None) -> BarrierWo
         world = BarrierWorld(cluster, seed, keeps)
         disturb(world, faults)
         before = world.done_count
-        assert cluster.run_until(lambda: world.done_count >= before + 5 * PARTIES, QUIET_NS), "they do not meet any more"
+        assert cluster.run_until(lambda: world.done_count >= before + 5 * PARTIES, QUIET_NS), "the parties no longer pass the barrier"
         world.judge()
         assert not world.wrong, world.wrong
         return world

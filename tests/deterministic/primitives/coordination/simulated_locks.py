@@ -75,6 +75,6 @@ def run_locks(seed: int, permits: int, faults: int, engine: str = "raft", tasks:
             cluster.run_for(world.rng.choice((100, 500, 2_000)) * MILLISECOND)
         world.heal()
         before = world.entered_count
-        assert cluster.run_until(lambda: world.entered_count >= before + 8, QUIET_NS), "nobody gets in any more"
+        assert cluster.run_until(lambda: world.entered_count >= before + 8, QUIET_NS), "no contender acquires the lock any more"
         assert not world.wrong, world.wrong
         return world

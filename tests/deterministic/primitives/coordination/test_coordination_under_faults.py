@@ -27,14 +27,14 @@ RUNS: dict[str, Callable[[int, int], World]] = {
 }
 
 RULES: dict[str, tuple[Callable[[int, int, Holds], World], Holds, int]] = {
-    "a job is one worker's at a time": (run_queue, lambda comparison: not is_absence_of_claim(comparison), 0),
-    "a worker ends its own jobs only": (run_queue, lambda comparison: comparison[0] != Target.VALUE, 0),
-    "the log counts who puts a job": (run_queue, lambda comparison: comparison[2] != Relation.LESS, 0),
-    "one worker takes a job that is due": (run_retries, lambda comparison: b"\0future/" not in comparison[1], 0),
+    "only one worker claims a job at a time": (run_queue, lambda comparison: not is_absence_of_claim(comparison), 0),
+    "a worker completes only its own jobs": (run_queue, lambda comparison: comparison[0] != Target.VALUE, 0),
+    "a put checks the job count atomically": (run_queue, lambda comparison: comparison[2] != Relation.LESS, 0),
+    "only one worker claims a due job": (run_retries, lambda comparison: b"\0future/" not in comparison[1], 0),
     "a dead letter is revived once": (run_retries, lambda comparison: b"\0letter/" not in comparison[1], 0),
-    "so many come into a round and no more": (run_barrier, lambda comparison: comparison[2] != Relation.LESS, 4),
-    "a party goes out once": (run_barrier, lambda comparison: comparison[2:] != (Relation.EQUAL, 1), 0),
-    "a counter is as it was read when it is swapped": (run_counter, lambda comparison: False, 0),
+    "a round admits a fixed number of parties": (run_barrier, lambda comparison: comparison[2] != Relation.LESS, 4),
+    "a party leaves the barrier once": (run_barrier, lambda comparison: comparison[2:] != (Relation.EQUAL, 1), 0),
+    "a swap requires an unchanged counter": (run_counter, lambda comparison: False, 0),
 }
 """For each rule, the conditions that remain without it, and the first seed to try."""
 SEEDS = 4
@@ -93,4 +93,4 @@ def test_removing_any_rule_causes_a_violation(rule: str) -> None:
         except AssertionError:
             return
 
-    pytest.fail("no seed has found it")
+    pytest.fail("no seed found a violation")

@@ -200,18 +200,18 @@ async def test_no_end_event_is_emitted_without_its_start_event(memory: InMemoryB
     async with election.leading(worker.lead):
         first = await worker.leads_again()
         events = election.events()  # begins while it leads
-        told = [await anext(events)]
+        reported = [await anext(events)]
         memory.expire_leases()
         second = await worker.leads_again()
-        told += [await anext(events), await anext(events)]
-    told.append(await anext(events))
+        reported += [await anext(events), await anext(events)]
+    reported.append(await anext(events))
 
-    match told:
+    match reported:
         case [LeadershipStarted(_, a), LeadershipEnded(_, b, lost), LeadershipStarted(_, c), LeadershipEnded(_, d, "")]:
             assert (first.hold.token,) * 2 + (second.hold.token,) * 2 == (a, b, c, d)
             assert "is no longer valid" in lost
         case _:
-            pytest.fail(f"{told}")
+            pytest.fail(f"{reported}")
 
 
 async def seen(leaders: AsyncIterator[Contender | None]) -> Contender:

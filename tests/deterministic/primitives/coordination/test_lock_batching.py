@@ -146,7 +146,7 @@ async def test_a_lock_with_too_many_waiters_does_not_block_other_locks(monkeypat
 
     async def limited(comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None) -> TxnResult:
         if any(b"/crowded" in operation[1] for operation in then if isinstance(operation[1], bytes)):
-            raise TooLarge("the answers are over the limit")
+            raise TooLarge("the responses exceed the limit")
         return await write(comparisons, then, otherwise)
 
     monkeypatch.setattr(backend.store, "transaction", limited)

@@ -76,7 +76,7 @@ def test_removing_any_rule_causes_a_violation(ablate: Callable[[pytest.MonkeyPat
         except AssertionError:
             return
 
-    pytest.fail("no seed has found it")
+    pytest.fail("no seed found a violation")
 
 
 def test_a_client_that_closes_leaves_nothing_that_others_wait_for() -> None:

@@ -80,14 +80,14 @@ def no_token(patch):
 
 
 def no_owner_check(patch):
-    async def release_whoever_holds_it(hold):
+    async def release_any_holder(hold):
         hold.end()
         store, entry = hold.entry.store, hold.entry
         oldest = in_order(await store.range(prefix=entry.prefix))[:1]
         for key in [entry.key] if entry.wanted.is_shared else [item.key for item in oldest]:
             await store.delete(key)
 
-    patch.setattr(KeyHandle, "release", release_whoever_holds_it)
+    patch.setattr(KeyHandle, "release", release_any_holder)
 
 
 def renewal_after_the_end(patch):

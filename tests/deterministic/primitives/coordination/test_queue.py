@@ -98,7 +98,7 @@ async def test_a_job_costs_three_log_entries_and_wakes_one_waiter() -> None:
 
     waiting = [asyncio.create_task(Queue("mail", on=backend).get()) for _ in range(5)]
     await spin()
-    assert 5 == await backend.entries(), "each stands in line"
+    assert 5 == await backend.entries(), "every worker is queued"
     await queue.put("2")
     await spin()
 

@@ -130,18 +130,18 @@ async def test_events_report_when_refusals_begin_and_end() -> None:
     clock.advance(1)
     limiter.allow("bob")
 
-    told = [await reading, *[await anext(events) for _ in range(3)]]
-    assert [LimitingStarted("ada", 1.0), LimitingEnded("ada", 3), LimitingStarted("ada", 1.0), LimitingEnded("ada", 1)] == told
+    reported = [await reading, *[await anext(events) for _ in range(3)]]
+    assert [LimitingStarted("ada", 1.0), LimitingEnded("ada", 3), LimitingStarted("ada", 1.0), LimitingEnded("ada", 1)] == reported
 
 
 async def test_repeated_waits_emit_one_event() -> None:
     clock = ManualClock()
     limiter = RateLimiter("their-api", rate="1/s", clock=clock)
-    told = []
+    reported = []
 
     async def read() -> None:
         async for event in limiter.events():
-            told.append(event)
+            reported.append(event)
 
     reading = asyncio.create_task(read())
     await spin()
@@ -156,7 +156,7 @@ async def test_repeated_waits_emit_one_event() -> None:
     assert limiter.allow()
     await spin()
 
-    assert [LimitingStarted, LimitingEnded] == [type(event) for event in told]
+    assert [LimitingStarted, LimitingEnded] == [type(event) for event in reported]
     reading.cancel()
 
 

@@ -126,7 +126,7 @@ def test_a_strict_limit_is_never_exceeded_in_long_runs(seed: int) -> None:
 
 def test_a_disconnected_process_continues_with_its_share_and_reports_it() -> None:
     with quiet_cluster(1) as cluster:
-        told: list[object] = []
+        reported: list[object] = []
         allowed: list[bool] = []
         errors: list[QuorateError] = []
         (client, process), (other_client, other_process) = (cluster.client(name) for name in ("p1", "p2"))
@@ -135,7 +135,7 @@ def test_a_disconnected_process_continues_with_its_share_and_reports_it() -> Non
 
         async def listen() -> None:
             async for event in limiter.events():
-                told.append(event)
+                reported.append(event)
 
         async def use(limiter: DistributedRateLimiter, times: int) -> None:
             try:
@@ -162,4 +162,4 @@ def test_a_disconnected_process_continues_with_its_share_and_reports_it() -> Non
 
     assert 2 + 10 + 1 == sum(allowed)
     assert ["no response within 1 s"] == [str(error) for error in errors]
-    assert [LimiterDisconnected("no response within 1 s", 2), LimiterReconnected()] == told
+    assert [LimiterDisconnected("no response within 1 s", 2), LimiterReconnected()] == reported

@@ -61,10 +61,10 @@ def test_the_circuit_breaker_matches_a_model_that_records_every_call(seed):
         fails = rng.random() < rate * 0.8
         last.append(fails)
         call(breaker, ValueError() if fails else None)
-        is_over = fails and len(last) >= minimum and sum(last) / len(last) >= rate
+        exceeds_rate = fails and len(last) >= minimum and sum(last) / len(last) >= rate
 
-        assert ("open" if is_over else "closed") == breaker.state
-        if is_over:
+        assert ("open" if exceeds_rate else "closed") == breaker.state
+        if exceeds_rate:
             breaker.switch("closed")
             last.clear()
 

@@ -126,14 +126,14 @@ def test_a_restarted_node_learns_its_former_incarnation_and_continues_from_it() 
 
 def test_two_nodes_with_one_name_are_both_notified_and_one_yields() -> None:
     first, second = node(name="a", seed=1), node(name="a", seed=2)
-    told = [0, 0]
+    reported = [0, 0]
     for _ in range(10):
         second.on_claim(first.claim)
         first.on_claim(second.claim)
         for place, each in enumerate((first, second)):
-            told[place] += sum(isinstance(event, NameTaken) for event in each.take().events)
+            reported[place] += sum(isinstance(event, NameTaken) for event in each.take().events)
 
-    assert [1, 1] == told
+    assert [1, 1] == reported
     assert first.claim.incarnation < 10, "they have stopped outbidding each other"
     assert max(first.claim, second.claim, key=lambda claim: claim.order).boot == max(first.claim.boot, second.claim.boot)
 

@@ -65,7 +65,7 @@ def test_a_hundred_nodes_detect_a_failure_in_ten_seconds_without_false_positives
     world.advance(10_000)
 
     assert [{"n50"}] * 99 == [set(HUNDRED) - world.view(name) for name in world.running]
-    assert {"n50"} == {told.event.peer.name for told in world.events(PeerDied)}
+    assert {"n50"} == {each.event.peer.name for each in world.events(PeerDied)}
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -80,7 +80,7 @@ def deaths_after_a_stall(make: MakeNode) -> set[str]:
     world = settled(TEN, make=make)
     world.stall("n03", 5_000)
     world.advance(20_000)
-    return {told.event.peer.name for told in world.events(PeerDied)}
+    return {each.event.peer.name for each in world.events(PeerDied)}
 
 
 def test_only_a_refutation_with_a_higher_incarnation_saves_a_paused_node() -> None:
@@ -196,7 +196,7 @@ def test_a_node_rejoins_after_an_undetected_restart() -> None:
 
     assert has_converged(world)
     assert [] == world.events(PeerDied)
-    assert set(TEN) - {"n00"} == {told.event.peer.name for told in world.events(PeerJoined) if told.by == "n00"}
+    assert set(TEN) - {"n00"} == {each.event.peer.name for each in world.events(PeerJoined) if each.by == "n00"}
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -208,7 +208,7 @@ def test_heartbeats_detect_a_failure_without_false_positives(seed: int) -> None:
     world.advance(13_000)
 
     assert [{"n07"}] * 9 == [set(TEN) - world.view(name) for name in world.running]
-    assert {"n07"} == {told.event.peer.name for told in world.events(PeerDied)}
+    assert {"n07"} == {each.event.peer.name for each in world.events(PeerDied)}
 
 
 def after_faults(seed: int) -> GossipWorld:

@@ -159,7 +159,7 @@ def test_tombstones_expire_on_all_replicas_after_a_day() -> None:
     one.collect(TOMBSTONE_TTL_S // 2)
     for cell in cells(one):
         other.merge(cell)
-    assert [TOMBSTONE_TTL_S // 2] * 2 == [cell.age_s for cell in cells(other)], "it goes on from the age that it had"
+    assert [TOMBSTONE_TTL_S // 2] * 2 == [cell.age_s for cell in cells(other)], "the tombstone keeps its age"
     one.put("counters", b"a", None)
 
     one.collect(TOMBSTONE_TTL_S)

@@ -21,7 +21,7 @@ def history(*epochs: int) -> list[Entry]:
 
 
 class SingleNode:
-    """One node. `said` lists its sent messages in order. Messages that wait for the disk are sent by `sync`."""
+    """One node. `outgoing` lists its sent messages in order. Messages that wait for the disk are sent by `sync`."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class SingleNode:
         KRaftWithRules.rules = rules or Rules()
         promise = HardState(epoch, "") if epoch else None
         self.core = KRaftWithRules("n1", members, options, Random(1), incarnation, promise, snapshot, list(entries or []))
-        self.said: list[tuple[NodeId, Message]] = []
+        self.outgoing: list[tuple[NodeId, Message]] = []
         self.held: list[Effects] = []
         self.notes: list[Note] = []
         self.refused: list[RequestRefused] = []
@@ -51,10 +51,10 @@ class SingleNode:
 
     def take(self, *, sync: bool = True) -> list[tuple[NodeId, Message]]:
         """Ends the turn and returns its messages, including those that waited for the disk if `sync` is set."""
-        before = len(self.said)
+        before = len(self.outgoing)
         effects = self.core.take()
         if effects is not None:
-            self.said += [(send.to, send.message) for send in effects.sends]
+            self.outgoing += [(send.to, send.message) for send in effects.sends]
             self.notes += effects.notes
             self.refused += effects.refused
             self.committed += [entry.index for entry in effects.committed]
@@ -66,23 +66,23 @@ class SingleNode:
             held, self.held = self.held, []
             for one in held:
                 self.core.synced(one.serial)
-                self.said += [(send.to, send.message) for send in one.sends_after_sync]
+                self.outgoing += [(send.to, send.message) for send in one.sends_after_sync]
             self.take()
-        return self.said[before:]
+        return self.outgoing[before:]
 
     def hear(self, sender: NodeId, message: Message, *, sync: bool = True) -> list[tuple[NodeId, Message]]:
         self.core.receive(sender, message)
         return self.take(sync=sync)
 
     def tick(self, count: int = 1) -> list[tuple[NodeId, Message]]:
-        before = len(self.said)
+        before = len(self.outgoing)
         for _ in range(count):
             self.core.tick()
             self.take()
-        return self.said[before:]
+        return self.outgoing[before:]
 
     def last(self, kind: type[M]) -> M:
-        return next(message for _, message in reversed(self.said) if isinstance(message, kind))
+        return next(message for _, message in reversed(self.outgoing) if isinstance(message, kind))
 
     def follow(self, leader: NodeId = "n2", epoch: int = 1) -> Fetch:
         """Announces a leader to the node and returns the resulting fetch."""

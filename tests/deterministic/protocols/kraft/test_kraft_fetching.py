@@ -177,13 +177,13 @@ def test_a_follower_whose_disk_stalls_fetches_no_more_than_its_window() -> None:
 def test_an_offered_snapshot_is_requested_unless_it_is_stale() -> None:
     node = SingleNode(epoch=1)
     asked = node.follow()
-    said = node.hear("n2", SnapshotId(1, asked.id, "s", 5, 1))
+    outgoing = node.hear("n2", SnapshotId(1, asked.id, "s", 5, 1))
     node.core.received("n2", Snapshot("s", 5, 1, THREE))
     node.take()
     installed = node.last(Fetch)
     late = node.hear("n2", SnapshotId(1, asked.id, "s", 5, 1))
 
-    assert ("n2", FetchSnapshot(1, "s")) in said
+    assert ("n2", FetchSnapshot(1, "s")) in outgoing
     assert (5, 1, 5) == (installed.offset, installed.last_epoch, installed.durable)
     assert not [message for _, message in late if isinstance(message, FetchSnapshot)]
 
@@ -196,7 +196,7 @@ def test_the_preferred_successor_asks_for_votes_at_once_and_the_others_soon() ->
     other.hear("n2", EndQuorumEpoch(1, ("n3", "n1")))
 
     assert isinstance(preferred.core.state.role, Candidate)
-    assert all(message.hand_over for _, message in preferred.said if isinstance(message, Vote))
+    assert all(message.hand_over for _, message in preferred.outgoing if isinstance(message, Vote))
     assert other.core.leader is None
     assert other.core.elections.timeout < OPTIONS.election_ticks
 
@@ -213,10 +213,10 @@ def test_only_its_leader_can_dismiss_or_fence_a_follower() -> None:
 def test_a_former_leader_fences_followers_that_still_fetch() -> None:
     follower, restarted = SingleNode(epoch=1), SingleNode(epoch=1)
     asked = follower.follow()
-    said = restarted.hear("n3", asked)
+    outgoing = restarted.hear("n3", asked)
     follower.hear("n2", Fenced(1))
 
-    assert [("n3", Fenced(1))] == said
+    assert [("n3", Fenced(1))] == outgoing
     assert follower.core.leader is None
 
 

@@ -22,17 +22,17 @@ def settled() -> SingleNode:
         node.hear(name, fetch(node, 1, 0, 0))
         node.hear(name, fetch(node, 2, 1, 1, round=1))
         node.hear(name, fetch(node, 3, 1, 1, high_watermark=1, round=1))
-    node.said.clear()
+    node.outgoing.clear()
     return node
 
 
 def test_a_leader_announces_its_epoch_until_every_follower_fetches() -> None:
     node = SingleNode().lead()
-    told = [to for to, message in node.said if isinstance(message, BeginQuorumEpoch)]
+    reported = [to for to, message in node.outgoing if isinstance(message, BeginQuorumEpoch)]
     node.hear("n2", fetch(node, 1, 0, 0))
     later = node.tick(OPTIONS.heartbeat_ticks)
 
-    assert ["n2", "n3"] == sorted(told)
+    assert ["n2", "n3"] == sorted(reported)
     assert ["n3"] == [to for to, message in later if isinstance(message, BeginQuorumEpoch)]
 
 
@@ -44,17 +44,17 @@ def test_continuous_reads_do_not_delay_the_epoch_announcement() -> None:
         node.tick()
         node.hear("n2", fetch(node, 4 + turn, 1, 1, high_watermark=1, round=node.last(Fetched).round))
 
-    assert 3 == sum(to == "n3" and isinstance(message, BeginQuorumEpoch) for to, message in node.said)
+    assert 3 == sum(to == "n3" and isinstance(message, BeginQuorumEpoch) for to, message in node.outgoing)
 
 
 def test_a_fetch_without_new_records_is_parked_until_there_are_records() -> None:
     node = settled()
     quiet = node.tick()
     node.core.propose(b"a", TOKEN)
-    said = node.take()
+    outgoing = node.take()
 
     assert [] == quiet
-    assert {"n2", "n3"} == {to for to, _ in said}
+    assert {"n2", "n3"} == {to for to, _ in outgoing}
     assert [b"a"] == [entry.data for entry in unpack(node.last(Fetched).records)]
 
 
@@ -63,16 +63,16 @@ def test_a_parked_fetch_is_answered_when_the_high_watermark_moved() -> None:
     node.core.propose(b"a", TOKEN)
     node.take()
     node.hear("n2", fetch(node, 4, 2, 1, 1, high_watermark=1, round=1))
-    said = node.hear("n3", fetch(node, 4, 2, 1, 2, high_watermark=1, round=1))
+    outgoing = node.hear("n3", fetch(node, 4, 2, 1, 2, high_watermark=1, round=1))
 
-    assert [2, 2] == [message.high_watermark for _, message in said if isinstance(message, Fetched)]
+    assert [2, 2] == [message.high_watermark for _, message in outgoing if isinstance(message, Fetched)]
 
 
 def test_a_parked_fetch_is_answered_with_the_next_round() -> None:
     node = settled()
-    said = node.tick(OPTIONS.heartbeat_ticks)
+    outgoing = node.tick(OPTIONS.heartbeat_ticks)
 
-    assert [("n2", 2), ("n3", 2)] == sorted((to, message.round) for to, message in said if isinstance(message, Fetched))
+    assert [("n2", 2), ("n3", 2)] == sorted((to, message.round) for to, message in outgoing if isinstance(message, Fetched))
 
 
 def test_a_fetch_acknowledges_its_durable_offset_not_its_fetch_offset() -> None:
@@ -104,23 +104,23 @@ def test_an_older_fetch_does_not_replace_a_newer_one() -> None:
     node.core.propose(b"a", TOKEN)
     node.take()
 
-    assert {1} == {message.offset for _, message in node.said if isinstance(message, Fetched)}
+    assert {1} == {message.offset for _, message in node.outgoing if isinstance(message, Fetched)}
 
 
 @fails_without("counts_offset")
 def test_a_diverging_offset_is_not_counted_and_gets_the_divergence_point() -> None:
     node = SingleNode(epoch=3, entries=history(1, 1, 3)).lead()
-    said = node.hear("n2", fetch(node, 1, 4, 2, 4))
+    outgoing = node.hear("n2", fetch(node, 1, 4, 2, 4))
 
     assert [] == node.committed
-    assert [(1, 2)] == [(message.diverging_epoch, message.end_offset) for _, message in said if isinstance(message, Diverging)]
+    assert [(1, 2)] == [(message.diverging_epoch, message.end_offset) for _, message in outgoing if isinstance(message, Diverging)]
 
 
 def test_a_follower_whose_log_is_longer_gets_the_leaders_end_offset() -> None:
     node = SingleNode(epoch=1, entries=history(1)).lead()
-    said = node.hear("n2", fetch(node, 1, 7, 1))
+    outgoing = node.hear("n2", fetch(node, 1, 7, 1))
 
-    assert [(1, 1)] == [(message.diverging_epoch, message.end_offset) for _, message in said if isinstance(message, Diverging)]
+    assert [(1, 1)] == [(message.diverging_epoch, message.end_offset) for _, message in outgoing if isinstance(message, Diverging)]
 
 
 def test_nothing_commits_before_the_start_of_the_leaders_own_epoch() -> None:
@@ -138,11 +138,11 @@ def test_a_fetch_below_the_log_start_gets_the_snapshot_id_once_per_round() -> No
     node = settled()
     node.core.compact(Snapshot("s", 1, 1, THREE))
     node.take()
-    said = node.hear("n2", fetch(node, 4, 0, 0, round=1))
+    outgoing = node.hear("n2", fetch(node, 4, 0, 0, round=1))
     again = node.hear("n2", fetch(node, 5, 0, 0, round=1))
     later = node.tick(OPTIONS.heartbeat_ticks)
 
-    assert [SnapshotId(1, 4, "s", 1, 1)] == [message for _, message in said]
+    assert [SnapshotId(1, 4, "s", 1, 1)] == [message for _, message in outgoing]
     assert [] == again
     assert [SnapshotId(1, 5, "s", 1, 2)] == [message for to, message in later if to == "n2"]
 
@@ -181,10 +181,10 @@ def test_a_leader_without_a_fetching_majority_resigns_and_names_the_most_current
     node.core.propose(b"a", TOKEN)
     node.take()
     node.hear("n3", fetch(node, 4, 2, 1))
-    said = node.tick(OPTIONS.election_ticks)
+    outgoing = node.tick(OPTIONS.election_ticks)
 
     assert node.core.leader is None
-    assert [EndQuorumEpoch(1, ("n3", "n2"))] * 2 == [message for _, message in said if isinstance(message, EndQuorumEpoch)]
+    assert [EndQuorumEpoch(1, ("n3", "n2"))] * 2 == [message for _, message in outgoing if isinstance(message, EndQuorumEpoch)]
 
 
 def test_a_leadership_transfer_waits_for_the_target_to_catch_up_and_drops_the_lease() -> None:
@@ -222,10 +222,10 @@ def test_a_removed_member_learns_only_of_its_removal() -> None:
     node.core.reconfigure(RemoveMember("n3"), 9)
     node.take()
     node.hear("n2", fetch(node, 4, 2, 1))
-    told = node.hear("n3", fetch(node, 4, 2, 1, high_watermark=1))
+    reported = node.hear("n3", fetch(node, 4, 2, 1, high_watermark=1))
     more = node.hear("n3", fetch(node, 5, 2, 1, high_watermark=2))
 
-    assert [("n3", 2, b"")] == [(to, message.high_watermark, message.records) for to, message in told if isinstance(message, Fetched)]
+    assert [("n3", 2, b"")] == [(to, message.high_watermark, message.records) for to, message in reported if isinstance(message, Fetched)]
     assert [] == more
 
 

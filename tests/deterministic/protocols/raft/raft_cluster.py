@@ -223,7 +223,7 @@ class Cluster:
             if leaders and followers:
                 return max(leaders, key=lambda name: self.cores[name].state.term)
             self.tick()
-        raise AssertionError(f"nobody leads: {self.cores}")
+        raise AssertionError(f"there is no leader: {self.cores}")
 
     def token(self) -> int:
         self.tokens += 1

@@ -251,8 +251,8 @@ def test_heartbeats_and_commit_notices_never_promise_more_than_was_acknowledged(
     cluster.put("n1", b"x")
     cluster.tick(20)
 
-    told = [message for _, to, message in cluster.sent if to == "n2" and isinstance(message, Heartbeat | Commit)]
-    assert {1} == {message.commit if isinstance(message, Heartbeat) else message.index for message in told}
+    reported = [message for _, to, message in cluster.sent if to == "n2" and isinstance(message, Heartbeat | Commit)]
+    assert {1} == {message.commit if isinstance(message, Heartbeat) else message.index for message in reported}
 
 
 def test_entries_truncated_in_the_turn_of_their_append_are_never_written() -> None:

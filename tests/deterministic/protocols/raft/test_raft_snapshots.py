@@ -235,7 +235,7 @@ def kill_leader(cluster: Cluster) -> int:
         cluster.tick()
         if any(isinstance(core.state.role, Leader) for core in cluster.cores.values()):
             return ticks
-    raise AssertionError("nobody leads")
+    raise AssertionError("there is no leader")
 
 
 def test_a_dead_leader_is_replaced_soon_after_its_lease() -> None:

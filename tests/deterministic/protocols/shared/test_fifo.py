@@ -52,9 +52,9 @@ def test_a_duplicate_frame_is_delivered_once_whether_early_or_late() -> None:
 def test_a_frame_too_far_ahead_breaks_the_channel_permanently() -> None:
     words = say(channel(), *"abcdefghij")
     end = channel(early_max=8)
-    told = hear(end, [words[8]])
+    reported = hear(end, [words[8]])
 
-    assert [] == told
+    assert [] == reported
     assert end.broken
     assert [] == hear(end, words)
 
@@ -147,16 +147,16 @@ def test_the_channel_recovers_from_any_loss_duplication_and_reordering() -> None
     for seed in range(50):
         rng, now = Random(seed), 0
         ends = [channel(early_max=16), channel(early_max=16)]
-        said: list[list[str]] = [[], []]
+        outgoing: list[list[str]] = [[], []]
         heard: list[list[str]] = [[], []]
         wire: list[tuple[int, Word]] = []
         while any(len(words) < 40 for words in heard):
             now += 1
             assert now < 5_000, (seed, ends)
             for one, end in enumerate(ends):
-                if len(said[one]) < 40 and end.has_room(16, 1_000):
-                    said[one].append(f"{one}/{len(said[one])}")
-                    wire.append((1 - one, say(end, said[one][-1], now=now)[0]))
+                if len(outgoing[one]) < 40 and end.has_room(16, 1_000):
+                    outgoing[one].append(f"{one}/{len(outgoing[one])}")
+                    wire.append((1 - one, say(end, outgoing[one][-1], now=now)[0]))
                 again = [frame.message for frame in end.overdue(now)]
                 wire += [(1 - one, word) for word in again if isinstance(word, Word)]
                 if rng.random() < 0.2:  # as in the engines, an idle end confirms with a ping
@@ -171,4 +171,4 @@ def test_the_channel_recovers_from_any_loss_duplication_and_reordering() -> None
                 ends[to].confirm(word.received, now)
                 heard[to] += hear(ends[to], [word])
 
-        assert said == heard[::-1], seed
+        assert outgoing == heard[::-1], seed

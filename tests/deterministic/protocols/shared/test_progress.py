@@ -117,5 +117,5 @@ def test_a_learner_is_caught_up_after_a_round_shorter_than_an_election_timeout()
 
     assert rounds.done(1800, 1810, 380, 100)
     assert not rounds.done(1800, 1810, 480, 100)
-    assert rounds.done(1810, 1810, 480, 100), "who holds everything needs no round"
+    assert rounds.done(1810, 1810, 480, 100), "an up-to-date follower needs no catch-up round"
     assert REPLICATE == peer().state

@@ -16,7 +16,7 @@ def entry(index: int, term: int = 1) -> Entry:
 def leader(options: ZabOptions = OPTIONS) -> SingleNode:
     node = SingleNode("n3", options=options)
     node.lead()
-    node.said.clear()
+    node.outgoing.clear()
     return node
 
 
@@ -36,7 +36,7 @@ def test_a_proposal_is_sent_before_the_leaders_own_log_is_durable() -> None:
     node = leader()
     propose(node)
 
-    assert ["n1", "n2"] == [to for to, message in node.said if isinstance(message, Proposal)]
+    assert ["n1", "n2"] == [to for to, message in node.outgoing if isinstance(message, Proposal)]
     assert node.held
 
 
@@ -57,7 +57,7 @@ def test_a_quorum_with_the_leaders_own_disk_commits() -> None:
     node.sync()
 
     assert ([], [1]) == (before, node.committed)
-    assert ["n1", "n2"] == [to for to, message in node.said if isinstance(message, Commit)]
+    assert ["n1", "n2"] == [to for to, message in node.outgoing if isinstance(message, Commit)]
 
 
 def test_an_acknowledgement_counts_once_however_often_it_comes() -> None:
@@ -89,7 +89,7 @@ def test_a_window_bounds_the_proposals_in_flight() -> None:
     for token in range(1, 6):
         propose(node, token)
 
-    assert 2 == sum(isinstance(message, Proposal) for to, message in node.said if to == "n1")
+    assert 2 == sum(isinstance(message, Proposal) for to, message in node.outgoing if to == "n1")
 
 
 def test_excess_and_oversized_proposals_are_refused() -> None:
@@ -127,9 +127,9 @@ def test_an_observer_is_informed_of_what_is_committed_and_of_nothing_else() -> N
     node.acked_epoch("n4", 1)
     propose(node, 10)
     node.sync()
-    before = [message.entries.count(b"x") for to, message in node.said if to == "n4" and isinstance(message, Inform)]
+    before = [message.entries.count(b"x") for to, message in node.outgoing if to == "n4" and isinstance(message, Inform)]
     ack(node, "n1", 2)
-    after = [message.entries.count(b"x") for to, message in node.said if to == "n4" and isinstance(message, Inform)]
+    after = [message.entries.count(b"x") for to, message in node.outgoing if to == "n4" and isinstance(message, Inform)]
 
     assert ([0], [0, 1]) == (before, after)
     assert "Proposal" not in node.kinds("n4")
@@ -140,7 +140,7 @@ def test_a_leader_without_a_quorum_steps_down_and_announces_it() -> None:
     node.tick(OPTIONS.election_ticks)
 
     assert isinstance(node.core.state.role, Looking)
-    assert ["n1", "n2"] == [to for to, message in node.said if isinstance(message, Closed)]
+    assert ["n1", "n2"] == [to for to, message in node.outgoing if isinstance(message, Closed)]
 
 
 def test_a_leader_in_contact_with_a_quorum_stays_leader() -> None:

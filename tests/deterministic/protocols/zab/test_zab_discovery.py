@@ -45,7 +45,7 @@ def test_a_late_follower_receives_the_epoch() -> None:
     node.joined("n1")
     node.joined("n2")
 
-    assert ["n1", "n2"] == [to for to, message in node.said if isinstance(message, LeaderInfo)]
+    assert ["n1", "n2"] == [to for to, message in node.outgoing if isinstance(message, LeaderInfo)]
 
 
 def test_a_follower_accepts_durably_and_reports_its_history() -> None:
@@ -158,10 +158,10 @@ def test_a_link_opened_to_an_earlier_incarnation_is_closed() -> None:
 def test_a_late_duplicate_does_not_reopen_a_link() -> None:
     node = SingleNode("n3")
     node.lead()
-    before = len(node.said)
+    before = len(node.outgoing)
     node.hear("n1", FollowerInfo(1, 1, 0, 1, 0))
 
-    assert before == len(node.said)
+    assert before == len(node.outgoing)
 
 
 def test_a_follower_that_connects_before_the_leader_knows_it_won_is_remembered() -> None:

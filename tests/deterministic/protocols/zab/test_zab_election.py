@@ -15,8 +15,8 @@ def ballot(node: SingleNode) -> str:
 def test_a_node_first_votes_for_itself_and_notifies_all_voters() -> None:
     node = SingleNode("n2", accepted=3, current=2, entries=history(1, 2))
 
-    told = [(to, message.leader, message.epoch, message.last_term, message.last_index) for to, message in node.said[:2]]  # type: ignore[attr-defined]
-    assert [("n1", "n2", 2, 2, 2), ("n3", "n2", 2, 2, 2)] == told
+    reported = [(to, message.leader, message.epoch, message.last_term, message.last_index) for to, message in node.outgoing[:2]]  # type: ignore[attr-defined]
+    assert [("n1", "n2", 2, 2, 2), ("n3", "n2", 2, 2, 2)] == reported
 
 
 def test_a_higher_current_epoch_beats_a_longer_history() -> None:
@@ -37,19 +37,19 @@ def test_in_one_epoch_the_later_zxid_wins_and_then_the_number() -> None:
 
 def test_a_better_vote_is_adopted_and_rebroadcast() -> None:
     node = SingleNode(members=FIVE)
-    before = len(node.said)
+    before = len(node.outgoing)
     node.votes("n5")
 
-    told = [(to, message.leader) for to, message in node.said[before:] if isinstance(message, Notification)]
-    assert [("n2", "n5"), ("n3", "n5"), ("n4", "n5"), ("n5", "n5")] == told
+    reported = [(to, message.leader) for to, message in node.outgoing[before:] if isinstance(message, Notification)]
+    assert [("n2", "n5"), ("n3", "n5"), ("n4", "n5"), ("n5", "n5")] == reported
 
 
 def test_a_worse_vote_changes_nothing() -> None:
     node = SingleNode("n4", members=FIVE)
-    before = len(node.said)
+    before = len(node.outgoing)
     node.votes("n2")
 
-    assert ("n4", before) == (ballot(node), len(node.said))
+    assert ("n4", before) == (ballot(node), len(node.outgoing))
 
 
 def test_a_node_enters_a_later_round_with_its_own_vote_and_discards_earlier_votes() -> None:
@@ -65,13 +65,13 @@ def test_a_node_enters_a_later_round_with_its_own_vote_and_discards_earlier_vote
 def test_a_vote_of_an_earlier_round_is_answered_and_not_counted() -> None:
     node = SingleNode(members=FIVE)
     node.votes("n2", round=7)
-    before = len(node.said)
+    before = len(node.outgoing)
     node.votes("n5", round=6)
     role = node.core.state.role
 
     assert isinstance(role, Looking)
     assert "n5" not in role.votes
-    assert [("n5", 7)] == [(to, message.round) for to, message in node.said[before:]]  # type: ignore[attr-defined]
+    assert [("n5", 7)] == [(to, message.round) for to, message in node.outgoing[before:]]  # type: ignore[attr-defined]
 
 
 def test_a_quorum_waits_a_while_for_a_better_vote() -> None:
@@ -175,20 +175,20 @@ def test_a_candidate_without_a_quorum_is_dropped_until_it_has_one() -> None:
 def test_leaders_and_followers_answer_a_looking_node() -> None:
     node = SingleNode("n3")
     node.lead()
-    before = len(node.said)
+    before = len(node.outgoing)
     node.votes("n1", round=9)
 
-    told = [(to, message.state, message.leader) for to, message in node.said[before:] if isinstance(message, Notification)]
-    assert [("n1", LEADING, "n3")] == told
+    reported = [(to, message.state, message.leader) for to, message in node.outgoing[before:] if isinstance(message, Notification)]
+    assert [("n1", LEADING, "n3")] == reported
 
 
 def test_a_nonmember_is_not_answered() -> None:
     node = SingleNode("n3")
     node.lead()
-    before = len(node.said)
+    before = len(node.outgoing)
     node.votes("n9", round=9)
 
-    assert before == len(node.said)
+    assert before == len(node.outgoing)
 
 
 def test_an_active_leader_is_joined_if_it_claims_leadership_and_a_quorum_follows_it() -> None:
@@ -259,13 +259,13 @@ def test_a_learner_does_not_vote_but_follows_the_elected_leader() -> None:
 
 def test_notifications_are_resent_with_backoff() -> None:
     node = SingleNode(members=FIVE)
-    told = []
+    reported = []
     for _ in range(16):
         before = node.count(Notification)
         node.tick()
-        told.append(node.count(Notification) - before)
+        reported.append(node.count(Notification) - before)
 
-    assert [0, 4, 0, 0, 0, 4, 0, 0, 0, 4, 0, 0, 0, 4, 0, 0] == told
+    assert [0, 4, 0, 0, 0, 4, 0, 0, 0, 4, 0, 0, 0, 4, 0, 0] == reported
 
 
 def test_a_leader_that_never_responded_is_not_elected_again_soon() -> None:
@@ -281,9 +281,9 @@ def test_votes_are_sent_to_a_looking_node_that_the_local_configuration_lacks() -
     """The candidate may be a voter by a later configuration, and need our vote."""
     node = SingleNode("n2")
     node.votes("n7", epoch=1)
-    told = [(to, message.leader) for to, message in node.said if isinstance(message, Notification)]
+    reported = [(to, message.leader) for to, message in node.outgoing if isinstance(message, Notification)]
 
-    assert ("n7", "n7") in told
+    assert ("n7", "n7") in reported
 
 
 def test_a_noncandidate_does_not_vote_for_a_shorter_history() -> None:
@@ -302,10 +302,10 @@ def test_a_new_disk_under_an_old_name_can_follow_although_its_incarnations_resta
     replaced = Configuration((Member("n1", 1, "disk"), Member("n2", 2, "disk"), Member("n3", 4, "another")))
     node.core.state.adopt_configurations([Entry(1, 1, 0, Kind.CONFIGURATION, replaced.encode())])
     node.votes("n3", stamp=(1 << COUNTER_BITS) | 1, round=9)
-    told = node.last(Notification)
+    reported = node.last(Notification)
 
-    assert isinstance(told, Notification)
-    assert (1 << COUNTER_BITS) | 1 == told.echo
+    assert isinstance(reported, Notification)
+    assert (1 << COUNTER_BITS) | 1 == reported.echo
     assert "n3" not in node.core.state.last_links
 
 
@@ -317,10 +317,10 @@ def test_a_node_seen_before_it_joined_is_accepted_with_its_new_disk() -> None:
     joined = Configuration((*disks, Member("n3", 4, "another")))
     node.core.state.adopt_configurations([Entry(1, 1, 0, Kind.CONFIGURATION, joined.encode())])
     node.votes("n3", stamp=(1 << COUNTER_BITS) | 1, round=9)
-    told = node.last(Notification)
+    reported = node.last(Notification)
 
-    assert isinstance(told, Notification)
-    assert (1 << COUNTER_BITS) | 1 == told.echo
+    assert isinstance(reported, Notification)
+    assert (1 << COUNTER_BITS) | 1 == reported.echo
 
 
 def test_a_new_disk_can_follow_although_the_lost_disk_never_sent_a_vote() -> None:
@@ -334,10 +334,10 @@ def test_a_new_disk_can_follow_although_the_lost_disk_never_sent_a_vote() -> Non
         node.core.reconfigure(change, index)
         node.take()
         node.hear("n2", node.frame("n2", 1, Ack, index))
-    node.said.clear()
+    node.outgoing.clear()
     node.joined("n3", link=(1 << COUNTER_BITS) | 1)
 
-    assert [(1 << COUNTER_BITS) | 1] == [said.link for to, said in node.said if to == "n3" and isinstance(said, LeaderInfo)]
+    assert [(1 << COUNTER_BITS) | 1] == [outgoing.link for to, outgoing in node.outgoing if to == "n3" and isinstance(outgoing, LeaderInfo)]
 
 
 def test_a_peer_that_receives_nothing_is_answered_once_per_tick() -> None:

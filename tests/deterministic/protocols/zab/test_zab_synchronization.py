@@ -36,12 +36,12 @@ def leading(*terms: int, snapshot: Snapshot | None = None, options: ZabOptions =
 
 def plan(node: SingleNode, term: int, index: int) -> list[str]:
     """Returns the messages that n1 receives if its history ends at the given position."""
-    node.said.clear()
+    node.outgoing.clear()
     node.joined("n1", accepted=8)
     node.acked_epoch("n1", 9, term, term, index)
     return [
         type(one).__name__ + (f" {one.term}/{one.index}" if isinstance(one, Diff | Trunc | Snap) else "")
-        for to, one in node.said
+        for to, one in node.outgoing
         if to == "n1" and not isinstance(one, FollowerInfo) and type(one).__name__ not in ("Ping", "LeaderInfo")
     ]
 

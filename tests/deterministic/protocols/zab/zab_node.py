@@ -46,7 +46,7 @@ def history(*terms: int) -> list[Entry]:
 
 
 class SingleNode:
-    """One node. `said` lists its sent messages in order. Messages that wait for the disk are sent by `sync`."""
+    """One node. `outgoing` lists its sent messages in order. Messages that wait for the disk are sent by `sync`."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class SingleNode:
     ) -> None:
         promise = Epochs(accepted, current) if accepted else None
         self.core = Zab(node, members, options, Random(1), 1, promise, snapshot, list(entries or []))
-        self.said: list[tuple[NodeId, Message]] = []
+        self.outgoing: list[tuple[NodeId, Message]] = []
         self.held: list[Effects] = []
         self.notes: list[Note] = []
         self.refused: list[RequestRefused] = []
@@ -78,7 +78,7 @@ class SingleNode:
     def take(self) -> Effects | None:
         effects = self.core.take()
         if effects is not None:
-            self.said += [(send.to, send.message) for send in effects.sends]
+            self.outgoing += [(send.to, send.message) for send in effects.sends]
             self.held.append(effects)
             self.notes += effects.notes
             self.refused += effects.refused
@@ -91,7 +91,7 @@ class SingleNode:
         while self.held:
             batches, self.held = self.held, []
             for effects in batches:
-                self.said += [(send.to, send.message) for send in effects.sends_after_sync]
+                self.outgoing += [(send.to, send.message) for send in effects.sends_after_sync]
             self.core.synced(batches[-1].serial)
             self.take()
 
@@ -108,13 +108,13 @@ class SingleNode:
             self.sync()
 
     def kinds(self, to: NodeId | None = None) -> list[str]:
-        return [type(message).__name__ for name, message in self.said if to in (None, name)]
+        return [type(message).__name__ for name, message in self.outgoing if to in (None, name)]
 
     def last(self, kind: type[Message]) -> Message:
-        return next(message for _, message in reversed(self.said) if isinstance(message, kind))
+        return next(message for _, message in reversed(self.outgoing) if isinstance(message, kind))
 
     def count(self, kind: type[Message]) -> int:
-        return sum(isinstance(message, kind) for _, message in self.said)
+        return sum(isinstance(message, kind) for _, message in self.outgoing)
 
     # Messages from other nodes
 

@@ -22,8 +22,8 @@ def table() -> list[str]:
 @pytest.mark.parametrize("text", table())
 def test_every_documented_fault_parses(text: str) -> None:
     """Each fault must parse with and without the optional parts in brackets."""
-    for said in (re.sub(r"\[.*?\]", "", text), re.sub(r"[\[\]]", "", text)):
-        check_nodes(parse(" ".join(PLACEHOLDERS.get(word, word) for word in said.split())), NAMES)
+    for output in (re.sub(r"\[.*?\]", "", text), re.sub(r"[\[\]]", "", text)):
+        check_nodes(parse(" ".join(PLACEHOLDERS.get(word, word) for word in output.split())), NAMES)
 
 
 def test_every_fault_is_documented() -> None:

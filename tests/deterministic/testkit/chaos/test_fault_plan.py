@@ -44,7 +44,7 @@ class Fakes:
 
     async def begin(self, fault: Fault, *, ttl_s: float, seed: int) -> Injection:
         if str(fault) in self.impossible:
-            raise Unavailable("nobody leads")
+            raise Unavailable("there is no leader")
         self.done.append(f"begin {fault}")
         if str(fault) in self.uncertain:
             raise Uncertain("it may have been carried out")
@@ -62,7 +62,7 @@ class Fakes:
         self.held.remove(injection.id)
         if self.refused:
             self.refused -= 1
-            raise Unavailable("nobody knows the members now")
+            raise Unavailable("the members are unknown")
         self.done.append(f"end {injection.fault}")
         return injection
 
@@ -176,7 +176,7 @@ def test_a_fault_that_cannot_be_ended_is_reported(fakes: Fakes) -> None:
     fakes.refused = 1_000
     made = carried_out(fakes, plan(("flip-bit n1", 0, 1), ("kill n3", 5, 1)), 6)
 
-    assert ["`flip-bit n1` could not be ended: nobody knows the members now."] == made.troubles
+    assert ["`flip-bit n1` could not be ended: the members are unknown."] == made.troubles
 
 
 def test_faults_that_overlap_in_the_plan_do_not_wait(fakes: Fakes) -> None:
@@ -207,12 +207,12 @@ def test_a_mixed_fault_with_an_ineffective_part_is_recorded(fakes: Fakes) -> Non
 
 def test_scripted_faults_must_be_applicable_and_random_faults_need_not_be(fakes: Fakes) -> None:
     fakes.impossible = {"kill n1"}
-    told = carried_out(fakes, plan(("kill n1", 0, 1)), 2)
+    reported = carried_out(fakes, plan(("kill n1", 0, 1)), 2)
     drawn = carried_out(fakes, plan(("kill n1", 0, 1), drawn=True), 2)
 
-    assert (["`kill n1` could not be injected: nobody leads."], []) == (told.troubles, told.left_out)
-    assert ([], ["`kill n1` could not be injected: nobody leads."]) == (drawn.troubles, drawn.left_out)
-    assert () == told.bands + drawn.bands
+    assert (["`kill n1` could not be injected: there is no leader."], []) == (reported.troubles, reported.left_out)
+    assert ([], ["`kill n1` could not be injected: there is no leader."]) == (drawn.troubles, drawn.left_out)
+    assert () == reported.bands + drawn.bands
 
 
 def test_no_node_counts_as_healthy_while_a_failed_injection_may_have_taken_effect(fakes: Fakes) -> None:

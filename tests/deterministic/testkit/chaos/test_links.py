@@ -16,7 +16,7 @@ class SlowProxy(ProxyClient):
 
     def __init__(self) -> None:
         super().__init__("127.0.0.1:1")
-        self.asking, self.told = asyncio.Event(), asyncio.Event()
+        self.asking, self.reported = asyncio.Event(), asyncio.Event()
         self.living: set[str] = set()
         self.is_gone = False
 
@@ -27,7 +27,7 @@ class SlowProxy(ProxyClient):
 
     async def put(self, id: str, fault: Mapping[str, object], *, ttl_s: float, seed: int) -> Document:
         self.asking.set()
-        await self.told.wait()
+        await self.reported.wait()
         self.living.add(id)
         return {"links": {}}
 
@@ -51,7 +51,7 @@ async def test_a_fault_interrupted_while_starting_is_reverted_and_does_not_start
     await proxy.asking.wait()
     beginning.cancel()
     await asyncio.sleep(0)
-    proxy.told.set()
+    proxy.reported.set()
     with pytest.raises(asyncio.CancelledError):
         await beginning
     assert {"isolate-1"} == proxy.living

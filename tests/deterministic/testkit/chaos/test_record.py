@@ -136,7 +136,7 @@ def test_a_newer_version_is_named() -> None:
 
 
 @pytest.mark.parametrize(
-    ("place", "value", "said"),
+    ("place", "value", "output"),
     [
         (("seed",), "7", "seed: Input should be a valid integer"),
         (("colour",), "red", "colour: unknown field"),
@@ -164,7 +164,7 @@ def test_a_newer_version_is_named() -> None:
         (("checks", 1, "findings"), {}, 'checks.1: the "findings" field must be a list'),
     ],
 )
-def test_an_invalid_record_field_is_reported_with_its_path(place: tuple[str | int, ...], value: object, said: str) -> None:
+def test_an_invalid_record_field_is_reported_with_its_path(place: tuple[str | int, ...], value: object, output: str) -> None:
     document = json.loads(violated().to_json())
     inside = document
     for step in place[:-1]:
@@ -173,7 +173,7 @@ def test_an_invalid_record_field_is_reported_with_its_path(place: tuple[str | in
 
     with pytest.raises(BadRecord) as refused:
         RunRecord.from_json(json.dumps(document), "run.json")
-    assert refused.value.message.startswith(f"run.json: {said}")
+    assert refused.value.message.startswith(f"run.json: {output}")
 
 
 def test_a_file_with_a_thousand_errors_names_the_first_ones_and_counts_the_others() -> None:
@@ -185,6 +185,6 @@ def test_a_file_with_a_thousand_errors_names_the_first_ones_and_counts_the_other
 
 
 def test_the_documentation_names_every_field() -> None:
-    said = set(re.findall(r"`(\w+)`", (ROOT / "docs/reference/chaos-record.md").read_text("utf-8")))
+    output = set(re.findall(r"`(\w+)`", (ROOT / "docs/reference/chaos-record.md").read_text("utf-8")))
 
-    assert set() == {field.name for field in fields(RunRecord)} - {"format", "version"} - said
+    assert set() == {field.name for field in fields(RunRecord)} - {"format", "version"} - output

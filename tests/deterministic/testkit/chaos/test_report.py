@@ -18,12 +18,12 @@ from quorate.testkit.chaos.report import page
 from quorate.testkit.chaos.report.page import render
 from quorate.testkit.checkers.verdict import Validity as CheckAnswer
 from quorate.testkit.checkers.verdict import Verdict
-from tests.support.testkit.chaos.made_records import evil, passed, said, violated
+from tests.support.testkit.chaos.made_records import evil, output, passed, violated
 from tests.support.testkit.checkers.html_checks import EVIL, faint, read
 
 
 def test_a_violation_is_reported_with_its_proof_its_seed_and_the_command_that_replays_it() -> None:
-    text = said(render(violated()))
+    text = output(render(violated()))
 
     assert "✗ VIOLATED An acknowledged write of key hot was lost. n1 did not converge: its digest differs." in text
     assert "Seed 7" in text
@@ -43,7 +43,7 @@ def test_a_node_that_stopped_by_itself_is_shown_with_the_last_lines_of_its_log()
         NodeExit("n2", 4_200.0, "its process ended", "", ("term=7 follower", "AssertionError: <two> leaders")),
         NodeExit("n3", 5_000.0, "its replica stopped: no space", "full-disk n3", ()),
     )
-    text = said(render(replace(violated(), endings=endings)))
+    text = output(render(replace(violated(), endings=endings)))
 
     assert "n2 at 4.2 s: its process ended; no fault explains it term=7 follower AssertionError: <two> leaders" in text
     assert "n3 at 5 s: its replica stopped: no space; explained by full-disk n3" in text
@@ -51,17 +51,17 @@ def test_a_node_that_stopped_by_itself_is_shown_with_the_last_lines_of_its_log()
 
 def test_skipped_faults_are_listed() -> None:
     left_out = (
-        "`kill leader` could not begin: nobody leads.",
+        "`kill leader` could not begin: there is no leader.",
         "`transfer` was planned for 9 s, but earlier faults used up the remaining time.",
     )
-    text = said(render(replace(passed(), left_out=left_out)))
+    text = output(render(replace(passed(), left_out=left_out)))
 
     assert f"2 faults planned but skipped {' '.join(left_out)}" in text
-    assert "planned but skipped" not in said(render(passed()))
+    assert "planned but skipped" not in output(render(passed()))
 
 
 def test_a_pass_lists_its_evidence() -> None:
-    text = said(render(passed()))
+    text = output(render(passed()))
 
     assert "✓ PASSED Linearizable, all nodes converged, and no fault missed." in text
     assert "18,250 operations 17,900 acknowledged 120 failed 230 with unknown outcome 3 faults 12 s total duration" in text
@@ -78,7 +78,7 @@ def test_a_pass_lists_its_evidence() -> None:
 
 @pytest.mark.parametrize("verdict", [RunVerdict.UNKNOWN, RunVerdict.INCONCLUSIVE])
 def test_an_inconclusive_run_is_not_shown_as_a_pass(verdict: RunVerdict) -> None:
-    text = said(render(replace(passed(), verdict=verdict)))
+    text = output(render(replace(passed(), verdict=verdict)))
 
     assert f"? {verdict.value.upper()}" in text
     assert f"{verdict.value.upper()} is not a pass" in text
@@ -125,7 +125,7 @@ def test_a_run_without_data_still_has_a_page() -> None:
         reasons=(),
         counts=record.Counts(0, 0, 0, 0, {}, {}),
     )
-    text = said(render(bare))
+    text = output(render(bare))
 
     assert "? INCONCLUSIVE none" in text
     assert "The final state of the replicas is unknown." in text
@@ -134,7 +134,7 @@ def test_a_run_without_data_still_has_a_page() -> None:
 def test_a_node_without_a_final_status_is_named() -> None:
     ends = {name: replica for name, replica in passed().convergence.items() if name != "n2"}
 
-    assert "No data is available for n2." in said(render(replace(passed(), convergence=ends)))
+    assert "No data is available for n2." in output(render(replace(passed(), convergence=ends)))
 
 
 @pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])
@@ -192,7 +192,7 @@ def test_a_write_failure_is_reported_and_a_record_is_never_overwritten(tmp_path:
 def test_findings_beyond_those_that_are_drawn_are_counted() -> None:
     [check, _] = violated().checks
     many = Verdict("kv", CheckAnswer.INVALID, "no", check.findings * (page.DRAWN_MAX + page.ROWS_MAX + 4))
-    text = said(render(replace(violated(), checks=(many,))))
+    text = output(render(replace(violated(), checks=(many,))))
 
     assert page.DRAWN_MAX == text.count("Timeline of key hot")
     assert page.DRAWN_MAX + page.ROWS_MAX == text.count("Process 1 put 'b'; then process 0 read it;")
@@ -204,11 +204,11 @@ def test_findings_beyond_those_that_are_drawn_are_counted() -> None:
 def test_the_page_says_whether_memory_and_open_files_were_steady_and_by_which_rule() -> None:
     looks = {"n1": lambda second: 70.0 + second / 10, PROXY: lambda second: 90.0, CLIENTS: lambda second: 100.0 + second}
     held = {name: tuple(ResourceSample(1_000.0 * at, size(at), 40) for at in range(300)) for name, size in looks.items()}
-    page = said(render(replace(passed(), held=held, duration_ms=300_000.0)))
-    short = said(render(passed()))
+    page = output(render(replace(passed(), held=held, duration_ms=300_000.0)))
+    short = output(render(passed()))
 
     assert "Resource usage grew: n1 (memory)." in page
     assert "not checked (it accumulates the run record)" in page
     assert RULE in page
     assert "The run was too short to check memory and open files for growth" in short
-    assert "Memory and open files" not in said(render(replace(passed(), held={})))
+    assert "Memory and open files" not in output(render(replace(passed(), held={})))

@@ -14,7 +14,7 @@ from quorate.testkit.chaos.report import bands, curves, lamport, matrix
 from quorate.testkit.chaos.report.page import render
 from quorate.testkit.chaos.report.scale import LEFT, WIDTH, Scale, line_through
 from quorate.testkit.checkers.histories.history import Outcome
-from tests.support.testkit.chaos.made_records import CUT_MS, frames, passed, said, violated
+from tests.support.testkit.chaos.made_records import CUT_MS, frames, output, passed, violated
 
 # -- the axis and its panels
 
@@ -56,7 +56,7 @@ def test_simultaneous_faults_on_one_node_are_stacked() -> None:
 def test_rows_that_do_not_fit_are_counted() -> None:
     many = tuple(f"n{number}" for number in range(bands.ROWS_MAX + 3))
     faults = tuple(FaultBand(name, "pause", f"pause {name}", (name,), (), 0, 10) for name in many)
-    text = said(render(replace(passed(), nodes=many, faults=faults, gaps=(), reachability=(), roles={}, progress={}, convergence={})))
+    text = output(render(replace(passed(), nodes=many, faults=faults, gaps=(), reachability=(), roles={}, progress={}, convergence={})))
 
     assert "3 rows of faults not drawn; the fault table lists all faults." in text
 
@@ -82,7 +82,7 @@ def test_a_long_run_is_drawn_in_longer_intervals_which_keep_every_operation_and_
         sum(getattr(each, name) for each in stretches.all) for name in ("acknowledged", "failed", "unknown")
     )
     assert (3.0, 4.0, None) == (stretches.all[0].p50_ms, stretches.all[0].p99_ms, stretches.all[0].max_ms)
-    assert "logarithmic, worst value per 300 ms" in said(render(long))
+    assert "logarithmic, worst value per 300 ms" in output(render(long))
 
 
 def test_an_interval_without_replies_breaks_the_latency_curve_and_a_single_point_is_visible() -> None:
@@ -136,7 +136,9 @@ def test_changes_that_exceed_the_sliders_positions_are_counted() -> None:
 
     assert len(json.loads(square.moments)["times"]) <= matrix.MOMENTS_MAX
     assert square.missing == count - square.changes > 0
-    assert f"{square.missing:,} changes between the slider's positions not shown." in said(render(replace(passed(), reachability=flapping)))
+    assert f"{square.missing:,} changes between the slider's positions not shown." in output(
+        render(replace(passed(), reachability=flapping))
+    )
 
 
 # -- the diagram of frames
@@ -166,7 +168,7 @@ def test_a_frame_arrives_below_where_it_was_sent_in_the_order_of_events() -> Non
 def test_the_frames_nearest_to_the_violation_are_drawn_and_the_others_counted() -> None:
     many = tuple(FrameTrace("n1>n2", "Heartbeat", 4, at, 5.0 * at, 5.0 * at + 1, "delivered") for at in range(3_000))
     drawn = lamport.lamport(replace(violated(), frames=many))
-    text = said(render(replace(violated(), frames=many)))
+    text = output(render(replace(violated(), frames=many)))
 
     assert drawn is not None
     assert lamport.FRAMES_MAX == drawn.drawn
@@ -207,7 +209,7 @@ def test_a_call_that_precedes_the_frames_is_drawn_only_if_it_never_returned() ->
 
 
 def test_without_frames_there_is_no_diagram() -> None:
-    assert "Messages between nodes" not in said(render(passed()))
+    assert "Messages between nodes" not in output(render(passed()))
 
 
 def test_the_curve_of_a_process_that_was_down_is_interrupted() -> None:

@@ -31,7 +31,7 @@ def fresh(age: int) -> float:
 
 
 @pytest.mark.parametrize(
-    ("memory_mib", "said"),
+    ("memory_mib", "output"),
     [
         (lambda age: 70.0, STEADY),
         (fresh, STEADY),
@@ -42,8 +42,8 @@ def fresh(age: int) -> float:
     ],
     ids=["the same", "a warm-up", "snapshots", "as it once was", "a slow leak", "a leak behind snapshots"],
 )
-def test_the_memory_of_one_process_is_classified_as_steady_or_growing(memory_mib: Callable[[int], float], said: str) -> None:
-    assert said == growth_summary({"n1": series(memory_mib)})
+def test_the_memory_of_one_process_is_classified_as_steady_or_growing(memory_mib: Callable[[int], float], output: str) -> None:
+    assert output == growth_summary({"n1": series(memory_mib)})
 
 
 @pytest.mark.parametrize("lives", [(300, 300), (40, 200, 25, 90, 245), (245, 90, 200, 40, 25)])

@@ -20,9 +20,14 @@ def line(event: str, at_s: float, group: str = "default") -> str:
 
 def test_a_nodes_log_shows_when_it_restored_a_received_snapshot(tmp_path: Path) -> None:
     """Local snapshots, other groups and events before the run do not count. The last line may be truncated."""
-    told = [line("snapshot restored", -5), line("snapshot taken", 1), line("snapshot restored", 2, "users"), line("snapshot restored", 9.5)]
+    reported = [
+        line("snapshot restored", -5),
+        line("snapshot taken", 1),
+        line("snapshot restored", 2, "users"),
+        line("snapshot restored", 9.5),
+    ]
     log = tmp_path / "node.log"
-    log.write_text("".join(told) + "Traceback: snapshot restored\n" + line("snapshot restored", 12)[:40])
+    log.write_text("".join(reported) + "Traceback: snapshot restored\n" + line("snapshot restored", 12)[:40])
 
     assert [9_500.0] == restored_ms(log, BEGAN)
     assert [] == restored_ms(tmp_path / "none.log", BEGAN)

@@ -31,19 +31,19 @@ def test_a_correct_run_passes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "output"),
     [
         ({"left_out": 2, "planned": 9}, "Skipped 2 of 9 planned faults. The run record lists them with the reasons."),
         ({"growth": "Resource usage grew: n1 (memory)."}, "Resource usage grew: n1 (memory)."),
     ],
     ids=["planned and not done", "growth"],
 )
-def test_notes_accompany_every_verdict_without_changing_it(change: dict[str, Any], said: str) -> None:
+def test_notes_accompany_every_verdict_without_changing_it(change: dict[str, Any], output: str) -> None:
     for evidence in (SOUND, replace(SOUND, checks=()), replace(SOUND, checks=(INVALID,))):
         verdict, reasons = judge(replace(evidence, **change))
 
         assert judge(evidence) == (verdict, reasons[:-1])
-        assert said == reasons[-1]
+        assert output == reasons[-1]
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,11 @@ def test_notes_accompany_every_verdict_without_changing_it(change: dict[str, Any
             V,
             "n2 stopped unexpectedly at 12.3 s, and no fault explains it: its process ended. Last log line: AssertionError: two leaders",
         ),
-        ({"converged": {}, "unconverged": "after 30 s nobody led"}, V, "The cluster did not converge: after 30 s nobody led."),
+        (
+            {"converged": {}, "unconverged": "there was no leader after 30 s"},
+            V,
+            "The cluster did not converge: there was no leader after 30 s.",
+        ),
         (
             {"stalls": ((2_000.0, 14_500.0),)},
             V,

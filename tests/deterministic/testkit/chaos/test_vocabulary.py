@@ -115,9 +115,9 @@ def test_every_verb_has_a_valid_example_that_round_trips(verb: str) -> None:
 
 @pytest.mark.parametrize("fault", [fault for verb in VERBS.values() if isinstance(fault := parse(verb.example), LinkFault)], ids=str)
 def test_the_proxy_accepts_every_link_fault(fault: LinkFault) -> None:
-    said = TransactionPayload.model_validate({"id": "x", "ttl_s": 1, "faults": [fault.payload()]})
+    output = TransactionPayload.model_validate({"id": "x", "ttl_s": 1, "faults": [fault.payload()]})
 
-    assert (said.faults[0].links is None) != (said.faults[0].shape is None)
+    assert (output.faults[0].links is None) != (output.faults[0].shape is None)
 
 
 def test_a_mix_is_one_fault_for_the_proxy() -> None:

@@ -63,15 +63,15 @@ def translated(asked: Asked) -> tuple[Operation, Callable[[bytes], object]]:
         case "delete_range", (start, end, limit):
             return commands.delete_range(start.encode(), end.encode(), limit=limit), lambda data: encode_delete_result(decode_delete(data))
         case "txn", (comparisons, then, otherwise):
-            told = commands.transaction(
+            reported = commands.transaction(
                 [_comparison(each) for each in comparisons], [_nested(*each) for each in then], [_nested(*each) for each in otherwise]
             )
-            return told, lambda data: encode_txn_result(decode_transaction(data))
+            return reported, lambda data: encode_txn_result(decode_transaction(data))
     raise AssertionError(asked)
 
 
-def _comparison(told: tuple[Any, ...]) -> commands.Comparison:
-    target, *keys, relation, operand = told
+def _comparison(reported: tuple[Any, ...]) -> commands.Comparison:
+    target, *keys, relation, operand = reported
     targets = {words: number for number, words in TARGETS.items()}
     relations = {words: number for number, words in RELATIONS.items()}
     compare = commands.compare if len(keys) == 1 else commands.compare_range

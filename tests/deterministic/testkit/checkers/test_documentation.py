@@ -47,10 +47,10 @@ class Shell:
         raise AssertionError(f"the page may not use {command!r}: this test does not know how to run it")
 
     def _said(self, act: Callable[[], int]) -> str:
-        said = io.StringIO()
-        with chdir(self.folder), redirect_stdout(said), redirect_stderr(said):
+        output = io.StringIO()
+        with chdir(self.folder), redirect_stdout(output), redirect_stderr(output):
             self.code = act()
-        return "".join(f"{line.rstrip()}\n" for line in said.getvalue().splitlines())
+        return "".join(f"{line.rstrip()}\n" for line in output.getvalue().splitlines())
 
 
 def ran(body: str, shell: Shell) -> str:

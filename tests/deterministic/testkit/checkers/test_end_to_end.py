@@ -37,7 +37,7 @@ class IgnoresClientResults(InvariantChecker):
     def applied(self, node: Node, entry: Entry, result: bytes) -> None: ...
 
 
-def judged(model: str, seed: int, without: str | None = None) -> Verdict:
+def verdict_of(model: str, seed: int, without: str | None = None) -> Verdict:
     recording = SimulationRecorder()
     row = ROWS[without] if without else None
     campaign = Campaign(
@@ -57,7 +57,7 @@ def judged(model: str, seed: int, without: str | None = None) -> Verdict:
 @pytest.mark.parametrize("model", APPLICATIONS)
 @pytest.mark.parametrize("seed", first_in_gate(range(6), 2))
 def test_a_correct_cluster_gives_a_history_that_is_accepted(model: str, seed: int) -> None:
-    assert Validity.VALID is judged(model, seed).answer
+    assert Validity.VALID is verdict_of(model, seed).answer
 
 
 @pytest.mark.parametrize(
@@ -71,4 +71,4 @@ def test_a_correct_cluster_gives_a_history_that_is_accepted(model: str, seed: in
     ],
 )
 def test_a_broken_cluster_gives_a_history_that_is_rejected(model: str, without: str) -> None:
-    assert any(judged(model, seed, without).answer is Validity.INVALID for seed in range(80))
+    assert any(verdict_of(model, seed, without).answer is Validity.INVALID for seed in range(80))

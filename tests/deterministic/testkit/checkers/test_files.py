@@ -26,7 +26,7 @@ def written(folder: Path, text: str | bytes) -> Path:
     return path
 
 
-def told(operation: Operation) -> tuple[object, ...]:
+def reported(operation: Operation) -> tuple[object, ...]:
     return operation.process, operation.function, operation.key, operation.argument, operation.result, operation.outcome.value
 
 
@@ -191,7 +191,7 @@ def test_a_jepsen_history_with_a_timeout_a_nemesis_and_an_open_write_is_read() -
     ]
     history = read(FIXTURES / "cas-register.edn")
 
-    assert expected == [told(operation) for operation in history.operations]
+    assert expected == [reported(operation) for operation in history.operations]
     read_by_4 = history.operations[4]
     assert (8, 9, 10, 11) == (read_by_4.called, read_by_4.returned, read_by_4.line, read_by_4.returned_line)
     assert Validity.VALID is check(history, "cas").answer
@@ -201,7 +201,7 @@ def test_a_jepsen_vector_of_independent_keys_is_read() -> None:
     history = read(FIXTURES / "independent-stale.edn")
 
     expected = [(0, "write", 7, 1, None, "ok"), (1, "write", 8, 5, None, "ok"), (0, "cas", 7, (1, 2), True, "ok")]
-    assert expected == [told(operation) for operation in history.operations[:3]]
+    assert expected == [reported(operation) for operation in history.operations[:3]]
     verdict = check(history, "cas")
     assert (Validity.INVALID, 7) == (verdict.answer, verdict.findings[0].key)
     assert "process 1 read 1 (line 9) on key 7,\nbut 2 was written after 1" in verdict.findings[0].why
@@ -211,15 +211,15 @@ def test_a_jepsen_list_append_history_is_read() -> None:
     asked = (("r", 3, None), ("append", 4, 1))
     history = read(FIXTURES / "list-append.edn")
 
-    assert (1, "txn", None, asked, (("r", 3, (1,)), ("append", 4, 1)), "ok") == told(history.operations[1])
-    assert (0, "txn", None, (("append", 3, 2),), None, "info") == told(history.operations[2])
+    assert (1, "txn", None, asked, (("r", 3, (1,)), ("append", 4, 1)), "ok") == reported(history.operations[1])
+    assert (0, "txn", None, (("append", 3, 2),), None, "info") == reported(history.operations[2])
 
 
 def test_the_older_jepsen_log_format_is_read() -> None:
     history = read(FIXTURES / "etcd.log")
 
     expected = [(1, "cas", None, (2, 3), None, "info"), (4, "cas", None, (1, 2), None, "fail"), (2, "read", None, None, None, "fail")]
-    assert expected == [told(operation) for operation in history.operations[2:5]]
+    assert expected == [reported(operation) for operation in history.operations[2:5]]
     verdict = check(history, "cas")
     assert Validity.INVALID is verdict.answer
     assert "the object is 3, which rules out the next operation: process 0 read 2 (line 15)." in verdict.findings[0].why

@@ -1,4 +1,4 @@
-"""The service's own state machine in the simulator of the cores: its clients' histories, judged by the model of the service.
+"""The service's own state machine in the simulator of the cores: its clients' histories, checked by the model of the service.
 
 The engine's worlds fail in every way that the simulator knows; the machine is the one that production runs.
 """
@@ -31,7 +31,7 @@ from tests.support.testkit.simulation_recorder import SimulationRecorder
 SEEDS = 12
 EVENTS = 4_000
 KEYS = ("a", "b", "c")
-TOLD: dict[str, Callable[[bytes], object]] = {
+DECODERS: dict[str, Callable[[bytes], object]] = {
     "put": lambda payload: decode_put(payload).revision,
     "get": lambda payload: encode_item(decode_get(payload).item),
     "delete": lambda payload: encode_delete_result(decode_delete(payload)),
@@ -94,10 +94,10 @@ class KeyValues:
         return Call("get", key, None, commands.encode(commands.get(key.encode())), writes=False)
 
     def result(self, call: Call, payload: bytes) -> object:
-        return TOLD[call.function](payload)
+        return DECODERS[call.function](payload)
 
 
-def judged(seed: int, application: KeyValues) -> Verdict:
+def verdict_of(seed: int, application: KeyValues) -> Verdict:
     recording = SimulationRecorder()
     result = Campaign(RAFT, seed, application=application, observer=recording).run(EVENTS, liveness=False)
     assert result.violation is None, result.violation
@@ -106,7 +106,7 @@ def judged(seed: int, application: KeyValues) -> Verdict:
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_the_service_on_a_correct_engine_gives_histories_that_are_accepted(seed: int) -> None:
-    assert Validity.VALID is judged(seed, KeyValues()).answer
+    assert Validity.VALID is verdict_of(seed, KeyValues()).answer
 
 
 class ServesStaleReads(Service):
@@ -145,4 +145,4 @@ class SwapsWithoutComparing(Service):
 @pytest.mark.parametrize("machine", [ServesStaleReads, SwapsWithoutComparing])
 def test_a_service_that_lacks_a_safeguard_gives_histories_that_are_refused(machine: type[Service]) -> None:
     """The engine is correct and the nodes agree, so only the client history reveals the bug."""
-    assert Validity.INVALID in [judged(seed, KeyValues(machine)).answer for seed in range(4)]
+    assert Validity.INVALID in [verdict_of(seed, KeyValues(machine)).answer for seed in range(4)]

@@ -81,8 +81,8 @@ ANOMALIES: dict[str, tuple[Operation, ...]] = {
     "a swap applied twice": (did(1, "cas", "x", (None, "a"), (True, 3)), did(2, "get", "x", None, ("a", 3, 2))),
     "a range that misses a key": (PUT_1, did(1, "put", "y", "2"), did(2, "range", None, ("x", "z", 0), ((("y", "2"),), None, None))),
     "a range that misses the last key": (PUT_1, did(1, "put", "xy", "2"), did(2, "prefix", None, ("x", 0), ((("x", "1"),), 1, None))),
-    "a range in disorder": (PUT_1, did(1, "put", "y", "2"), did(2, "range", None, ("x", "z", 0), ((("y", "2"), ("x", "1")), 2, None))),
-    "a limit that is not kept": (PUT_1, did(1, "put", "y", "2"), did(2, "range", None, ("x", "z", 1), ((("x", "1"), ("y", "2")), 2, None))),
+    "an unsorted range": (PUT_1, did(1, "put", "y", "2"), did(2, "range", None, ("x", "z", 0), ((("y", "2"), ("x", "1")), 2, None))),
+    "an exceeded limit": (PUT_1, did(1, "put", "y", "2"), did(2, "range", None, ("x", "z", 1), ((("x", "1"), ("y", "2")), 2, None))),
     "a wrong total": (PUT_1, did(2, "range", None, ("x", "z", 1), ((("x", "1"),), 2, None))),
     "a key outside of the range": (PUT_1, did(2, "range", None, ("y", "", 0), ((("x", "1"),), 1, None))),
     "half a transaction, by gets": (BOTH, did(3, "get", "x", None, "1"), did(3, "get", "y", None, None)),
@@ -102,7 +102,7 @@ ANOMALIES: dict[str, tuple[Operation, ...]] = {
         PUT_1, did(2, "txn", None, ((("version", "w", "y", "=", 0),), (), ()), (True, (), None))),
     "a value comparison that holds for an empty range": (
         did(2, "txn", None, ((("value", "w", "y", "!=", "1"),), (), ()), (True, (), None)),),
-    "a range deleted by halves": (PUT_1, did(1, "put", "y", "2"), did(2, "delete_range", None, ("x", "z", 0), (1, None))),
+    "a partly deleted range": (PUT_1, did(1, "put", "y", "2"), did(2, "delete_range", None, ("x", "z", 0), (1, None))),
     "a revision given twice": (did(1, "put", "x", "1", 5), did(2, "put", "y", "1", 5)),
     "a revision given twice, once in a transaction that deletes too": (
         did(1, "txn", None, ((), (("put", "x", "1"), ("delete", "z")), ()), (True, (5, None), 5)), did(2, "put", "y", "1", 5)),
@@ -184,23 +184,23 @@ def seen(key: str, revision: int, version: int = 1) -> Operation:
 
 
 LEARNT_LATE: dict[str, tuple[tuple[Operation, ...], tuple[Operation, ...]]] = {
-    "it is below what was told after it": ((UNTOLD_X, LISTED_AT_5, seen("x", 5)), (UNTOLD_X, LISTED_AT_5, seen("x", 6))),
-    "room is left for the writes between": (
+    "an unknown revision is below a later one": ((UNTOLD_X, LISTED_AT_5, seen("x", 5)), (UNTOLD_X, LISTED_AT_5, seen("x", 6))),
+    "revisions are left for intervening writes": (
         (UNTOLD_X, UNTOLD_Y, LISTED_AT_5, seen("x", 4), BOTH_READ), (UNTOLD_X, UNTOLD_Y, LISTED_AT_5, seen("x", 5), BOTH_READ)),
-    "what came after it is above it": (
+    "a later write has a higher revision": (
         (UNTOLD_X, UNTOLD_Y, seen("x", 4), seen("y", 5), BOTH_READ), (UNTOLD_X, UNTOLD_Y, seen("x", 4), seen("y", 3), BOTH_READ)),
-    "what came before it is below it": (
+    "an earlier write has a lower revision": (
         (UNTOLD_X, UNTOLD_Y, seen("y", 4), seen("x", 3), BOTH_READ), (UNTOLD_X, UNTOLD_Y, seen("y", 4), seen("x", 4), BOTH_READ)),
-    "the next write takes a higher one": (
+    "the next write gets a higher revision": (
         (UNTOLD_X, UNTOLD_Y, seen("x", 4), did(1, "put", "y", "1", 6), BOTH_READ),
         (UNTOLD_X, UNTOLD_Y, seen("x", 4), did(1, "put", "y", "1", 5), BOTH_READ)),
-    "with nothing to spare it is known": (
+    "only one revision is possible": (
         (UNTOLD_X, did(1, "put", "y", "1", 2), BOTH_READ, did(2, "cas_revision", "x", (1, "2"), True)),
         (UNTOLD_X, did(1, "put", "y", "1", 2), BOTH_READ, did(2, "cas_revision", "x", (1, "2"), False))),
-    "the keys of one transaction share theirs": ((TOGETHER, seen("x", 4), seen("y", 4)), (TOGETHER, seen("x", 4), seen("y", 5))),
-    "a swap that succeeded tells it": ((TOGETHER, SWAPPED, seen("y", 4)), (TOGETHER, SWAPPED, seen("y", 5))),
-    "a comparison that was equal tells it": ((TOGETHER, EQUAL, seen("y", 4)), (TOGETHER, EQUAL, seen("y", 5))),
-    "a transaction reads its own": ((ITSELF, seen("y", 7)), (ITSELF, seen("y", 8))),
+    "the keys of a transaction share a revision": ((TOGETHER, seen("x", 4), seen("y", 4)), (TOGETHER, seen("x", 4), seen("y", 5))),
+    "a successful swap reveals the revision": ((TOGETHER, SWAPPED, seen("y", 4)), (TOGETHER, SWAPPED, seen("y", 5))),
+    "an equal comparison reveals the revision": ((TOGETHER, EQUAL, seen("y", 4)), (TOGETHER, EQUAL, seen("y", 5))),
+    "a transaction reads its own revision": ((ITSELF, seen("y", 7)), (ITSELF, seen("y", 8))),
 }  # fmt: skip
 """Histories that the service may and may not produce."""
 

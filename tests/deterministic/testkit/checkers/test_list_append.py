@@ -176,8 +176,8 @@ def test_real_time_edges_do_not_add_to_the_length_of_a_cycle() -> None:
     (finding,) = check(stale).findings
 
     assert "G-single" == finding.name
-    lone = History((txn(0, "ax1", 0, 1), *between, txn(2, "ry", 10, 20), txn(4, "rx", 12, 22)))
-    (finding,) = check(lone).findings
+    single = History((txn(0, "ax1", 0, 1), *between, txn(2, "ry", 10, 20), txn(4, "rx", 12, 22)))
+    (finding,) = check(single).findings
     assert ("G-single-realtime", 2) == (finding.name, len(finding.cycle))
 
 

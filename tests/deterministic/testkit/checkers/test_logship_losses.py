@@ -34,7 +34,7 @@ def in_mode(mode: str) -> Engine:
     return replace(LOGSHIP, options=lambda settings: replace(options(settings), semisync=MODES[mode]))
 
 
-def judged(model: str, mode: str, seed: int, omitted: frozenset[int] = frozenset()) -> tuple[Verdict, LogshipChecker, set[str]]:
+def verdict_of(model: str, mode: str, seed: int, omitted: frozenset[int] = frozenset()) -> tuple[Verdict, LogshipChecker, set[str]]:
     """Returns the verdict on the client history, the verdict on the nodes' logs, and the injected faults."""
     recording: SimulationRecorder = SimulationRecorder()
     observer: Observer = recording
@@ -49,7 +49,7 @@ def judged(model: str, mode: str, seed: int, omitted: frozenset[int] = frozenset
 @pytest.mark.parametrize("model", APPLICATIONS)
 @pytest.mark.parametrize("mode", MODES)
 def test_acknowledged_writes_are_lost_and_the_history_checkers_detect_it(model: str, mode: str) -> None:
-    verdict, checker, faults = judged(model, mode, 0)
+    verdict, checker, faults = verdict_of(model, mode, 0)
 
     assert MANUAL_PROMOTION in faults
     assert checker.lost
@@ -60,7 +60,7 @@ def test_acknowledged_writes_are_lost_and_the_history_checkers_detect_it(model: 
 @pytest.mark.parametrize("mode", MODES)
 def test_the_same_run_without_a_manual_promotion_loses_nothing(model: str, mode: str) -> None:
     """All other faults of the run still occur."""
-    verdict, checker, faults = judged(model, mode, 0, NOBODY_PROMOTES)
+    verdict, checker, faults = verdict_of(model, mode, 0, NOBODY_PROMOTES)
 
     assert faults
     assert MANUAL_PROMOTION not in faults

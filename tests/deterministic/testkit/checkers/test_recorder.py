@@ -44,7 +44,7 @@ def run(recorder: Recorder) -> None:
     one.ok((b"\xff", 7, 1))
 
 
-def told(history: History) -> list[tuple[object, ...]]:
+def reported(history: History) -> list[tuple[object, ...]]:
     return [(each.process, each.function, each.argument, each.result, each.outcome.value) for each in history.operations]
 
 
@@ -63,7 +63,7 @@ def test_the_file_and_the_in_memory_history_are_equal(tmp_path: Path) -> None:
     in_memory = Recorder(now_ns=Clock(), model="kv", seed=7, facts={"initial": ((b"a", b"1"),)})
     run(in_memory)
 
-    assert EXPECTED == told(on_disk.history()) == told(in_memory.history())
+    assert EXPECTED == reported(on_disk.history()) == reported(in_memory.history())
     assert {"model": "kv", "seed": 7, "initial": (("a", "1"),)} == in_memory.history().facts
     assert {**in_memory.history().facts, "format": "json"} == on_disk.history().facts
     times = [(each.called, each.returned, each.called_ns, each.returned_ns) for each in in_memory.history().operations]

@@ -164,6 +164,6 @@ def test_axis_marks_are_round_few_and_within_the_axis(low: float, high: float) -
 
 
 def test_element_content_is_escaped() -> None:
-    said = svg.element("text", "</text><script>", x=1.25, class_='"><b', data_operation=None)
+    output = svg.element("text", "</text><script>", x=1.25, class_='"><b', data_operation=None)
 
-    assert '<text x="1.2" class="&#34;&gt;&lt;b">&lt;/text&gt;&lt;script&gt;</text>' == said
+    assert '<text x="1.2" class="&#34;&gt;&lt;b">&lt;/text&gt;&lt;script&gt;</text>' == output

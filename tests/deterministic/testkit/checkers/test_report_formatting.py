@@ -10,7 +10,7 @@ from tests.support.testkit.checkers.made import history, operation, transactions
 
 
 @pytest.mark.parametrize(
-    ("thing", "said"),
+    ("thing", "output"),
     [
         (None, "nil"),
         (True, "true"),
@@ -30,12 +30,12 @@ from tests.support.testkit.checkers.made import history, operation, transactions
         ("\ud800", '"\\ud800"'),
     ],
 )
-def test_a_value_is_formatted_unambiguously_and_without_control_characters(thing: object, said: str) -> None:
-    assert said == formatting.value(thing)
+def test_a_value_is_formatted_unambiguously_and_without_control_characters(thing: object, output: str) -> None:
+    assert output == formatting.value(thing)
 
 
 @pytest.mark.parametrize(
-    ("each", "said"),
+    ("each", "output"),
     [
         (operation(0, "write", 3, called=0, returned=1), "write 3"),
         (operation(0, "write", 3, called=0, returned=None), "write 3 ?"),
@@ -49,12 +49,12 @@ def test_a_value_is_formatted_unambiguously_and_without_control_characters(thing
         (operation(0, "txn", (("r", "x", None), ("append", "y", 1)), called=0, returned=None), "read x · append y 1 ?"),
     ],
 )
-def test_an_operation_shows_its_request_and_result(each: Operation, said: str) -> None:
-    assert said == formatting.operation(each)
+def test_an_operation_shows_its_request_and_result(each: Operation, output: str) -> None:
+    assert output == formatting.operation(each)
 
 
 @pytest.mark.parametrize(
-    ("function", "argument", "result", "said"),
+    ("function", "argument", "result", "output"),
     [
         ("put", "v", 17, "put v → rev 17"),
         ("put", "v", None, "put v"),
@@ -87,9 +87,9 @@ def test_an_operation_shows_its_request_and_result(each: Operation, said: str) -
     ],
 )
 def test_key_value_operations_are_formatted_more_briefly_than_their_tuples(
-    function: str, argument: object, result: object, said: str
+    function: str, argument: object, result: object, output: str
 ) -> None:
-    assert said == formatting.operation(operation(0, function, argument, result, called=0, returned=1))
+    assert output == formatting.operation(operation(0, function, argument, result, called=0, returned=1))
 
 
 def test_the_key_is_named_where_it_is_not_clear() -> None:
@@ -100,11 +100,11 @@ def test_the_key_is_named_where_it_is_not_clear() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "columns", "said"), [("abcdefghi", 9, "abcdefghi"), ("abcdefghij", 9, "abcde…hij"), ("漢字漢字漢字", 7, "漢字…字")]
+    ("text", "columns", "output"), [("abcdefghi", 9, "abcdefghi"), ("abcdefghij", 9, "abcde…hij"), ("漢字漢字漢字", 7, "漢字…字")]
 )
-def test_long_text_is_elided_in_the_middle_to_fit_its_width(text: str, columns: int, said: str) -> None:
-    assert said == formatting.shorten(text, columns)
-    assert formatting.display_width(said) <= columns
+def test_long_text_is_elided_in_the_middle_to_fit_its_width(text: str, columns: int, output: str) -> None:
+    assert output == formatting.shorten(text, columns)
+    assert formatting.display_width(output) <= columns
 
 
 def test_transactions_are_numbered_by_their_position_in_the_history() -> None:
@@ -116,8 +116,8 @@ def test_findings_that_the_checker_omitted_are_counted() -> None:
 
     assert "" == formatting.left_out(Finding("G1a", "why"))
     assert "1,200 more of this kind not shown." == formatting.left_out(Finding("G1a", "why", omitted=1200))
-    said = formatting.left_out(Finding("not linearizable", "why", "x", (each,), stuck=(0,), omitted=1))
-    assert "1 other operation on key x not shown; the violation does not depend on them." == said
+    output = formatting.left_out(Finding("not linearizable", "why", "x", (each,), stuck=(0,), omitted=1))
+    assert "1 other operation on key x not shown; the violation does not depend on them." == output
 
 
 def test_a_sentence_begins_with_a_capital_letter_and_names_stay_as_they_are() -> None:

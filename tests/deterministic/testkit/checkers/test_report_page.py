@@ -37,44 +37,44 @@ def valid(count: int = 3) -> tuple[History, Verdict]:
 
 def test_a_failing_key_is_described_drawn_and_listed() -> None:
     text = made(*stale_read())
-    said = words(text)
+    output = words(text)
 
-    assert "✗ INVALID" in said
-    assert "Process 1 reads 1 although the write of 2 had finished before it was called." in said
-    assert "quorate verify made.jsonl --model register" in said
-    assert "process 1" in said
-    assert "read → 1" in said
+    assert "✗ INVALID" in output
+    assert "Process 1 reads 1 although the write of 2 had finished before it was called." in output
+    assert "quorate verify made.jsonl --model register" in output
+    assert "process 1" in output
+    assert "read → 1" in output
     assert 4 == text.count('class="point"')
     assert 3 == text.count('class="cross"') + text.count('class="operation stuck"') - 3
-    assert "x 2; no legal next step" in said
+    assert "x 2; no legal next step" in output
 
 
 def test_a_cycle_is_drawn_and_has_a_sentence_for_each_dependency() -> None:
     text = made(*write_skew(5))
-    said = words(text)
+    output = words(text)
 
     assert 5 == text.count('class="dependency"')
     for number in range(1, 6):
-        assert f"T{number} → T{number % 5 + 1} rw" in re.sub(r"\s+", " ", said)
-        assert f"T{number} read key {number - 1} without the value" in said
+        assert f"T{number} → T{number % 5 + 1} rw" in re.sub(r"\s+", " ", output)
+        assert f"T{number} read key {number - 1} without the value" in output
 
 
 def test_a_valid_history_says_what_was_checked() -> None:
-    said = words(made(*valid(1234)))
+    output = words(made(*valid(1234)))
 
-    assert "✓ VALID" in said
-    assert "1,234 operations" in said
-    assert "1,234 with outcome ok" in said
+    assert "✓ VALID" in output
+    assert "1,234 operations" in output
+    assert "1,234 with outcome ok" in output
 
 
 def test_an_unknown_verdict_is_not_shown_as_a_pass() -> None:
     recorded, _ = valid()
     reason = "Not decided for keys x and y (time: 60 s)"
 
-    said = words(made(recorded, Verdict("register", Validity.UNKNOWN, reason)))
-    assert "? UNKNOWN" in said
-    assert reason in said
-    assert "UNKNOWN is not a pass" in said
+    output = words(made(recorded, Verdict("register", Validity.UNKNOWN, reason)))
+    assert "? UNKNOWN" in output
+    assert reason in output
+    assert "UNKNOWN is not a pass" in output
 
 
 def test_several_histories_share_a_page_and_all_links_resolve() -> None:
@@ -124,10 +124,10 @@ def test_findings_that_are_not_drawn_are_listed_or_counted() -> None:
     count = page.DRAWN_MAX + page.ROWS_MAX + 7
     findings = tuple(Finding("G1a", f"why {number}.") for number in range(count))
 
-    said = words(made(recorded, Verdict("list-append", Validity.INVALID, "no", findings)))
-    assert all(f"Why {number}." in said for number in range(count - 7))
-    assert f"Why {count - 7}." not in said
-    assert "7 further findings not listed." in said
+    output = words(made(recorded, Verdict("list-append", Validity.INVALID, "no", findings)))
+    assert all(f"Why {number}." in output for number in range(count - 7))
+    assert f"Why {count - 7}." not in output
+    assert "7 further findings not listed." in output
 
 
 def test_operations_that_do_not_fit_are_counted_exactly() -> None:
@@ -137,36 +137,36 @@ def test_operations_that_do_not_fit_are_counted_exactly() -> None:
     finding = Finding("not linearizable", "why", "x", operations, order, tuple("s" for _ in order), stuck, omitted=4000)
 
     text = made(history(operations), Verdict("register", Validity.INVALID, "no", (finding,)))
-    said = words(text)
+    output = words(text)
     bars = text.count('class="operation ')
     match = re.search(
-        r"The timeline shows (\d+) of 800 operations, those nearest to the violation\. Not drawn: ([\d,]+) earlier, (\d+) later\.", said
+        r"The timeline shows (\d+) of 800 operations, those nearest to the violation\. Not drawn: ([\d,]+) earlier, (\d+) later\.", output
     )
     assert match
     assert (bars, 800) == (int(match[1]), sum(int(number) for number in match.groups()))
-    assert f"{count - 100 - page.STEPS_MAX} earlier steps not listed." in said
-    assert "300 more operations not listed." in said
+    assert f"{count - 100 - page.STEPS_MAX} earlier steps not listed." in output
+    assert "300 more operations not listed." in output
     reader = read(text)
     targets = {value[1:] for tag, name, value in reader.attributes if tag == "a" and name == "href"}
     assert targets <= set(reader.ids)
-    assert "4,000 other operations on key x not shown; the violation does not depend on them." in said
+    assert "4,000 other operations on key x not shown; the violation does not depend on them." in output
 
 
 def test_a_cycle_too_long_to_be_drawn_is_listed_with_a_note() -> None:
-    said = words(made(*write_skew(30)))
+    output = words(made(*write_skew(30)))
 
-    assert "This cycle of 30 steps is not drawn, but all of its steps are listed." in said
-    assert "T30 read key 29" in said
+    assert "This cycle of 30 steps is not drawn, but all of its steps are listed." in output
+    assert "T30 read key 29" in output
 
 
 def test_the_recorded_run_metadata_is_shown() -> None:
     recorded, verdict = valid()
     run = {"seed": 12345678, "command": "quorate sim --seed 12345678", "initial": (("x", 1),)}
 
-    said = words(made(History(recorded.operations, run, "f"), verdict))
-    assert "seed 12345678" in said
-    assert "command quorate sim --seed 12345678" in said
-    assert "[[x, 1]]" in said
+    output = words(made(History(recorded.operations, run, "f"), verdict))
+    assert "seed 12345678" in output
+    assert "command quorate sim --seed 12345678" in output
+    assert "[[x, 1]]" in output
 
 
 @pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])
@@ -177,8 +177,8 @@ def test_text_has_sufficient_contrast(scheme: int) -> None:
 def test_the_command_that_reproduces_the_history_is_at_the_top() -> None:
     recorded, verdict = valid()
 
-    said = words(made(History(recorded.operations, {"replay": "quorate sim --seed 7 <x>"}, "f"), verdict))
-    assert "Replay quorate sim --seed 7 <x>" in said
+    output = words(made(History(recorded.operations, {"replay": "quorate sim --seed 7 <x>"}, "f"), verdict))
+    assert "Replay quorate sim --seed 7 <x>" in output
     assert "Replay" not in words(made(recorded, verdict))
 
 

@@ -166,7 +166,7 @@ def torn_history(random: Random, count: int, keys: int, processes: int, steps_ma
     )
     turns: dict[int, int] = {}
     states: list[dict[str, tuple[object, ...]]] = [{}]
-    told: list[list[tuple[str, str, object]]] = [[] for _ in made]
+    reported: list[list[tuple[str, str, object]]] = [[] for _ in made]
     stale = random.choice((0.0, 0.0, 0.2))
     for _, number, _ in moments:
         index = turns[number] = turns.get(number, -1) + 1
@@ -174,16 +174,16 @@ def torn_history(random: Random, count: int, keys: int, processes: int, steps_ma
         state = states[-1]
         if function == "append":
             states.append({**state, key: (*state.get(key, ()), value)})
-            told[number].append((function, key, value))
+            reported[number].append((function, key, value))
         else:
             if random.random() < stale:
                 state = random.choice(states)
-            told[number].append((function, key, state.get(key, ())))
+            reported[number].append((function, key, state.get(key, ())))
     outcomes = random.choices((OK, UNKNOWN, FAILED), (12, 2, random.choice((0, 0, 1))), k=count)
     for number, (plan, outcome) in enumerate(zip(made, outcomes)):
         if outcome is UNKNOWN:
             plan.process = 10_000 + number
-    return as_history(zip(made, map(tuple, told), outcomes))
+    return as_history(zip(made, map(tuple, reported), outcomes))
 
 
 def mutated(random: Random, history: History) -> History:
@@ -205,8 +205,8 @@ def mutated(random: Random, history: History) -> History:
     others = [length for length in range(len(lists.get(key, ())) + 1) if length != len(value)]
     if not others:
         return history
-    told = (*operation.result[:index], ("r", key, lists[key][: random.choice(others)]), *operation.result[index + 1 :])
-    return History((*history.operations[:number], replace(operation, result=told), *history.operations[number + 1 :]))
+    reported = (*operation.result[:index], ("r", key, lists[key][: random.choice(others)]), *operation.result[index + 1 :])
+    return History((*history.operations[:number], replace(operation, result=reported), *history.operations[number + 1 :]))
 
 
 def small_history(random: Random, count_max: int = 5) -> History:
@@ -255,8 +255,8 @@ def explains(order: Sequence[Operation]) -> bool:
     """Returns whether executing these transactions serially produces the recorded results."""
     state: dict[object, tuple[object, ...]] = {}
     for operation in order:
-        told = operation.result if operation.outcome is OK else operation.argument
-        for function, key, value in told:  # type: ignore[attr-defined]
+        reported = operation.result if operation.outcome is OK else operation.argument
+        for function, key, value in reported:  # type: ignore[attr-defined]
             if function == "append":
                 state[key] = (*state.get(key, ()), value)
             elif operation.outcome is OK and state.get(key, ()) != value:
@@ -304,8 +304,8 @@ def _snapshot_search(transactions: Sequence[Operation], order: str) -> bool:
 
     def fits(operation: Operation, snapshot: dict[object, tuple[object, ...]]) -> bool:
         view = dict(snapshot)
-        told = operation.result if operation.outcome is OK else operation.argument
-        for function, key, value in told:  # type: ignore[attr-defined]
+        reported = operation.result if operation.outcome is OK else operation.argument
+        for function, key, value in reported:  # type: ignore[attr-defined]
             if function == "append":
                 view[key] = (*view.get(key, ()), value)
             elif operation.outcome is OK and view.get(key, ()) != value:

@@ -138,12 +138,12 @@ def test_the_evidence_holds_the_figures() -> None:
     made.put("write.messages", "paxos", exact(8))
     made.put("lag.3.1000.served", "raft", of([6.1] * 12))
     made.put("lag.3.1000.served", "zab", of([9.0, *[9.5] * 10, 20.0]))
-    said = {(claim.note, claim.case): claim.evidence for claim in evaluate(made)[0]}
+    output = {(claim.note, claim.case): claim.evidence for claim in evaluate(made)[0]}
 
-    assert "multipaxos 6 messages, paxos 8 messages per value" == said[PROMISE_ONCE, "messages"]
+    assert "multipaxos 6 messages, paxos 8 messages per value" == output[PROMISE_ONCE, "messages"]
     assert (
         "raft 6.1 ms, zab 9.5 ms from the election to the first write; 12 seeds"
-        == said[SERVES_FIRST, "3 nodes, a follower 1,000 writes behind, needed for a quorum"]
+        == output[SERVES_FIRST, "3 nodes, a follower 1,000 writes behind, needed for a quorum"]
     )
 
 

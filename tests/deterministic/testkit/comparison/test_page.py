@@ -118,12 +118,12 @@ def test_a_baseline_has_a_column_only_where_it_was_measured() -> None:
 
 def test_the_document_holds_all_samples_and_is_plain_json() -> None:
     made = results(("raft", "zab"))
-    told = json.loads(json.dumps(results_to_json(made)))
+    reported = json.loads(json.dumps(results_to_json(made)))
 
     assert [float(value) for value in of(range(12)).samples] == [
-        sample - told["rows"]["live.gap"]["engines"]["raft"]["samples"][0]
-        for sample in told["rows"]["live.gap"]["engines"]["raft"]["samples"]
+        sample - reported["rows"]["live.gap"]["engines"]["raft"]["samples"][0]
+        for sample in reported["rows"]["live.gap"]["engines"]["raft"]["samples"]
     ]
-    assert set(made.cells) == set(told["rows"])
-    assert len(told["claims"]) == len(evaluate(made)[0])
-    assert {"what", "why"} == set(told["not_measured"][0])
+    assert set(made.cells) == set(reported["rows"])
+    assert len(reported["claims"]) == len(evaluate(made)[0])
+    assert {"what", "why"} == set(reported["not_measured"][0])

@@ -47,7 +47,7 @@ def test_a_valid_session_life_cycle_is_accepted() -> None:
     assert b"\2" == gone
 
 
-def judge_with_session() -> ExactlyOnce:
+def check_with_session() -> ExactlyOnce:
     judge = ExactlyOnce()
     judge.applied("n1", Entry(1, 1, 0, Kind.COMMAND, open_session(NONCE, 1_000)), b"\1" + (1).to_bytes(8, "little") + bytes(4), False)
     judge.applied("n1", Entry(2, 1, 0, Kind.COMMAND, in_session(1, 1, 0, b"w x 1")), b"\0one", True)
@@ -67,7 +67,7 @@ def judge_with_session() -> ExactlyOnce:
 )
 def test_a_violated_guarantee_is_detected(index: int, data: bytes, result: bytes, took_effect: bool, invariant: str) -> None:
     with pytest.raises(Violation) as broken:
-        judge_with_session().applied("n2", Entry(index, 1, 0, Kind.COMMAND, data), result, took_effect)
+        check_with_session().applied("n2", Entry(index, 1, 0, Kind.COMMAND, data), result, took_effect)
 
     assert invariant == broken.value.invariant
 
@@ -92,7 +92,7 @@ def test_a_machine_without_state_answers_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
+    ("data", "output"),
     [
         (in_session(7, 3, 2, b"w x 5"), "s7/3 w x 5"),
         (open_session(NONCE, 1), "opens a session"),
@@ -104,8 +104,8 @@ def test_a_machine_without_state_answers_nothing() -> None:
         (b"x" * 30, "30 bytes"),
     ],
 )
-def test_envelopes_are_described_in_words(data: bytes, said: str) -> None:
-    assert said == describe(data)
+def test_envelopes_are_described_in_words(data: bytes, output: str) -> None:
+    assert output == describe(data)
 
 
 @pytest.mark.full

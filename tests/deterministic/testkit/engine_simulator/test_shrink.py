@@ -94,12 +94,12 @@ def test_the_run_budget_is_respected_and_the_best_case_so_far_is_returned() -> N
 
 
 def test_progress_is_reported_and_the_case_never_grows() -> None:
-    told: list[tuple[int, Case]] = []
-    shrink(Case(1), World({3, 17}).run, progress=lambda runs, best: told.append((runs, best)))
+    reported: list[tuple[int, Case]] = []
+    shrink(Case(1), World({3, 17}).run, progress=lambda runs, best: reported.append((runs, best)))
 
-    sizes = [len(best.only) if best.only is not None else STRIKES for _, best in told]
+    sizes = [len(best.only) if best.only is not None else STRIKES for _, best in reported]
     assert sorted(sizes, reverse=True) == sizes
-    assert [runs for runs, _ in told] == sorted(runs for runs, _ in told)
+    assert [runs for runs, _ in reported] == sorted(runs for runs, _ in reported)
 
 
 def test_ctrl_c_returns_the_smallest_case_so_far() -> None:

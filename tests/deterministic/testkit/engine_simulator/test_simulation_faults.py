@@ -134,11 +134,11 @@ def test_all_nodes_may_restart_at_the_same_instant() -> None:
         starts: list[tuple[int, str]] = []
         start = campaign.world.start
 
-        def told(node: Node, crash_point: CrashPoint | None = None) -> bool:
+        def reported(node: Node, crash_point: CrashPoint | None = None) -> bool:
             starts.append((campaign.world.schedule.now, node.name))  # noqa: B023
             return start(node, crash_point)  # noqa: B023
 
-        campaign.world.start = told  # type: ignore[method-assign]
+        campaign.world.start = reported  # type: ignore[method-assign]
         campaign.run(1_500, liveness=False)
         at = Counter(now for now, _ in starts if now)
         together += sum(count == 3 for count in at.values())
@@ -157,9 +157,9 @@ def disk() -> tuple[Schedule, SimulatedDisk]:
 @pytest.mark.parametrize("fault", ["fail", "full"])
 def test_a_failed_disk_reports_once_and_then_stays_silent(fault: str) -> None:
     schedule, made = disk()
-    told: list[str] = []
+    reported: list[str] = []
     synced: list[int] = []
-    made.on_failed = told.append
+    made.on_failed = reported.append
     if fault == "fail":
         made.fail()
     else:
@@ -169,7 +169,7 @@ def test_a_failed_disk_reports_once_and_then_stays_silent(fault: str) -> None:
     while schedule.step():
         pass
 
-    assert (1, []) == (len(told), synced)
+    assert (1, []) == (len(reported), synced)
 
 
 def test_a_full_disk_refuses_a_snapshot_with_an_error() -> None:
@@ -346,16 +346,16 @@ def test_a_backward_clock_jump_gives_the_core_no_ticks() -> None:
     campaign = quiet()
     campaign._safety(1_000)
     node = campaign.world.nodes["n1"]
-    told: list[int] = []
+    reported: list[int] = []
     assert node.core is not None
     tick = node.core.tick
-    node.core.tick = lambda elapsed=1: (told.append(elapsed), tick(elapsed))[1]  # type: ignore[method-assign]
+    node.core.tick = lambda elapsed=1: (reported.append(elapsed), tick(elapsed))[1]  # type: ignore[method-assign]
     node.clock.jump(-10 * SECOND)
     campaign._pass(1)
 
-    assert told
-    assert min(told) >= 1
-    assert sum(told) <= RAFT.election_ticks + 2
+    assert reported
+    assert min(reported) >= 1
+    assert sum(reported) <= RAFT.election_ticks + 2
 
 
 def test_no_run_combines_clock_jumps_with_lease_reads() -> None:

@@ -27,7 +27,7 @@ class Node:
         self.death = asyncio.Event()
         self.methods = FaultService(self.clock, files, self.death.set).methods()
 
-    def told(self) -> dict[str, Any]:
+    def reported(self) -> dict[str, Any]:
         self.ask("fault_status")
         answer = self.client.replies[1]
         assert isinstance(answer, dict)
@@ -86,9 +86,9 @@ async def test_a_fault_is_ended_only_by_its_id_and_not_after_it_was_replaced() -
         node.ask("fault_disk", {"sync_delay_ms": delay_ms}, 60_000, by)
         node.ask("fault_clock", delay_ms, 0, 60_000, by)
     node.ask("fault_heal", True, True, "older")
-    between = node.told()
+    between = node.reported()
     node.ask("fault_heal", True, True, "newer")
-    after = node.told()
+    after = node.reported()
 
     assert ({"sync_delay_ms": 50}, 50) == (between["disk"], between["clock_offset_ms"])
     assert ({}, 0) == (after["disk"], after["clock_offset_ms"])
@@ -98,12 +98,12 @@ async def test_a_fault_expires_after_its_ttl_and_a_later_fault_has_its_own_ttl()
     node = Node(FaultyFiles(RealFiles()))
     node.ask("fault_disk", {"fail_sync": 5}, 20, "")
     node.ask("fault_clock", 1_000, 0, 20, "")
-    await until(lambda: not node.told()["disk"] and not node.clock.offset_ms, "the end of both faults")
+    await until(lambda: not node.reported()["disk"] and not node.clock.offset_ms, "the end of both faults")
     node.ask("fault_disk", {"fail_sync": 5}, 1, "")
     node.ask("fault_disk", {"fail_sync": 6}, 60_000, "")
     await asyncio.sleep(0.002)  # the first fault's ttl expires, which must have no effect
 
-    assert {"fail_sync": 6} == node.told()["disk"]
+    assert {"fail_sync": 6} == node.reported()["disk"]
     with pytest.raises(BadRequest, match="ttl_ms must be from 0"):
         node.ask("fault_disk", {}, -1, "")
 
@@ -113,9 +113,9 @@ async def test_heal_clears_the_requested_faults_and_their_timers() -> None:
     node.ask("fault_disk", {"stall": True}, 60_000, "")
     node.ask("fault_clock", -500, 1_000, 60_000, "")
     node.ask("fault_heal", True, False, "")
-    half = node.told()
+    half = node.reported()
     node.ask("fault_heal", False, True, "")
-    whole = node.told()
+    whole = node.reported()
 
     names = ("disk", "disk_ends_in_ms", "clock_offset_ms", "clock_drift_ppm", "clock_ends_in_ms")
     assert [{}, 0, -500, 1_000, 60_000] == [half[name] for name in names]

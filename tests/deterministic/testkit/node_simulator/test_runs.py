@@ -50,7 +50,7 @@ ABLATED_SEEDS_MAX = 25
 """About one run in four breaks without a safeguard, so this many runs miss it once in a thousand times."""
 
 
-def judged(history: History) -> Verdict:
+def verdict_of(history: History) -> Verdict:
     """Checks without a time limit, because a busy machine must not change the verdict."""
     return check(history, MODEL, Budget(seconds=inf))
 
@@ -92,7 +92,7 @@ def lost_responses() -> RunSettings:
 
 @pytest.fixture(scope="module")
 def results(request: pytest.FixtureRequest) -> list[Result]:
-    return [run(seed, check=judged) for seed in range(SEEDS_OF_CAMPAIGN if request.config.getoption("--all") else SEEDS)]
+    return [run(seed, check=verdict_of) for seed in range(SEEDS_OF_CAMPAIGN if request.config.getoption("--all") else SEEDS)]
 
 
 def test_histories_of_the_runtime_are_accepted(results: list[Result]) -> None:
@@ -144,7 +144,7 @@ def test_the_runs_cover_all_faults_and_recovery_paths(results: list[Result]) -> 
 @pytest.mark.parametrize("seed", SEEDS_OF_OTHERS)
 @pytest.mark.parametrize("engine", first_in_gate([engine for engine in CONSENSUS if engine != "raft"], 2))
 def test_the_runtime_keeps_its_guarantees_on_every_engine(engine: EngineName, seed: int) -> None:
-    result = run(seed, swarm(seed, engine), check=judged)
+    result = run(seed, swarm(seed, engine), check=verdict_of)
 
     assert "" == result.violation, result.replay
     assert result.verdict is not None and Validity.VALID is result.verdict.answer
@@ -154,8 +154,8 @@ def test_the_runtime_keeps_its_guarantees_on_every_engine(engine: EngineName, se
 @pytest.mark.full
 def test_the_intact_runtime_passes_with_the_ablation_settings() -> None:
     """Without this control, the rejections below would prove nothing."""
-    cut = [run(seed, power_cuts(), check=judged) for seed in range(2)]
-    led = run(0, lost_leaders(), check=judged)
+    cut = [run(seed, power_cuts(), check=verdict_of) for seed in range(2)]
+    led = run(0, lost_leaders(), check=verdict_of)
 
     assert [""] * 3 == [result.violation for result in (*cut, led)]
 
@@ -164,7 +164,7 @@ def test_the_intact_runtime_passes_with_the_ablation_settings() -> None:
 def test_the_real_log_recovers_from_a_write_that_a_power_cut_has_torn() -> None:
     """Which seed tears a write changes with every timer of a node, so the test searches for one."""
     for seed in range(20):
-        result = run(seed, power_cuts(), check=judged)
+        result = run(seed, power_cuts(), check=verdict_of)
         assert "" == result.violation, result.replay
         if any("torn tail truncated" in event for event in result.events):
             return
@@ -230,7 +230,7 @@ def power_cut_before_the_sync(core: MakeCore, slow_role: str) -> Validity:
         slow.start()
         absent.start()
         finish(recorded.get("k", timeout=30))
-        return judged(recorder.history()).answer
+        return verdict_of(recorder.history()).answer
 
 
 @pytest.mark.parametrize(("rules", "slow_role"), [(AcksBeforeSync, "follower"), (CountsItselfBeforeSync, "leader")])
@@ -241,14 +241,14 @@ def test_an_acknowledgement_before_the_sync_is_found_in_the_history(rules: type[
 
 @pytest.mark.full
 def test_random_power_cuts_also_find_an_acknowledgement_before_the_sync() -> None:
-    assert rejected(lambda seed: run(seed, power_cuts(), check=judged, core=without(AcksBeforeSync)))
+    assert rejected(lambda seed: run(seed, power_cuts(), check=verdict_of, core=without(AcksBeforeSync)))
 
 
 def test_batched_writes_are_applied_once_although_leaders_are_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     apply_batch, sizes = Sessions.apply_batch, Counter[int]()
     monkeypatch.setattr(Sessions, "apply_batch", lambda *args: sizes.update([len(args[5])]) or apply_batch(*args))
 
-    result = run(5, lost_responses(), check=judged)
+    result = run(5, lost_responses(), check=verdict_of)
 
     assert "" == result.violation, result.replay
     assert result.verdict is not None and Validity.VALID is result.verdict.answer
@@ -264,25 +264,25 @@ def test_a_batch_whose_results_are_not_stored_is_found_in_the_history(monkeypatc
 
     monkeypatch.setattr(Sessions, "apply_batch", apply_without_session)
 
-    assert rejected(lambda seed: run(seed, lost_responses(), check=judged), first=8)
+    assert rejected(lambda seed: run(seed, lost_responses(), check=verdict_of), first=8)
 
 
 @pytest.mark.full
 def test_a_read_without_a_barrier_is_found_in_the_history() -> None:
-    assert rejected(lambda seed: run(seed, lost_leaders(), check=judged, behavior=ClientBehavior(consistency=Consistency.LOCAL)))
+    assert rejected(lambda seed: run(seed, lost_leaders(), check=verdict_of, behavior=ClientBehavior(consistency=Consistency.LOCAL)))
 
 
 @pytest.mark.full
 def test_a_write_retried_without_a_session_is_found_in_the_history() -> None:
     assert rejected(
-        lambda seed: run(seed, lost_leaders(), check=judged, behavior=ClientBehavior(client=UnsafeRetryingClient, exactly_once=False))
+        lambda seed: run(seed, lost_leaders(), check=verdict_of, behavior=ClientBehavior(client=UnsafeRetryingClient, exactly_once=False))
     )
 
 
 def test_a_single_node_cluster_works() -> None:
     settings = RunSettings(nodes=1, fault_ns=300 * MILLISECOND, weights={"kill": 1, "kill soon": 1, "pause": 1}, faults_ns=5 * SECOND)
 
-    assert "" == run(3, settings, check=judged).violation
+    assert "" == run(3, settings, check=verdict_of).violation
 
 
 def test_a_weight_may_name_its_fault_by_an_alias() -> None:

@@ -171,7 +171,7 @@ def test_a_silent_partition_ends_a_connection_after_the_time_that_its_socket_all
     world.wait(5)
 
     assert [TimeoutError] == [type(error) for error in ours.lost]
-    assert [] == theirs.lost, "it was not told to look"
+    assert [] == theirs.lost, "no timeout was configured"
 
 
 def test_keepalive_probes_detect_a_dead_peer_but_tolerate_a_paused_one() -> None:

@@ -59,9 +59,9 @@ def test_decisions_match_the_simulators_policy() -> None:
     key = link_key(77, "n1", "n2")
     due = sorted((delay, order, number) for order, number in enumerate(range(60)) for delay in decide(key, number, rule))
     assert [number for _, _, number in due] == line.rounds()
-    told = [event for event in line.events.since(0) if event["event"] == "frame"]
-    assert [list(decide(key, number, rule)) for number in range(60)] == [event["delays_ns"] for event in told]
-    assert {"Heartbeat"} == {event["type"] for event in told}
+    reported = [event for event in line.events.since(0) if event["event"] == "frame"]
+    assert [list(decide(key, number, rule)) for number in range(60)] == [event["delays_ns"] for event in reported]
+    assert {"Heartbeat"} == {event["type"] for event in reported}
     assert line.link.counts.dropped > 0 and line.link.counts.duplicated > 0
 
 

@@ -90,12 +90,12 @@ def test_a_cancel_that_takes_longer_than_the_coordinator_waits_is_called_once() 
 
         async def book(seat: str) -> None: ...
 
-        async def give_back(seat: str) -> None:
+        async def compensate(seat: str) -> None:
             calls.append(seat)
             await asyncio.sleep(5)
 
         action = bank.tx.action(book)
-        action.cancel(give_back)
+        action.cancel(compensate)
 
         async def work() -> None:
             async with bank.tx:

@@ -21,7 +21,7 @@ FAIL_POINTS = {
     ],
     "the coordinator dies with phase two half done": [(SMOKE, "test_the_next_leader_completes_phase_two")],
     "the coordinator dies with everything done, and not in the log": [(COORDINATOR, "test_an_applied_decision_is_safely_applied_again")],
-    "a deposed leader goes on": [(COORDINATOR, "test_a_deposed_leader_that_resumes_changes_nothing")],
+    "a deposed leader resumes": [(COORDINATOR, "test_a_deposed_leader_that_resumes_changes_nothing")],
     "a participant dies before PREPARE is durable": [
         (PARTICIPANTS, "test_a_process_that_dies_before_prepare_has_done_nothing"),
         (PARTICIPANTS, "test_a_lost_prepare_counts_as_a_definite_no_vote"),
@@ -40,11 +40,11 @@ FAIL_POINTS = {
         (CONTRACT, "test_any_process_may_apply_a_decision_again"),
         (CONTRACT, "test_two_processes_may_finish_a_branch_at_the_same_time"),
     ],
-    "a resource decides alone": [
+    "a resource decides heuristically": [
         (CONTRACT, "test_committing_an_unprepared_branch_is_heuristic"),
         (CONTRACT, "test_rolling_back_a_committed_branch_is_heuristic"),
     ],
-    "a prepared branch is found that nobody knows": [(DOCTOR, "test_the_doctor_finds_an_orphaned_branch_and_resolves_it_on_request")],
+    "an orphaned prepared branch is found": [(DOCTOR, "test_the_doctor_finds_an_orphaned_branch_and_resolves_it_on_request")],
 }
 
 

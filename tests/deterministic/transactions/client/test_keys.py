@@ -182,7 +182,9 @@ def test_conditions_and_leases_work_in_a_transaction(program: Program) -> None:
             async with program.tx.begin():
                 assert await program.orders.compare_and_swap("if/b", expected=item.mod_revision, value="4")
                 await program.orders.put("if/b", "5", keep_lease=True)
-        assert [b"if/a", b"if/b"] == [item.key for item in (await plain.range(prefix="if/")).items], "a swap takes the key off its lease"
+        assert [b"if/a", b"if/b"] == [item.key for item in (await plain.range(prefix="if/")).items], (
+            "a swap detaches the key from its lease"
+        )
 
     program.run(work)
 

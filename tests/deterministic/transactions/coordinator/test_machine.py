@@ -144,8 +144,8 @@ class World:
         """Checks that a reported outcome never changes, and that a commit has the votes of all branches that may have done work."""
         answer = self.log.ask(Query.OUTCOME, gid)
         state = State(int(str(answer[1]))) if answer[0] in (ResultTag.OK, ResultTag.CLOSED) else State.ACTIVE
-        told = self.outcomes.get(gid)
-        assert told is None or told == state, f"{gid} was {told!r}, and is {state!r}"
+        reported = self.outcomes.get(gid)
+        assert reported is None or reported == state, f"{gid} was {reported!r}, and is {state!r}"
         if state != State.ACTIVE:
             self.outcomes[gid] = state
         if state == State.COMMITTED:

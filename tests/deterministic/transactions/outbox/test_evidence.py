@@ -1,4 +1,4 @@
-"""Which orders of successes and failures make the relay blame a message for an unclassified error."""
+"""Tests which orders of successes and failures make the relay blame a message for an unclassified error."""
 
 from quorate.transactions.outbox.evidence import SUSPECT_COUNT_MAX, Batch, Cause, FailureClassifier
 

@@ -32,7 +32,7 @@ def test_a_providers_url_gets_a_driver_that_honours_it(url: str, driver: str) ->
 
 
 @pytest.mark.parametrize(
-    ("database", "options", "said"),
+    ("database", "options", "output"),
     [
         ("sqlite://", {"mode": "AT"}, 'mode must be "xa", "at" or "local", got \'AT\''),
         (create_engine("sqlite://"), {}, "a synchronous Engine cannot be used.*create_async_engine"),
@@ -49,8 +49,8 @@ def test_a_providers_url_gets_a_driver_that_honours_it(url: str, driver: str) ->
         ("mysql://host/bank?ssl-mode=VERIFY_CA&ssl-ca=/no/such.pem", {}, "cannot be loaded .*/no/such.pem"),
     ],
 )
-def test_a_declaration_that_cannot_work_says_why(database: Any, options: dict[str, Any], said: str) -> None:
-    with pytest.raises(BadRequest, match=said) as refusal:
+def test_a_declaration_that_cannot_work_says_why(database: Any, options: dict[str, Any], output: str) -> None:
+    with pytest.raises(BadRequest, match=output) as refusal:
         Coordinator().database("bank", database, **{"mode": "local", **options})
 
     assert "secret" not in str(refusal.value)

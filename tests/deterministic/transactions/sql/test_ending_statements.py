@@ -1,4 +1,4 @@
-"""Which statements end a transaction, and which only look as if they did."""
+"""Tests which statements end a transaction, and which only look as if they did."""
 
 import pytest
 

@@ -53,7 +53,7 @@ class TestScaling(ScalingContract):
         self, world: ZooKeeperWorld, name: str, is_spread: bool
     ) -> None:
         """A waiter watches one node for each permit, so here the permits do not grow with the crowd. Neighbours in one process share
-        their watches, so the processes line up one after another, which gives both crowds the same share of such neighbours."""
+        their watches, so the processes queue one after another, which gives both crowds the same share of such neighbours."""
 
         async def take_turn(backend: Backend, wanted: LockRequest) -> None:
             await (await backend.acquire(wanted)).release()

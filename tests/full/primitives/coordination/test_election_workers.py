@@ -49,11 +49,11 @@ def test_one_of_eight_workers_runs_the_jobs_and_another_takes_over_when_it_dies(
     os.close(writing)
     leaders: dict[int, int] = {}
     """Keyed by fencing token."""
-    with open(reading) as said:
+    with open(reading) as output:
 
         def read() -> tuple[int, int]:
             """The next worker that runs the jobs, and its token."""
-            while not (found := RUNS.fullmatch(said.readline())):
+            while not (found := RUNS.fullmatch(output.readline())):
                 pass
             pid, token = map(int, found.groups())
             assert pid == leaders.setdefault(token, pid)

@@ -41,8 +41,8 @@ def test_dig_finds_the_nodes_of_the_cluster(environment: dict[str, str]) -> None
     with subprocess.Popen(words, env=environment, stderr=subprocess.PIPE, text=True) as server:
         assert server.stderr is not None
         port = server.stderr.readline().partition(";")[0].rpartition(":")[2]
-        said = subprocess.run(["dig", "-p", port, "@127.0.0.1", "n1.node.internal", "+short"], capture_output=True, text=True, timeout=60)
+        output = subprocess.run(["dig", "-p", port, "@127.0.0.1", "n1.node.internal", "+short"], capture_output=True, text=True, timeout=60)
         server.send_signal(signal.SIGINT)
 
-        assert "127.0.0.1\n" == said.stdout
+        assert "127.0.0.1\n" == output.stdout
         assert 0 == server.wait(timeout=60)

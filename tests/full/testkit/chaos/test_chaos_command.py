@@ -46,29 +46,29 @@ def terminal(tmp_path: Path) -> Iterator[ChaosTerminal]:
 
 
 def test_links_are_cut_inspected_and_healed_by_their_id(terminal: ChaosTerminal) -> None:
-    told = terminal.chaos("isolate", "leader", "--for", "5m")
-    [leader] = told["nodes"]
+    reported = terminal.chaos("isolate", "leader", "--for", "5m")
+    [leader] = reported["nodes"]
     status = terminal.chaos("status")
-    healed = terminal.chaos("heal", told["id"])
-    again = terminal("chaos", "heal", told["id"])
+    healed = terminal.chaos("heal", reported["id"])
+    again = terminal("chaos", "heal", reported["id"])
     unknown = terminal("chaos", "heal", "nobody-1")
 
-    assert {f"{leader}>{other}" for other in ("n1", "n2", "n3") if other != leader} <= set(told["links"])
-    assert {name for name, link in status["links"].items() if link["does"] == "cut"} == set(told["links"])
-    assert {"id": told["id"], "ended": "healed"} == healed
-    assert (0, f"{told['id']} is healed.\n") == (again.code, again.out)
+    assert {f"{leader}>{other}" for other in ("n1", "n2", "n3") if other != leader} <= set(reported["links"])
+    assert {name for name, link in status["links"].items() if link["does"] == "cut"} == set(reported["links"])
+    assert {"id": reported["id"], "ended": "healed"} == healed
+    assert (0, f"{reported['id']} is healed.\n") == (again.code, again.out)
     assert (2, True) == (unknown.code, "unknown fault transaction 'nobody-1'" in unknown.err)
 
 
 def test_healing_an_expired_fault_is_not_an_error(terminal: ChaosTerminal) -> None:
     for seconds in doubling(0.2, "frames are delayed"):
-        told = terminal.chaos("delay", "1ms", "--for", f"{seconds}s", "--hold")
-        if told["touched"]["frames delayed"] > 0:
+        reported = terminal.chaos("delay", "1ms", "--for", f"{seconds}s", "--hold")
+        if reported["touched"]["frames delayed"] > 0:
             break
-    late = terminal("chaos", "heal", told["id"])
+    late = terminal("chaos", "heal", reported["id"])
 
-    assert told["ended"] is True
-    assert late.out in (f"{told['id']} had already expired.\n", f"{told['id']} is healed.\n")
+    assert reported["ended"] is True
+    assert late.out in (f"{reported['id']} had already expired.\n", f"{reported['id']} is healed.\n")
 
 
 def test_heal_reports_the_disk_and_clock_faults_that_it_ends(terminal: ChaosTerminal) -> None:
@@ -96,7 +96,7 @@ async def test_a_paused_node_resumes_although_the_command_was_killed(terminal: C
     with terminal.hold("pause", "n1", "--for", "5m") as running:
         assert terminal.cluster.record.nodes["n1"].paused
         running.kill()
-    await until(lambda: not terminal.cluster.record.nodes["n1"].paused, "n1 goes on", blocking=True)
+    await until(lambda: not terminal.cluster.record.nodes["n1"].paused, "n1 resumes", blocking=True)
 
 
 def test_a_killed_node_is_restarted_however_the_command_ends_and_outlives_it(terminal: ChaosTerminal) -> None:
@@ -129,7 +129,7 @@ async def test_a_node_is_restored_although_the_command_was_killed_during_injecti
     with terminal.begin("chaos", verb, "n3", "--for", "5m") as running:
         await until(lambda: cluster.pid("n3") != pid, "the fault begins", blocking=True)
         running.kill()
-    await until(lambda: (said := cluster.statuses()["n3"]) is not None and said.ready, "n3 is ready", blocking=True)
+    await until(lambda: (replies := cluster.statuses()["n3"]) is not None and replies.ready, "n3 is ready", blocking=True)
     healed = terminal.chaos("heal")
 
     assert (True, [], [], []) == tuple(healed[name] for name in ("healed", "started", "replaced", "rejoined"))
@@ -154,18 +154,18 @@ async def test_the_end_of_an_older_fault_leaves_that_of_another_command_alone(te
 
 def voters(cluster: LocalCluster) -> set[str]:
     """Returns the voters according to the leader."""
-    said = [each.groups["default"] for each in cluster.statuses().values() if each is not None]
-    return {member.name for group in said if group.role == "leader" for member in group.members if member.voter}
+    replies = [each.groups["default"] for each in cluster.statuses().values() if each is not None]
+    return {member.name for group in replies if group.role == "leader" for member in group.members if member.voter}
 
 
 def test_events_are_followed(terminal: ChaosTerminal) -> None:
     with terminal.begin("chaos", "events", "--since", "0", "--json") as following:
-        told = terminal.chaos("cut", "n1:n2", "--for", "100ms")
+        reported = terminal.chaos("cut", "n1:n2", "--for", "100ms")
         assert following.stdout is not None
         seen = set()
         for line in following.stdout:
             event = json.loads(line)
-            if event.get("id") == told["id"]:
+            if event.get("id") == reported["id"]:
                 seen.add(event["event"])
             if "expired" in seen:
                 break

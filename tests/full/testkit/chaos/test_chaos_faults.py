@@ -172,7 +172,7 @@ async def test_a_node_stays_paused_until_the_fault_ends(cluster: LocalCluster, i
 async def test_a_paused_node_resumes_when_the_ttl_of_an_abandoned_fault_expires(cluster: LocalCluster) -> None:
     async with FaultInjector(cluster) as forgetful:
         [name] = (await forgetful.begin(parse("pause random"), ttl_s=0.3, seed=3)).nodes
-        await until(lambda: not cluster.record.nodes[name].paused, f"{name} goes on", blocking=True)
+        await until(lambda: not cluster.record.nodes[name].paused, f"{name} resumes", blocking=True)
 
 
 async def test_heal_finds_faults_injected_by_others(cluster: LocalCluster, injector: FaultInjector) -> None:

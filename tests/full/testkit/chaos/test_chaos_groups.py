@@ -47,8 +47,8 @@ async def test_a_member_is_removed_from_every_group_and_healing_adds_it_back_to_
 
 
 def holds_something(cluster: LocalCluster, name: str) -> bool:
-    said = cluster.statuses()[name]
-    return said is not None and all(said.groups[group].last > 0 for group in GROUPS)
+    replies = cluster.statuses()[name]
+    return replies is not None and all(replies.groups[group].last > 0 for group in GROUPS)
 
 
 @pytest.mark.parametrize("cluster", ["logship"], indirect=True)

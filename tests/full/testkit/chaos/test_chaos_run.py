@@ -94,7 +94,7 @@ async def test_a_run_that_expects_snapshots_and_sees_none_is_inconclusive(tmp_pa
     """The others still have all of the log that n2 missed."""
     scenario = tmp_path / "short.yaml"
     scenario.write_text(
-        "name: short\ndoc: n2 is away for a moment.\nduration: 4s\ncluster: {settings: {log: {snapshot_mib: 32}}}\n"
+        "name: short\ndoc: n2 is briefly down.\nduration: 4s\ncluster: {settings: {log: {snapshot_mib: 32}}}\n"
         "schedule: [{at: 0s, for: 4s, fault: kill n2}]\nexpect: {snapshots: true}\n"
     )
     made = await run(scenario_files.find(str(scenario)), tmp_path)
@@ -170,11 +170,11 @@ async def test_a_run_that_ends_early_heals_first_and_says_why(cluster: LocalClus
     if how == "interrupted twice":
         await until_said(child, "healing")
         child.send_signal(signal.SIGINT)
-    said, _ = await child.communicate()
+    output, _ = await child.communicate()
     made = record.read(out / "run.json")
     reason = "The fault proxy died" if how == "without its proxy" else "The run was interrupted."
 
-    assert (2, RunVerdict.UNKNOWN) == (child.returncode, made.verdict), said.decode()
+    assert (2, RunVerdict.UNKNOWN) == (child.returncode, made.verdict), output.decode()
     assert any(each.startswith(reason) for each in made.reasons), made.reasons
     assert 0 == await faults_of(cluster)
     assert all(map(cluster.is_running, cluster.names))

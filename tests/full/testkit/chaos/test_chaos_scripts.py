@@ -32,9 +32,9 @@ def running(tmp_path: Path) -> Iterator[Path]:
         cluster.wait_ready()
 
 
-def rows(said: str, heading: str) -> list[list[str]]:
+def rows(output: str, heading: str) -> list[list[str]]:
     """The cells below the line of headings."""
-    lines = said[said.index(heading) :].split("\n\n")[0].splitlines()[1:]
+    lines = output[output.index(heading) :].split("\n\n")[0].splitlines()[1:]
     return [re.split(r" {2,}", line.strip()) for line in lines]
 
 
@@ -84,10 +84,10 @@ def test_a_soak_run_names_a_dead_node_without_rejecting_the_history(running: Pat
         assert soaking.stdout is not None
         assert soaking.stdout.readline().startswith("ROUND")
         LocalCluster.open(running, attached=False).signal("n2", signal.SIGABRT)
-        said = soaking.stdout.read()
+        output = soaking.stdout.read()
 
-    assert 2 == soaking.returncode, said
-    assert "\nUNKNOWN: n2 stopped unexpectedly: its process ended. Last log lines:\n" in said
+    assert 2 == soaking.returncode, output
+    assert "\nUNKNOWN: n2 stopped unexpectedly: its process ended. Last log lines:\n" in output
 
 
 def test_two_primaries_lose_what_one_of_them_acknowledged_and_the_checker_sees_it() -> None:

@@ -110,8 +110,8 @@ async def test_the_leader_is_isolated_and_healed_and_no_acknowledged_write_is_lo
         for _ in range(2):
             await load.progress(100)
             leader = await asyncio.to_thread(cluster.wait_leader)
-            told = await control.put("isolate", {"shape": {"kind": "isolate", "node": "leader"}})
-            assert all(leader in link.split(">") for link in told["links"]), told
+            reported = await control.put("isolate", {"shape": {"kind": "isolate", "node": "leader"}})
+            assert all(leader in link.split(">") for link in reported["links"]), reported
             await asyncio.to_thread(cluster.wait_leader, other_than=leader)
             await write_without(cluster, leader)
             await control.heal()
@@ -128,9 +128,9 @@ async def test_a_leader_that_cannot_send_is_replaced(cluster: LocalCluster) -> N
     async with Control(cluster) as control, Workload(cluster.endpoints) as load:
         await load.progress(100)
         leader = await asyncio.to_thread(cluster.wait_leader)
-        told = await control.put("mute", {"links": ["leader>*"], "cut": True})
+        reported = await control.put("mute", {"links": ["leader>*"], "cut": True})
         others = [name for name in cluster.names if name != leader]
-        assert sorted(f"{leader}>{other}" for other in others) == sorted(told["links"])
+        assert sorted(f"{leader}>{other}" for other in others) == sorted(reported["links"])
         await asyncio.to_thread(cluster.wait_leader, other_than=leader)
         await write_without(cluster, leader)
         await control.heal()
@@ -162,7 +162,7 @@ async def test_a_cluster_tolerates_loss_reordering_duplication_and_corruption_on
 async def test_nodes_survive_a_proxy_outage_and_reconnect(cluster: LocalCluster) -> None:
     await asyncio.to_thread(cluster.proxy.kill)
     assert all(cluster.is_running(name) for name in cluster.names)
-    await until(lambda: cluster.leader() is None, "nobody leads where nobody is reached", blocking=True)
+    await until(lambda: cluster.leader() is None, "an isolated node cannot be the leader", blocking=True)
     cluster.start()
     await asyncio.to_thread(cluster.wait_leader)
     async with Workload(cluster.endpoints) as load:

@@ -49,8 +49,8 @@ def test_up_with_a_proxy_prints_its_address_and_down_leaves_nothing(tmp_path: Pa
     up = quorate("up", "--proxy", "--detach", "--json", "--data", place)
     try:
         assert 0 == up.returncode, up.stderr
-        told = json.loads(up.stdout)
-        assert told["proxy"].startswith("127.0.0.1:")
+        reported = json.loads(up.stdout)
+        assert reported["proxy"].startswith("127.0.0.1:")
         assert 0 == quorate("put", "greeting", "hello", "--data", place).returncode
         again = quorate("start", "--new", "--data", place)
         assert "cannot add a node" in again.stderr

@@ -38,11 +38,11 @@ def test_topics_are_listed_with_their_lagging_groups_and_held_messages(world: Wo
     asyncio.run(prepare(world.cluster.endpoints))
 
     listed = [re.split("  +", line) for line in typed().out.splitlines()]
-    told = json.loads(typed("--json").out)
+    reported = json.loads(typed("--json").out)
 
     assert ["parcels", "billing", "2"] == next(row for row in listed if row[0] == "parcels")[:3]
     assert [gid(1), "parcels", "a process that declares database vault (none is connected)"] == [listed[-1][each] for each in (0, 1, 3)]
-    assert [1] == [group["dead_count"] for topic in told["topics"] if topic["name"] == "parcels" for group in topic["groups"]]
+    assert [1] == [group["dead_count"] for topic in reported["topics"] if topic["name"] == "parcels" for group in topic["groups"]]
     assert (0, "dropped\n") == typed("resolve", gid(1), "drop")[:2]
     assert (0, "dropped\n") == typed("resolve", gid(1), "publish")[:2]  # the first decision counts
     assert "no such customer" in typed("dead", "parcels", "billing").out

@@ -106,14 +106,14 @@ async def test_an_existing_member_name_is_refused_with_the_remedy(cluster: FakeC
 
 async def test_a_wiped_member_is_replaced_under_its_old_name_and_a_new_number(cluster: FakeCluster) -> None:
     client = await cluster.connected()
-    told = cluster["n2"].storage
+    reported = cluster["n2"].storage
 
     with pytest.raises(ChangeRefused, match="nothing to replace"):
         await cluster.finish(client.replace_member("n2"))
     cluster["n2"].handlers["identity"] = lambda connection, id: connection.reply(id, {"node": "n2", "storage": "new-disk"})
     replaced = await cluster.finish(client.replace_member("n2"))
 
-    assert told != replaced.storage == "new-disk"
+    assert reported != replaced.storage == "new-disk"
     changes = [change for _, change in cluster["n1"].asked("reconfigure")]
     assert ["remove", "n2"] == changes[0]
     assert ["add", "n2", 4, "new-disk", True] == changes[1][:5]  # type: ignore[index]

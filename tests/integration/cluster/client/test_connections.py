@@ -42,7 +42,7 @@ async def test_a_silent_leader_is_abandoned_at_once_when_another_node_claims_lea
     cluster["n2"].holds.add("status")
     cluster.lead("n2")
     await cluster.timing.run_ms(100)
-    assert not put.done(), "n3 has told of the new term, but nobody yet that it leads"
+    assert not put.done(), "n3 has reported the new term, but no leader yet"
     cluster["n2"].release()
     await cluster.timing.run_ms(100)
 

@@ -58,10 +58,10 @@ def test_parent_and_child_continue_on_the_same_loop_without_misrouted_replies(se
     reading = loop.create_task(read_all(client))
     loop.run_until_complete(until(lambda: client._network.open_connections()[0].in_flight))  # their answers come after the fork
 
-    told = in_child(lambda: loop.run_until_complete(refusals(client)))
+    reported = in_child(lambda: loop.run_until_complete(refusals(client)))
 
-    assert isinstance(told, list)
-    assert [True] * 5 == ["reconnect in the child" in refusal for refusal in told], told
+    assert isinstance(reported, list)
+    assert [True] * 5 == ["reconnect in the child" in refusal for refusal in reported], reported
     assert values == loop.run_until_complete(reading)
     assert values == loop.run_until_complete(read_all(client))
     loop.run_until_complete(client.close())

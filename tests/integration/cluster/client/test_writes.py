@@ -94,7 +94,7 @@ async def test_a_hundred_writes_in_flight_all_arrive_once_when_the_leader_dies(c
     await cluster.timing.run_ms(300)
 
     assert not any(put.done() for put in puts)
-    assert 0 == len(cluster["n2"].asked("propose")), "requests wait in the client while nobody leads"
+    assert 0 == len(cluster["n2"].asked("propose")), "requests wait in the client while there is no leader"
     cluster.lead("n3")
     await cluster.finish(asyncio.gather(*puts))
     assert 101 == cluster.store.revision
@@ -127,7 +127,7 @@ async def test_an_overloaded_node_is_retried_with_backoff(cluster: FakeCluster) 
     cluster["n1"].errors.extend([Overloaded(), Overloaded()])
     put = start(client.put("x", "1"))
     await spin(100)
-    assert 3 == len(cluster["n1"].asked("propose")), "the session, the first write and one attempt: no repetition without a pause"
+    assert 3 == len(cluster["n1"].asked("propose")), "the session, the first write and one attempt: no retry without a backoff"
     await cluster.timing.run_ms(100)
 
     await put

@@ -126,9 +126,9 @@ async def test_a_histogram_counts_all_values_up_to_each_bound(asked: ScriptedAdm
 @pytest.mark.parametrize(("error", "status"), [(BadRequest("no such order"), 400), (Unavailable("no leader"), 503)])
 async def test_an_error_in_an_additional_route_is_returned_as_json(asked: ScriptedAdminServer, error: QuorateError, status: int) -> None:
     asked.error = error
-    told = {"error": {"code": error.code, "message": error.message, "definite": True}}
+    reported = {"error": {"code": error.code, "message": error.message, "definite": True}}
 
-    assert (status, json.dumps(told)) == await asked.get("/order")
+    assert (status, json.dumps(reported)) == await asked.get("/order")
 
 
 async def test_an_unknown_path_is_not_found(asked: ScriptedAdminServer) -> None:

@@ -28,7 +28,7 @@ def test_a_cluster_starts_is_ready_and_knows_its_leader(cluster: LocalCluster) -
 
     assert "n1" == cluster.wait_leader()
     assert all(cluster.is_running(name) for name in cluster.names)
-    assert () == cluster.start(), "what runs is left alone"
+    assert () == cluster.start(), "running nodes are not restarted"
     assert 3 == len(cluster.endpoints.split(","))
 
 

@@ -32,7 +32,7 @@ def test_an_unexpected_exit_is_found_even_after_a_restart(cluster: LocalCluster)
     end_from_outside(cluster, "n2")
     cluster.start("n2")
     with cluster.log_path("n2").open("a") as log:
-        log.write("started anew\n")
+        log.write("restarted\n")
     [found] = cluster.endings.unexpected
 
     assert ("n2", "its process ended") == (found.node, found.what)

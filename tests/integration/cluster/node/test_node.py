@@ -109,10 +109,10 @@ def test_a_node_whose_disk_has_stalled_exits_on_a_signal(tmp_path: Path, number:
         assert node.stdout is not None and node.stderr is not None
         assert "stalled\n" == node.stdout.readline()
         node.send_signal(number)
-        told = node.stderr.read()
+        reported = node.stderr.read()
 
     assert 1 == node.returncode
-    assert "the disk may be unresponsive" in told
+    assert "the disk may be unresponsive" in reported
 
 
 HOLDER = r"""
@@ -187,7 +187,7 @@ async def test_connections_beyond_the_file_limit_are_refused_and_the_log_keeps_w
                 await until(lambda: takes_snapshot(client))
 
                 assert 200 == (await n1.get("/health"))[0]
-                for timeout_s in doubling(0.25, "the late client is told why it is refused"):
+                for timeout_s in doubling(0.25, "the late client receives the reason for its refusal"):
                     with pytest.raises(Unavailable) as refused:
                         async with connect(address, timeout=timeout_s) as late:
                             await late.get("x")

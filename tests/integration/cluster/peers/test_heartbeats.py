@@ -1,4 +1,4 @@
-"""Coalesced heartbeats: one frame for all groups, and each row judged as if it had come alone."""
+"""Coalesced heartbeats: one frame for all groups, and each row handled like a separate heartbeat."""
 
 import asyncio
 import zlib
@@ -52,12 +52,12 @@ async def pair() -> AsyncIterator[tuple[Listener, Listener]]:
 
 async def test_heartbeats_of_one_turn_share_a_frame_and_each_reaches_its_group(pair: tuple[Listener, Listener]) -> None:
     here, there = pair
-    said: list[tuple[str, Message]] = [(group, Heartbeat(term, 10 * term, 100 * term)) for term, group in enumerate(GROUPS, 1)]
-    for group, message in said:
+    outgoing: list[tuple[str, Message]] = [(group, Heartbeat(term, 10 * term, 100 * term)) for term, group in enumerate(GROUPS, 1)]
+    for group, message in outgoing:
         GroupTransport(here.network, group).send("n2", message)
-    await until(lambda: len(there.heard) == len(said))
+    await until(lambda: len(there.heard) == len(outgoing))
 
-    assert said == there.heard
+    assert outgoing == there.heard
     assert (3, 1) == (here.network.sent_count, here.network.frame_count)
 
 
@@ -267,8 +267,8 @@ async def test_a_reply_counts_only_in_its_own_group() -> None:
     await until_heartbeats(wire)
     rounds = {name: group.core.state.role.round for name, group in wire.groups.items()}  # type: ignore[union-attr]
     [frame] = wire.frames
-    said = dict(rows_of(frame))
-    assert {name: Heartbeat(group.core.state.term, 1, rounds[name]) for name, group in wire.groups.items()} == said
+    outgoing = dict(rows_of(frame))
+    assert {name: Heartbeat(group.core.state.term, 1, rounds[name]) for name, group in wire.groups.items()} == outgoing
 
     wire.groups["g1"].driver.receive("n2", HeartbeatReply(wire.groups["g1"].core.state.term, rounds["g1"], 1))
     wire.groups["g2"].driver.receive("n2", HeartbeatReply(wire.groups["g2"].core.state.term - 1, rounds["g2"], 1))

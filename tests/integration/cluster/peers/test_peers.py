@@ -301,7 +301,7 @@ async def test_an_unknown_disk_is_ignored_until_its_group_knows_it(nodes: dict[N
     orders.send("n1", TimeoutNow(4))
     nodes["n2"].transport.send("n1", TimeoutNow(5))
     await until(lambda: TimeoutNow(5) in node.got)
-    assert [TimeoutNow(2), TimeoutNow(5)] == node.got, "whoever was there before the groups is looked at when they are"
+    assert [TimeoutNow(2), TimeoutNow(5)] == node.got, "peers that connected early are checked once the groups exist"
 
     node.network.group_changed("orders", Configuration((Member("n2", 4, "disk-n2"),), index=6))
     orders.send("n1", TimeoutNow(3))

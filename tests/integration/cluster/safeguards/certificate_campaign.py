@@ -60,7 +60,7 @@ async def _run(rng: Random, directory: Path) -> None:
         }
         for step in rng.choices(list(weights), list(weights.values()), k=STEP_COUNT):
             await step()
-            await campaign.judge_open_connections()
+            await campaign.check_open_connections()
 
 
 class _Answering(asyncio.Protocol):
@@ -140,7 +140,7 @@ class _Campaign:
         await self.check()
         model.day += 1
         await self.check()
-        await self.judge_open_connections()
+        await self.check_open_connections()
         if min(model.in_use.certificate.last_day, model.on_disk.certificate.last_day, model.on_disk.key.last_day) < model.day:
             await self.renew()
             await self.check()
@@ -156,7 +156,7 @@ class _Campaign:
             await caller.until_readable()
             for step in meanwhile:
                 await step()
-                await self.judge_open_connections()
+                await self.check_open_connections()
             shown = await caller.shake_hands()
         first = await caller.ask()
         answer = await caller.ask()  # the first may be read with the end of the handshake, before the node has registered the connection
@@ -201,7 +201,7 @@ class _Campaign:
         elif received:
             raise Violation(f"sent to an impostor: {why}, {connection}")
 
-    async def judge_open_connections(self) -> None:
+    async def check_open_connections(self) -> None:
         for other, connection in list(self._open.items()):
             why, is_open = self._model.why_ended(connection), bool(await other.ask())
             if is_open == bool(why):

@@ -1,4 +1,4 @@
-"""Random settings, and whether a node starts with them and warns, judged as docs/operations/security.md says. No address is bound or
+"""Random settings, and whether a node starts with them and warns, checked as docs/operations/security.md says. No address is bound or
 dialled.
 """
 

@@ -26,10 +26,10 @@ except DirectoryInUse as error:
     print(error)
 """
     with opened(tmp_path / "data"):
-        said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+        output = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
         with pytest.raises(DirectoryInUse):
             opened(tmp_path / "data")
         pid = (tmp_path / "data" / "lock").read_text().strip()
 
-    assert f"{tmp_path}/data is in use by process {pid}" in said
+    assert f"{tmp_path}/data is in use by process {pid}" in output
     opened(tmp_path / "data").close()

@@ -136,7 +136,7 @@ async def test_a_partial_frame_waits_and_is_dropped_with_its_connection(server: 
     peer.writer.close()
     await until(lambda: len(server.ended) >= 1)
 
-    assert 1 == server.asked, "the half one was not carried out"
+    assert 1 == server.asked, "the incomplete request was not executed"
 
 
 async def test_a_frame_over_the_limit_closes_the_connection_with_the_limit(server: Server) -> None:

@@ -95,7 +95,7 @@ async def test_a_hanging_lookup_does_not_block_others(names: NameServer) -> None
     assert 7001 == found[0][4][1]
     assert not any(one.done() for one in waiting)
     await until(lambda: names.asked)
-    assert [SILENT] == names.asked, "one look-up serves all who ask for a name"
+    assert [SILENT] == names.asked, "concurrent callers share one lookup"
 
     names.answer.set()
     assert [("127.0.0.1", port) for port in range(1, 100)] == [(await one)[0][4] for one in waiting]

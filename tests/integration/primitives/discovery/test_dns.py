@@ -175,10 +175,10 @@ async def test_dig_finds_the_instances(memory: InMemoryBackend, how: str) -> Non
         host, port = server.address.split(":")
         words = ["-p", port, f"@{host}", how, "+short", "billing.internal", "SRV"]
         dig = await asyncio.create_subprocess_exec("dig", *words, stdout=asyncio.subprocess.PIPE)
-        said, _ = await dig.communicate()
+        output, _ = await dig.communicate()
         by_library = answers(await ask(server, "billing.internal", "SRV"))
 
-    assert by_library == sorted(said.decode().splitlines())
+    assert by_library == sorted(output.decode().splitlines())
 
 
 async def test_gossip_members_are_found_by_their_tags_without_a_cluster() -> None:

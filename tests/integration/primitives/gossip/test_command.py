@@ -22,9 +22,9 @@ async def start(*words: str) -> Process:
 async def test_the_command_prints_the_members_once_when_piped() -> None:
     async with gossip("web-1", tags={"zone": "a"}) as one, gossip("web-2", one):
         await until(lambda: len(one.members) == 2)
-        said, _ = await (await start("--join", reserved_address(), "--join", one.address)).communicate()
+        output, _ = await (await start("--join", reserved_address(), "--join", one.address)).communicate()
 
-    rows = [line.split() for line in said.decode().splitlines()]
+    rows = [line.split() for line in output.decode().splitlines()]
     assert ["NAME", "ADDRESS", "STATE", "TAGS"] == rows[0]
     assert [["web-1", one.address, "alive", "zone=a"], ["web-2", "alive"]] == [rows[1], [rows[2][0], rows[2][2]]]
 

@@ -23,14 +23,14 @@ from tests.support.waiting import PATIENCE_S, until
 class Cable(Sockets):
     """A network connection that the test can unplug."""
 
-    is_out = False
+    is_unplugged = False
 
     def send(self, to: str, data: bytes, *, is_stream: bool) -> None:
-        if not self.is_out:
+        if not self.is_unplugged:
             super().send(to, data, is_stream=is_stream)
 
     def on_datagram(self, sender: str, data: bytes) -> None:
-        if not self.is_out:
+        if not self.is_unplugged:
             super().on_datagram(sender, data)
 
 
@@ -72,9 +72,9 @@ async def test_applications_are_notified_when_members_die_and_return() -> None:
     async with gossip("watcher", options=FAST) as watcher, gossip("cut", watcher, options=FAST, network=cable):
         events = watcher.events()
         assert "cut" == await until_event(events, PeerJoined)
-        cable.is_out = True
+        cable.is_unplugged = True
         assert "cut" == await until_event(events, PeerDied)
-        cable.is_out = False
+        cable.is_unplugged = False
         assert "cut" == await until_event(events, PeerJoined)
 
 
@@ -127,7 +127,7 @@ async def test_a_restarted_process_reclaims_its_name(monkeypatch: pytest.MonkeyP
     async with gossip("one") as one, AsyncExitStack() as crashed:
         former = await crashed.enter_async_context(gossip("two", one, network=cable))
         await until(lambda: "two" in one.members)
-        cable.is_out = True
+        cable.is_unplugged = True
         async with gossip("two", one) as again:
             await until(lambda: one.members["two"].address == again.address != former.address)
 
@@ -137,9 +137,9 @@ async def test_two_nodes_with_one_name_are_both_notified() -> None:
         events = two.events()
         await until(lambda: "two" in one.members)
         async with gossip("two", one) as other:
-            told = await asyncio.gather(until_event(events, NameTaken), until_event(other.events(), NameTaken))
+            reported = await asyncio.gather(until_event(events, NameTaken), until_event(other.events(), NameTaken))
 
-    assert ["two", "two"] == told
+    assert ["two", "two"] == reported
 
 
 async def test_gossip_runs_on_a_virtual_clock() -> None:
@@ -152,9 +152,9 @@ async def test_gossip_runs_on_a_virtual_clock() -> None:
         two = Gossip("two", listen="127.0.0.1:0", join=[one.address], clock=clock, network=cable)
         await others.enter_async_context(two)
         await until_members(2)
-        cable.is_out = True
+        cable.is_unplugged = True
         await until_members(1)
-        cable.is_out = False  # Otherwise it waits for an answer when it leaves.
+        cable.is_unplugged = False  # Otherwise it waits for an answer when it leaves.
 
 
 def test_gossip_runs_on_another_event_loop() -> None:

@@ -61,7 +61,7 @@ def test_a_step_that_is_interrupted_or_outlasts_the_timeout_is_compensated_after
     with pytest.raises(RolledBack, match="timed out"), coordinator.begin(timeout=2):
         deadline = time.monotonic() + 2
         book("slow")
-        calls.append("the block went on")
+        calls.append("the block continued")
 
     wait_until(lambda: len(calls) == 4, "both steps are compensated")
     assert ["interrupted", "cancel interrupted", "slow", "cancel slow"] == calls

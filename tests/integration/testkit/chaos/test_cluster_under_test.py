@@ -66,15 +66,15 @@ async def test_after_a_run_an_existing_cluster_stops_capturing_frames_and_a_temp
 class FaultyCluster(LocalCluster):
     """A cluster without processes, in which n2 reports scripted disk and clock faults."""
 
-    said: Mapping[str, object] = {}
+    output: Mapping[str, object] = {}
 
     def call(self, name: str, method: str, *params: object, timeout_s: float = 0) -> object:
         assert "fault_status" == method
-        return {"files": True, **(self.said if name == "n2" else {})}
+        return {"files": True, **(self.output if name == "n2" else {})}
 
 
 @pytest.mark.parametrize(
-    ("transactions", "toxics", "said", "complaint"),
+    ("transactions", "toxics", "output", "complaint"),
     [
         ([], 0, {}, ""),
         ([{"id": "slow-leader"}], 0, {}, "slow-leader"),
@@ -85,7 +85,7 @@ class FaultyCluster(LocalCluster):
     ],
 )
 async def test_a_cluster_with_an_active_fault_is_refused_and_the_fault_stays_active(
-    tmp_path: Path, transactions: list[object], toxics: int, said: Mapping[str, object], complaint: str
+    tmp_path: Path, transactions: list[object], toxics: int, output: Mapping[str, object], complaint: str
 ) -> None:
     """The run used to check only the proxy's transactions, and silently ended disk faults, clock faults and toxics."""
     healed: list[str] = []
@@ -97,7 +97,7 @@ async def test_a_cluster_with_an_active_fault_is_refused_and_the_fault_stays_act
 
     cluster = FaultyCluster.create(tmp_path / "c", settings=FAULTS_ON, proxied=True)
     assert isinstance(cluster, FaultyCluster)
-    cluster.said = said
+    cluster.output = output
     stand = ClusterUnderTest(cluster, scenario_files.named("one-way"), is_ours=False)
     application = web.Application()
     application.router.add_route("*", "/{path}", answer)

@@ -1,4 +1,4 @@
-"""The history is compacted during a run, and what a compaction promises is judged by reads of the past."""
+"""The history is compacted during a run, and what a compaction guarantees is checked by historical reads."""
 
 from collections.abc import AsyncIterator
 

@@ -47,9 +47,9 @@ async def test_client_operations_are_recorded_and_the_history_is_valid() -> None
             await workers.stop()
             count = len(workers.meter)
             await asyncio.sleep(0)
-            assert count == len(workers.meter), "nothing is asked after the stop"
+            assert count == len(workers.meter), "no request is sent after the stop"
             workers.start()
-            await until(lambda: workers.meter.acknowledged >= count + 100, "it goes on")
+            await until(lambda: workers.meter.acknowledged >= count + 100, "the load continues")
             await workers.stop()
             asked = len(workers.meter)
             await workers.read_back("n2", PATIENCE_S)

@@ -38,7 +38,7 @@ class RecordingFaults(NodeFaults):
 
     async def set_disk(self, name: str, faults: Mapping[str, object], *, ttl_s: float, by: str) -> None:
         await self._answer(name)
-        self.log.append(f"{name}'s disk stands still" if faults == {"stall": True} else str(faults))
+        self.log.append(f"{name}'s disk stalls" if faults == {"stall": True} else str(faults))
 
     async def _answer(self, name: str) -> None:
         await asyncio.sleep(0)
@@ -46,7 +46,7 @@ class RecordingFaults(NodeFaults):
             raise Unavailable(f"{name} refuses the connection")
 
     async def crash(self, name: str, *, torn: bool, seed: int, stall_ms: int) -> int:
-        self.log.append(f"{name} is told")
+        self.log.append(f"{name} is notified")
         await self._answer(name)
         self.log.append(f"{name} dies")
         self.cluster.dead |= {name}
@@ -68,7 +68,7 @@ async def test_all_disks_are_frozen_before_all_nodes_are_killed_together(tmp_pat
     """When killed sequentially, the nodes died a quarter of a second apart, and the last had synced what the first ones lost."""
     injection, switches = await cut_power(tmp_path)
 
-    steps = [f"{name}{what}" for what in ("'s disk stands still", " is told", " dies") for name in NAMES]
+    steps = [f"{name}{what}" for what in ("'s disk stalls", " is notified", " dies") for name in NAMES]
     assert steps == switches.log
     assert {"bytes not synced": 300, "processes": 3} == injection.touched
 

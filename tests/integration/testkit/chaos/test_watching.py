@@ -74,9 +74,9 @@ async def test_a_node_does_not_wait_for_what_only_a_replaced_primary_has(tmp_pat
         applied = [7, 7, 8]
 
         async def status(self, name: str) -> NodeStatus | None:
-            said = await super().status(name)
-            assert said is not None
-            return replace(said, groups={"default": replace(said.groups["default"], term=2 if name == "n2" else 1)})
+            replies = await super().status(name)
+            assert replies is not None
+            return replace(replies, groups={"default": replace(replies.groups["default"], term=2 if name == "n2" else 1)})
 
     observer = ReplacedPrimaryMonitor(LocalCluster.create(tmp_path / "c", nodes=2), lambda: 0.0)
     await observer.wait_ready("n2", 30.0)
@@ -118,10 +118,10 @@ def test_a_long_curve_is_downsampled_with_a_note() -> None:
     class FakeObserver:  # stands in for an observer
         timelines = {"n1": NodeTimeline(progress=[Progress(at, at, at) for at in range(3 * PROGRESS_MAX)])}
 
-    curves, said = progress(FakeObserver())  # type: ignore[arg-type]
+    curves, replies = progress(FakeObserver())  # type: ignore[arg-type]
 
     assert PROGRESS_MAX == len(curves["n1"])
-    assert ("Node progress was downsampled to one point in 3.",) == said
+    assert ("Node progress was downsampled to one point in 3.",) == replies
 
 
 def operation(called_ns: int, returned_ns: int | None) -> Operation:

@@ -17,23 +17,23 @@ from quorate.transactions import Coordinator, Refused
 from tests.support.waiting import PATIENCE_S, until
 
 
-def declared(tx: Coordinator, book: Callable[..., object], give_back: Callable[..., object]) -> Callable[..., object]:
+def declared(tx: Coordinator, book: Callable[..., object], compensate: Callable[..., object]) -> Callable[..., object]:
     action = tx.action(book)
-    action.cancel(give_back)
+    action.cancel(compensate)
     return action
 
 
 @pytest.mark.parametrize("seats", [{12: "A", None: [1.5, b"x"]}, {(1, 2): 2**70, UUID(int=7): Decimal("9.90")}], ids=["plain", "typed"])
 async def test_arguments_round_trip_through_the_log(tmp_path: Path, seats: dict[object, object]) -> None:
-    given_back: list[object] = []
+    compensated: list[object] = []
     tx = Coordinator(data=tmp_path)
 
     async def book(seats: object) -> None: ...
 
-    async def give_back(seats: object) -> None:
-        given_back.append(seats)
+    async def compensate(seats: object) -> None:
+        compensated.append(seats)
 
-    action = declared(tx, book, give_back)
+    action = declared(tx, book, compensate)
     async with tx:
         with pytest.raises(LookupError):
             async with tx.begin():
@@ -41,7 +41,7 @@ async def test_arguments_round_trip_through_the_log(tmp_path: Path, seats: dict[
                 passed.clear()
                 raise LookupError
 
-    assert [seats] == given_back
+    assert [seats] == compensated
 
 
 @pytest.mark.parametrize("argument", [object(), {(1, 2): object()}, "\ud800"], ids=["object", "nested object", "surrogate"])
@@ -64,23 +64,23 @@ async def test_arguments_that_cannot_round_trip_are_refused_before_any_action_ru
 async def test_a_refusal_after_an_uncertain_attempt_is_compensated(tmp_path: Path) -> None:
     """The first attempt may have taken the seat that the second one finds taken."""
     answers = [ConnectionError("the answer was lost"), Refused("that seat is taken")]
-    given_back: list[str] = []
+    compensated: list[str] = []
     tx = Coordinator(data=tmp_path)
 
     async def book(seat: str) -> None:
         raise answers.pop(0)
 
-    async def give_back(seat: str) -> None:
-        given_back.append(seat)
+    async def compensate(seat: str) -> None:
+        compensated.append(seat)
 
-    action = declared(tx, book, give_back)
+    action = declared(tx, book, compensate)
     async with tx:
         with pytest.raises(Refused, match="taken"):
             async with tx.begin(timeout=10 * PATIENCE_S):  # The compensation must not wait for the deadline.
                 await action("12A")
-        await until(lambda: bool(given_back), "it is given back")
+        await until(lambda: bool(compensated), "the step is compensated")
 
-    assert ["12A"] == given_back
+    assert ["12A"] == compensated
 
 
 @pytest.mark.parametrize("commit", [True, False])
@@ -101,7 +101,7 @@ def test_a_confirm_or_cancel_that_hangs_is_interrupted_and_called_again(commit: 
                 await action()
                 if not commit:
                     raise LookupError
-        events.append("the caller goes on")
+        events.append("the caller continues")
 
     with quiet_cluster(1) as cluster:
         client, process = cluster.client("c1")
@@ -112,7 +112,7 @@ def test_a_confirm_or_cancel_that_hangs_is_interrupted_and_called_again(commit: 
         process.spawn(trip(tx))
         cluster.run_until(lambda: len(events) == 3, 120 * SECOND)
 
-    assert ["called", "the caller goes on", "called"] == events
+    assert ["called", "the caller continues", "called"] == events
 
 
 async def test_three_phase_commit_refuses_a_step_without_compensation_before_it_runs(tmp_path: Path) -> None:

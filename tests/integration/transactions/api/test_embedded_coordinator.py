@@ -29,8 +29,8 @@ async def test_a_call_that_cannot_be_logged_rolls_back_the_transaction_even_if_i
         done.append(("booked", seat))
 
     @book.cancel
-    async def give_back(seat: object) -> None:
-        done.append(("gave back", seat))
+    async def compensate(seat: object) -> None:
+        done.append(("compensated", seat))
 
     async with tx:
         with pytest.raises(RolledBack, match="are stored in the log"):
@@ -39,7 +39,7 @@ async def test_a_call_that_cannot_be_logged_rolls_back_the_transaction_even_if_i
                 with suppress(BadRequest):
                     await book(object())
 
-    assert [("booked", "12A"), ("gave back", "12A")] == done
+    assert [("booked", "12A"), ("compensated", "12A")] == done
 
 
 async def test_a_transaction_is_announced_only_once_its_first_entry_is_in_the_log(tmp_path: Path) -> None:

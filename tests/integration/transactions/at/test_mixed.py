@@ -48,8 +48,8 @@ async def test_saga_steps_and_rows_are_rolled_back_together(shop: Shop) -> None:
         done.append(("booked", seat))
 
     @book.cancel
-    async def give_back(seat: str) -> None:
-        done.append(("gave back", seat))
+    async def compensate(seat: str) -> None:
+        done.append(("compensated", seat))
 
     async with shop.tx:
         with pytest.raises(Stop):
@@ -59,7 +59,7 @@ async def test_saga_steps_and_rows_are_rolled_back_together(shop: Shop) -> None:
                     await run(session, "DELETE FROM item")
                 raise Stop
 
-    assert ([("booked", "12A"), ("gave back", "12A")], START) == (done, await shop.rows(ALL))
+    assert ([("booked", "12A"), ("compensated", "12A")], START) == (done, await shop.rows(ALL))
 
 
 @in_gate_on("mariadb")

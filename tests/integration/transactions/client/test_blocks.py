@@ -38,7 +38,7 @@ class Shop:
             await self.may_continue.wait()
 
     async def _give_back(self, seat: str) -> None:
-        self.calls.append(f"give back {seat}")
+        self.calls.append(f"compensate {seat}")
 
     async def charge_card(self, cents: int) -> None:
         self.calls.append(f"charge {cents}")
@@ -73,7 +73,7 @@ async def test_an_interrupted_action_is_compensated_although_the_program_continu
             booking.cancel()
             await asyncio.wait([booking])
 
-    assert ["book slow", "give back slow"] == shop.calls
+    assert ["book slow", "compensate slow"] == shop.calls
 
 
 async def test_a_cancellation_is_not_lost_when_the_transaction_fails_at_its_end(shop: Shop) -> None:
@@ -149,7 +149,7 @@ async def test_a_step_running_in_another_task_finishes_before_it_is_compensated(
         async with shop.tx.begin():
             await asyncio.gather(book(), fail())
 
-    assert ["book slow", "ended", "give back slow"] == shop.calls
+    assert ["book slow", "ended", "compensate slow"] == shop.calls
 
 
 async def test_the_end_of_the_block_waits_for_a_step_in_another_task(shop: Shop) -> None:

@@ -261,11 +261,11 @@ async def test_aiohttp_works_as_client_and_server(world: World) -> None:
 
 
 async def test_the_connection_to_a_service_that_did_not_join_is_released(world: World) -> None:
-    async def tell_much(request: web.Request) -> web.Response:
+    async def respond_at_length(request: web.Request) -> web.Response:
         return web.Response(body=bytes(10_000_000))
 
     app = web.Application()
-    app.router.add_get("/", tell_much)
+    app.router.add_get("/", respond_at_length)
     session = ClientSession(connector=TCPConnector(limit=1), middlewares=(world.shop_tx.aiohttp_client,))
     async with served(app) as address, session:
         with pytest.raises(NotJoined, match="responded with status 200") as refusal:

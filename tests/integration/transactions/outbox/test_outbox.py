@@ -69,7 +69,7 @@ async def test_data_that_cannot_be_sent_is_refused_with_the_reason(shop: Connect
     outbox, other = await sender(shop, closing), Connections("other", shop.engine.url)
     closing.push_async_callback(other.close)
     async with AsyncSession(shop.engine) as session, AsyncSession(other.engine) as elsewhere:
-        for refused, said in (
+        for refused, output in (
             (lambda: outbox.send(session, "orders", object()), "bytes or a JSON-serializable value"),
             (lambda: outbox.send(session, "orders", float("nan")), "JSON-serializable value"),
             (lambda: outbox.send(session, "orders", bytes(SIZE_MAX + 1)), "store the data elsewhere and send a reference to it"),
@@ -81,7 +81,7 @@ async def test_data_that_cannot_be_sent_is_refused_with_the_reason(shop: Connect
             (lambda: outbox.send(session, "orders", 1, delay=-1), "delay must be between 0 and"),
             (lambda: outbox.send(elsewhere, "orders", 1), "create it from shop.engine"),
         ):
-            with pytest.raises(BadRequest, match=said):
+            with pytest.raises(BadRequest, match=output):
                 await refused()
 
 

@@ -99,11 +99,11 @@ async def test_messages_of_one_key_are_published_in_order_whatever_fails(shop: C
 
 
 async def test_during_a_broker_outage_few_messages_are_tried_and_none_becomes_a_dead_letter(shop: Connections) -> None:
-    is_away, trying, at_once = True, 0, []
+    is_unavailable, trying, at_once = True, 0, []
 
     async def answer(body: object) -> None:
         nonlocal trying
-        if is_away:
+        if is_unavailable:
             trying += 1
             at_once.append(trying)
             await asyncio.sleep(0)
@@ -115,7 +115,7 @@ async def test_during_a_broker_outage_few_messages_are_tried_and_none_becomes_a_
         await send(outbox, shop, *range(1000))
     async with relaying(shop, receiver):
         await until(lambda: len(at_once) > IN_FLIGHT_MAX + 20)
-        is_away = False
+        is_unavailable = False
         await receiver.until_received(*range(1000))
 
     assert max(at_once[IN_FLIGHT_MAX:]) <= PROBE_COUNT
@@ -146,12 +146,12 @@ async def test_an_unavailable_topic_does_not_block_others(shop: Connections) -> 
 
 async def test_a_long_outage_does_not_make_a_message_a_dead_letter(shop: Connections) -> None:
     """This holds even if the message is then refused once, or if a process dies while holding it."""
-    errors: list[Exception] = [ConnectionError("the broker is away")] * 10 + [ValueError("it has just started")]
-    is_away = False
+    errors: list[Exception] = [ConnectionError("the broker is unavailable")] * 10 + [ValueError("it has just started")]
+    is_unavailable = False
 
     async def answer(body: object) -> None:
-        if is_away:
-            raise ConnectionError("it is away again")
+        if is_unavailable:
+            raise ConnectionError("the broker is unavailable again")
         if errors:
             raise errors.pop(0)
 
@@ -160,11 +160,11 @@ async def test_a_long_outage_does_not_make_a_message_a_dead_letter(shop: Connect
         await send(outbox, shop, 1)
         await receiver.until_received(1)
 
-    is_away = True
+    is_unavailable = True
     async with relaying(shop, receiver) as outbox:
         await send(outbox, shop, 2)
         await until(lambda: receiver.attempts[2] >= 10)
-    is_away = False
+    is_unavailable = False
     await until(lambda: OutboxStore(shop).claim(1, lease_s=0), "the message is due again")
     async with relaying(shop, receiver):
         await receiver.until_received(2)

@@ -194,7 +194,7 @@ async def test_an_unanswered_vote_is_looked_up_on_the_server_that_took_over(loss
 async def test_a_function_whose_commit_is_lost_reports_the_actual_outcome(lossy: tuple[Account, Relay]) -> None:
     account, between = lossy
     manager = await account.manager()
-    told: list[str | bool] = []
+    reported: list[str | bool] = []
     for lost in (Lost.ANSWER, Lost.REQUEST):
 
         async def work(session: AsyncSession, lost: Lost = lost) -> str:
@@ -204,11 +204,11 @@ async def test_a_function_whose_commit_is_lost_reports_the_actual_outcome(lossy:
             return "done"
 
         try:
-            told.append(await manager.run(new_branch(), Operation.TRY, work) or "")
+            reported.append(await manager.run(new_branch(), Operation.TRY, work) or "")
         except QuorateError as error:
-            told.append(error.definite)
+            reported.append(error.definite)
 
-    assert (["done", True], 1) == (told, await account.read())
+    assert (["done", True], 1) == (reported, await account.read())
 
 
 class TestRestart:

@@ -29,7 +29,7 @@ async def account(server: Server) -> AsyncIterator[Account]:
 
 
 @pytest.mark.parametrize(
-    ("name", "address", "mode", "said"),
+    ("name", "address", "mode", "output"),
     [
         ("two words", "sqlite+aiosqlite://", "local", "name must be"),
         ("bank", "no address with secret", "xa", "cannot be parsed"),
@@ -38,8 +38,8 @@ async def account(server: Server) -> AsyncIterator[Account]:
         ("bank", "sqlite+aiosqlite:///bank.db", "xa", 'mode="local"'),
     ],
 )
-def test_a_declaration_that_cannot_work_is_refused(name: str, address: str, mode: str, said: str) -> None:
-    with pytest.raises(BadRequest, match=said) as refusal:
+def test_a_declaration_that_cannot_work_is_refused(name: str, address: str, mode: str, output: str) -> None:
+    with pytest.raises(BadRequest, match=output) as refusal:
         SqlDatabase(name, address, mode=mode)
 
     assert "secret" not in str(refusal.value)

@@ -61,8 +61,8 @@ async def test_a_local_session_can_be_combined_only_with_messages(tmp_path: Path
         calls.append(f"booked {seat}")
 
     @book.cancel
-    async def give_back(seat: str) -> None:
-        calls.append(f"gave back {seat}")
+    async def compensate(seat: str) -> None:
+        calls.append(f"compensated {seat}")
 
     async def work() -> None:
         match other:
@@ -88,7 +88,7 @@ async def test_a_local_session_can_be_combined_only_with_messages(tmp_path: Path
                     await work()
 
         assert [] == await shop.orders() + await shop.messages()
-        assert calls in ([], ["booked 12A", "gave back 12A"])
+        assert calls in ([], ["booked 12A", "compensated 12A"])
 
 
 async def test_the_outcome_of_a_transaction_that_only_the_topics_know_can_be_queried(shop: Shop) -> None:

@@ -53,43 +53,43 @@ class ScriptedCore:
         role = "leader" if self.leader == "n1" else "follower"
         return Status(role, self.term, self.leader, self.commit, 1, self.commit, self.durable, self.configuration, self.progress)
 
-    def _told(self, *what: object) -> None:
+    def _reported(self, *what: object) -> None:
         if self.broken is not None:
             raise self.broken
         self.fed.append(what)
 
     def tick(self, elapsed: int = 1) -> None:
-        self._told("tick", elapsed)
+        self._reported("tick", elapsed)
 
     def receive(self, sender: NodeId, message: Message) -> None:
-        self._told("receive", sender, message)
+        self._reported("receive", sender, message)
 
     def unreachable(self, peer: NodeId) -> None:
-        self._told("unreachable", peer)
+        self._reported("unreachable", peer)
 
     def propose(self, data: bytes, token: Token) -> None:
-        self._told("propose", data, token)
+        self._reported("propose", data, token)
 
     def read(self, token: Token, *, lease: bool = False) -> None:
-        self._told("read", token, lease)
+        self._reported("read", token, lease)
 
     def reconfigure(self, change: MembershipChange, token: Token) -> None:
-        self._told("reconfigure", change, token)
+        self._reported("reconfigure", change, token)
 
     def transfer(self, to: NodeId, token: Token) -> None:
-        self._told("transfer", to, token)
+        self._reported("transfer", to, token)
 
     def synced(self, serial: int) -> None:
-        self._told("synced", serial)
+        self._reported("synced", serial)
 
     def compact(self, snapshot: Snapshot) -> None:
-        self._told("compact", snapshot)
+        self._reported("compact", snapshot)
 
     def received(self, sender: NodeId, snapshot: Snapshot) -> None:
-        self._told("received", sender, snapshot)
+        self._reported("received", sender, snapshot)
 
     def transferred(self, to: NodeId, snapshot: Snapshot, ok: bool) -> None:
-        self._told("transferred", to, snapshot, ok)
+        self._reported("transferred", to, snapshot, ok)
 
     def take(self) -> Effects | None:
         return self.script.pop(0) if self.script else None

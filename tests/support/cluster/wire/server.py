@@ -40,7 +40,7 @@ class Server:
         assert self._server is not None
         self._server.close()
         for connection in self.connections:
-            connection.abort("the test is over")
+            connection.abort("the test has ended")
         await until(lambda: len(self.ended) == len(self.connections))
 
     def _echo(self, connection: ServerConnection, id: int, data: bytes) -> None:

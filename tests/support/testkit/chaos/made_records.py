@@ -160,7 +160,7 @@ def violated() -> RunRecord:
             "names": {0: "T1", 2: "T2", 4: "T3"},
             "violation_ms": VIOLATION_MS,
             "frames": frames(),
-            "left_out": ("`kill leader` could not begin: nobody leads.",),
+            "left_out": ("`kill leader` could not begin: there is no leader.",),
             "truncations": ("412 frames of links without a fault are not kept.",),
         }
     )
@@ -219,7 +219,7 @@ def frames() -> tuple[FrameTrace, ...]:
     )
 
 
-def said(text: str) -> str:
+def output(text: str) -> str:
     return re.sub(r"\s+", " ", " ".join(read(text).words))
 
 

@@ -1,4 +1,4 @@
-"""Tells whether a session waits for a lock in the database of a test."""
+"""Reports whether a session waits for a lock in the database of a test."""
 
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine
