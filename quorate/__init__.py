@@ -15,12 +15,11 @@ the command line, a node and the simulator do not need the dependencies of a cli
 
 import sys
 
-import lazy_loader
-
 from quorate import _moved, _renamed
+from quorate._exports import attach_stub
 
 _moved.install()
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
 __getattr__, __dir__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)
 
 # Unlocked counters and shared msgpack packers rely on the GIL.

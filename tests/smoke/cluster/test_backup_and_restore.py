@@ -51,6 +51,7 @@ async def test_a_backup_is_finished_without_the_leader_and_fails_without_its_nod
     assert ["whole"] == os.listdir(tmp_path)
 
 
+@pytest.mark.full
 @pytest.mark.every_engine
 @pytest.mark.failover
 def test_a_backup_becomes_a_new_cluster_beside_the_old_one(tmp_path: Path, engine: str) -> None:

@@ -17,6 +17,7 @@ from quorate.protocols.core import Effects, Recovered
 from quorate.testkit.node_faults.faulty_files import Crash, Faults, FaultyFiles
 from tests.contracts.storage import Promised, batch, entry, snapshot
 from tests.support.cluster.storage.world import JournalWorld
+from tests.support.seeds import first_in_gate
 
 GROUPS = ("busy", "idle", "also")
 BATCHES = 60
@@ -100,7 +101,7 @@ def life(
         world = JournalWorld(str(directory), files)
         run(world, models, Random(seed))
     except (Crash, OSError) as end:
-        assert isinstance(end, Crash) or world is None, "only opening the log may say so with an exception"
+        assert isinstance(end, Crash) or world is None, "only opening the log may raise an exception"
     steps = files.step_count
     files.crash(Random(seed * 1000 + steps) if tear else None)
     again = JournalWorld(str(directory), files)
@@ -108,7 +109,7 @@ def life(
         back = again.storage(name).load()
         wrote = [number for number, state in enumerate(model.states) if state == back]
         assert wrote, f"{name}: a state that never was: {back}"
-        assert wrote[-1] >= model.acknowledged, f"{name}: batch {model.acknowledged} was told durable, recovered {wrote}"
+        assert wrote[-1] >= model.acknowledged, f"{name}: batch {model.acknowledged} was reported as durable, recovered {wrote}"
     # The recovered log must accept further writes.
     acknowledged: list[int] = []
     again.storage("busy").write(batch(1, entry(10_000)), acknowledged.append)
@@ -140,7 +141,7 @@ def test_a_crash_at_any_step_loses_nothing_that_was_reported_durable(tmp_path: P
         life(tmp_path / f"{crash_at}", 7, crash_at, tear=tear)
 
 
-@pytest.mark.parametrize("seed", [7, 8])
+@pytest.mark.parametrize("seed", first_in_gate([7, 8]))
 def test_a_disk_that_fails_from_any_step_on_loses_nothing_that_was_reported_durable(tmp_path: Path, step_count: int, seed: int) -> None:
     for fail_at in range(step_count):
         life(tmp_path / f"{fail_at}", seed, None, fail_at=fail_at)

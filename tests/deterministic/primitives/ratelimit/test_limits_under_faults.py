@@ -74,7 +74,8 @@ def test_each_mode_keeps_its_guarantee_while_the_leader_dies(mode: str) -> None:
     assert found.per_s > 0.9 * limits.RATE
 
 
-@pytest.mark.parametrize("mode", ["quota", pytest.param("strict", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("mode", ["quota", "strict"])
 def test_any_number_of_callers_may_request_permits_concurrently(mode: str) -> None:
     """A refusal is not mistaken for an outage, and no permit is used twice."""
     with quiet_cluster(1) as cluster:
@@ -125,7 +126,7 @@ def test_a_strict_limit_is_never_exceeded_in_long_runs(seed: int) -> None:
 
 def test_a_disconnected_process_continues_with_its_share_and_reports_it() -> None:
     with quiet_cluster(1) as cluster:
-        told: list[object] = []
+        reported: list[object] = []
         allowed: list[bool] = []
         errors: list[QuorateError] = []
         (client, process), (other_client, other_process) = (cluster.client(name) for name in ("p1", "p2"))
@@ -134,7 +135,7 @@ def test_a_disconnected_process_continues_with_its_share_and_reports_it() -> Non
 
         async def listen() -> None:
             async for event in limiter.events():
-                told.append(event)
+                reported.append(event)
 
         async def use(limiter: DistributedRateLimiter, times: int) -> None:
             try:
@@ -161,4 +162,4 @@ def test_a_disconnected_process_continues_with_its_share_and_reports_it() -> Non
 
     assert 2 + 10 + 1 == sum(allowed)
     assert ["no response within 1 s"] == [str(error) for error in errors]
-    assert [LimiterDisconnected("no response within 1 s", 2), LimiterReconnected()] == told
+    assert [LimiterDisconnected("no response within 1 s", 2), LimiterReconnected()] == reported

@@ -65,7 +65,7 @@ def test_a_hundred_nodes_detect_a_failure_in_ten_seconds_without_false_positives
     world.advance(10_000)
 
     assert [{"n50"}] * 99 == [set(HUNDRED) - world.view(name) for name in world.running]
-    assert {"n50"} == {told.event.peer.name for told in world.events(PeerDied)}
+    assert {"n50"} == {each.event.peer.name for each in world.events(PeerDied)}
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -80,7 +80,7 @@ def deaths_after_a_stall(make: MakeNode) -> set[str]:
     world = settled(TEN, make=make)
     world.stall("n03", 5_000)
     world.advance(20_000)
-    return {told.event.peer.name for told in world.events(PeerDied)}
+    return {each.event.peer.name for each in world.events(PeerDied)}
 
 
 def test_only_a_refutation_with_a_higher_incarnation_saves_a_paused_node() -> None:
@@ -177,6 +177,7 @@ def test_an_isolated_node_answers_from_its_local_state() -> None:
     assert 1 == world["n03"].store.total("signups")
 
 
+@pytest.mark.full
 def test_a_write_reaches_all_nodes_within_two_seconds() -> None:
     world = settled(HUNDRED)
     world["n42"].store.put("flags", b"dark", b"on")
@@ -195,7 +196,7 @@ def test_a_node_rejoins_after_an_undetected_restart() -> None:
 
     assert has_converged(world)
     assert [] == world.events(PeerDied)
-    assert set(TEN) - {"n00"} == {told.event.peer.name for told in world.events(PeerJoined) if told.by == "n00"}
+    assert set(TEN) - {"n00"} == {each.event.peer.name for each in world.events(PeerJoined) if each.by == "n00"}
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -207,7 +208,7 @@ def test_heartbeats_detect_a_failure_without_false_positives(seed: int) -> None:
     world.advance(13_000)
 
     assert [{"n07"}] * 9 == [set(TEN) - world.view(name) for name in world.running]
-    assert {"n07"} == {told.event.peer.name for told in world.events(PeerDied)}
+    assert {"n07"} == {each.event.peer.name for each in world.events(PeerDied)}
 
 
 def after_faults(seed: int) -> GossipWorld:
@@ -248,7 +249,7 @@ def after_faults(seed: int) -> GossipWorld:
     return world
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", first_in_gate(range(10), 3))
 def test_all_nodes_eventually_converge_after_any_faults(seed: int) -> None:
     world = after_faults(seed)
 

@@ -176,8 +176,8 @@ def test_real_time_edges_do_not_add_to_the_length_of_a_cycle() -> None:
     (finding,) = check(stale).findings
 
     assert "G-single" == finding.name
-    lone = History((txn(0, "ax1", 0, 1), *between, txn(2, "ry", 10, 20), txn(4, "rx", 12, 22)))
-    (finding,) = check(lone).findings
+    single = History((txn(0, "ax1", 0, 1), *between, txn(2, "ry", 10, 20), txn(4, "rx", 12, 22)))
+    (finding,) = check(single).findings
     assert ("G-single-realtime", 2) == (finding.name, len(finding.cycle))
 
 
@@ -276,6 +276,7 @@ def test_a_serial_execution_is_valid() -> None:
         assert Validity.VALID is verdict.answer, (seed, verdict)
 
 
+@pytest.mark.full
 def test_a_snapshot_executor_shows_nothing_but_what_snapshot_isolation_allows() -> None:
     allowed: Counter[str] = Counter()
     for seed in range(1_500):
@@ -318,6 +319,7 @@ def test_the_verdict_matches_a_search_of_all_snapshots_when_all_keys_are_read_at
     assert min(answers.values()) > 100, answers
 
 
+@pytest.mark.full
 def test_one_changed_read_changes_the_verdict_as_the_oracle_says() -> None:
     changed = 0
     for seed in range(1_500):
@@ -332,6 +334,7 @@ def test_one_changed_read_changes_the_verdict_as_the_oracle_says() -> None:
     assert changed > 500
 
 
+@pytest.mark.full
 def test_every_reported_cycle_exists_and_is_classified_correctly() -> None:
     for seed in range(1_500):
         random = Random(seed)

@@ -61,6 +61,7 @@ def test_strikes_choose_different_victims() -> None:
     assert {"n1", "n2", "n3", "n4", "n5"} == first
 
 
+@pytest.mark.full
 def test_a_strike_reports_its_target() -> None:
     strikes = {strike.fault: strike for seed in range(30) for strike in run(seed, steps=1_500).injected_faults}
 
@@ -69,6 +70,7 @@ def test_a_strike_reports_its_target() -> None:
     assert "ppm" in strikes["clock drift"].hit
 
 
+@pytest.mark.full
 def test_coverage_names_fault_role_and_phase() -> None:
     seen: set[tuple[str, str, str]] = set()
     for seed in range(20):

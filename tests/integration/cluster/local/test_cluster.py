@@ -28,7 +28,7 @@ def test_a_cluster_starts_is_ready_and_knows_its_leader(cluster: LocalCluster) -
 
     assert "n1" == cluster.wait_leader()
     assert all(cluster.is_running(name) for name in cluster.names)
-    assert () == cluster.start(), "what runs is left alone"
+    assert () == cluster.start(), "running nodes are not restarted"
     assert 3 == len(cluster.endpoints.split(","))
 
 
@@ -142,6 +142,7 @@ def test_a_node_that_exits_at_once_is_reported_with_the_end_of_its_log(tmp_path:
             cluster.wait_ready()
 
 
+@pytest.mark.full
 def test_a_timeout_names_the_node(cluster: LocalCluster) -> None:
     cluster.start()
     cluster.wait_ready()
