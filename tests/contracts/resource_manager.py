@@ -102,6 +102,16 @@ class ResourceManagerContract:
         assert (BranchResult.ROLLED_BACK, True) == (finished, refusal.value.definite)
         assert ([], 0) == (await waiting(first, branch), await world.read())
 
+    async def test_a_rollback_in_the_process_that_still_works_on_the_branch_makes_its_prepare_fail(self, world: World) -> None:
+        manager, branch = await world.manager(), new_branch()
+        work = await manager.begin(branch, timeout=PATIENCE_S)
+        await world.add(work, 5)
+        finished = await manager.finish(branch, commit=False, details=work.details)
+        with pytest.raises(QuorateError):
+            await work.prepare()
+
+        assert (BranchResult.ROLLED_BACK, [], 0) == (finished, await waiting(manager, branch), await world.read())
+
     async def test_a_rollback_that_comes_before_the_branch_makes_its_prepare_fail(self, world: World) -> None:
         manager, branch = await world.manager(), new_branch()
         finished = await manager.finish(branch, commit=False, details={})

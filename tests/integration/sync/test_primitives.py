@@ -129,3 +129,9 @@ def test_gossip_members_share_their_tags_and_data() -> None:
         assert "red" == first.map("settings").pop("color")
         with pytest.raises(KeyError):
             first.map("settings")["color"]
+
+
+def test_a_with_block_consumes_one_unit_of_its_limiter(client: Client, name: str) -> None:
+    for limiter in RateLimiter(name, rate="1/day", burst=1), DistributedRateLimiter(name, rate="1/day", on=client, timeout=PATIENCE_S):
+        with limiter:
+            assert not limiter.take()

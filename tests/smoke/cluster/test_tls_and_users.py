@@ -54,3 +54,19 @@ def test_users_are_managed_by_commands_and_no_secret_is_kept_anywhere(terminal, 
     for file in filter(Path.is_file, terminal.directory.rglob("*")):
         content = file.read_bytes()
         assert PASSWORD.encode() not in content and token.read_bytes().strip() not in content, file
+
+
+@pytest.mark.full
+def test_a_user_loses_a_permission_with_the_role_and_when_it_is_revoked(terminal):
+    def may_write() -> list[str]:
+        return [key for key in ("app/x", "logs/x") if terminal("access", "check", "shop", "write", key).code == 0]
+
+    add_shop(terminal)
+    done(terminal, "role allow logger write --prefix logs/")
+    done(terminal, "user roles shop logger")
+    assert ["logs/x"] == may_write()
+    assert "logs/" in done(terminal, "role list") and '"logs/"' in done(terminal, "role list --json")
+
+    done(terminal, "role revoke logger write --prefix logs/")
+    assert [] == may_write()
+    assert "logs/" not in done(terminal, "role list")

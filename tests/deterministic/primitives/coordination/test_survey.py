@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from quorate import InMemoryBackend, Lock, ManualClock, ReadWriteLock, Semaphore
+from quorate import Backend, InMemoryBackend, Lock, ManualClock, ReadWriteLock, Semaphore
 from quorate.primitives.coordination.lock_status import WaitQueue, deadlock_cycles, force_release, list_wait_queues
 from quorate.primitives.coordination.locks import BaseLock
 
@@ -146,3 +146,13 @@ async def test_a_process_that_closes_its_sessions_leaves_nothing_behind(tasks: T
     await tasks.memory.sessions.close()
 
     assert {} == await tasks.lines()
+
+
+@pytest.mark.parametrize("polls", [False, True])
+async def test_an_observer_sees_a_holder_come_and_go(tasks: Tasks, polls: bool) -> None:
+    states = Backend.observe(tasks.memory, "lock", "x") if polls else tasks.memory.observe("lock", "x")
+    assert 0 == len(await anext(states))
+    async with Lock("x", on=tasks.memory):
+        assert 1 == len(await anext(states))
+    assert 0 == len(await anext(states))
+    await states.aclose()

@@ -179,3 +179,13 @@ def test_a_refused_change_changes_nothing():
 
     assert before == places(ring)
     assert ["a", "b"] == list(ring)
+
+
+@pytest.mark.parametrize("kind", MAPS)
+def test_a_map_is_a_collection_of_its_current_nodes(kind):
+    nodes = kind(["a", "b"])
+    nodes.add("c")
+    nodes.remove("a")
+
+    assert (2, ["b", "c"]) == (len(nodes), sorted(nodes))
+    assert "c" in nodes and "a" not in nodes

@@ -341,3 +341,10 @@ async def test_a_transaction_nests_compares_ranges_and_reads_the_past(cluster: F
     for arguments in {}, {"key": "a", "prefix": "a"}:
         with pytest.raises(BadRequest):
             txn.version(**arguments)
+
+
+async def test_differs_is_true_only_for_another_value(cluster: FakeCluster) -> None:
+    client = await cluster.connected()
+    await client.put("x", "1")
+
+    assert [True, False, True] == [(await client.transaction([txn.value("x").differs(each)], [])).succeeded for each in "012"]

@@ -10,7 +10,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.client.watches import Watch
 from quorate.cluster.kv_api.commands import encode, put
 from quorate.cluster.kv_api.results import FutureRevision, WatchEvent
-from quorate.errors import BadRequest, Compacted, Unavailable
+from quorate.errors import BadRequest, Compacted, Forbidden, Unavailable, to_wire
 from quorate.protocols.shared.sessions import plain
 from tests.support.clocks import spin
 from tests.support.cluster.client.fake import FakeCluster, FakeNode
@@ -330,3 +330,21 @@ async def test_a_key_and_a_prefix_at_once_are_refused(cluster: FakeCluster) -> N
 
     with pytest.raises(BadRequest):
         client.watch("k", prefix="k")
+
+
+def end_on_the_node(cluster: FakeCluster, error: Exception) -> None:
+    (connection, id), sink = feeding(cluster).watchers.popitem()
+    sink.close()
+    connection.notify("watch_end", [id, to_wire(error)])
+
+
+async def test_a_watch_that_its_node_ends_resumes_only_after_a_retryable_error(cluster: FakeCluster) -> None:
+    client = await cluster.connected()
+    async with client.watch("x") as watch:
+        end_on_the_node(cluster, Unavailable("the replica has stopped"))
+        write(cluster, "x", "1")
+        assert b"1" == (await anext(watch)).current.value
+
+        end_on_the_node(cluster, Forbidden("the permission was revoked"))
+        with pytest.raises(Forbidden, match="revoked"):
+            await anext(watch)

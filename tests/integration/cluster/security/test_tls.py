@@ -13,6 +13,7 @@ from itertools import product
 
 import pytest
 import uvloop
+from cryptography.hazmat.primitives import serialization
 
 from quorate import BadRequest, Credentials, Unavailable, Uncertain
 from quorate.cluster.client import probe
@@ -443,3 +444,13 @@ async def test_a_chaos_run_observes_a_node_over_tls(tmp_path):
     async with secured(tmp_path) as n1:
         with closing(NodeConnection(n1.address, n1.credentials("ada"))) as observing:
             assert "n1" == (await observing.ask("status", within_ms=round(PATIENCE_S * 1000)))["node"]
+
+
+def test_a_key_with_a_passphrase_is_refused_without_a_prompt(tmp_path):
+    secure_settings(tmp_path / "certificates")
+    files = TlsFiles.in_directory(tmp_path / "certificates", "n1")
+    key, encryption = serialization.load_pem_private_key(files.key.read_bytes(), None), serialization.BestAvailableEncryption(b"secret")
+    files.key.write_bytes(key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption))
+
+    with pytest.raises(BadRequest, match="has a passphrase"):
+        files.context(is_server=True)
