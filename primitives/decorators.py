@@ -204,20 +204,6 @@ class AsyncBlockFactory(BlockPolicy, Generic[R]):
         await self._blocks.end().__aexit__(kind, error, trace)
 
 
-def block_policy(function: Callable[P, AsyncIterator[R]]) -> Callable[P, AsyncBlockFactory[R]]:
-    """Turns an async generator function into a context manager factory, as `@asynccontextmanager` does.
-
-    When used as a decorator, the resulting context manager also protects generators and plain functions.
-    """
-    manager = asynccontextmanager(function)
-
-    @wraps(function)
-    def factory(*args: P.args, **kwargs: P.kwargs) -> AsyncBlockFactory[R]:
-        return AsyncBlockFactory(name_of(function), partial(manager, *args, **kwargs))
-
-    return factory
-
-
 def name_of(function: Function) -> str:
     if isinstance(function, partial):
         return name_of(function.func)

@@ -3,7 +3,7 @@
 Two measurements count as different only if their confidence intervals do not overlap. The interval is based on order statistics and assumes
 no particular distribution. It contains the true median with a probability of at least 95%.
 
-With fewer than `SAMPLES_FOR_INTERVAL` samples there is no such interval, so the full range of the samples is used. With fewer than
+With fewer than six samples there is no such interval (2 * 0.5**5 > 0.05), so the full range of the samples is used. With fewer than
 `SAMPLES_MIN` samples, no verdict is given. A count that is the same in every run is treated as exact.
 """
 
@@ -14,10 +14,6 @@ from statistics import median
 TAIL_ODDS = 40
 """The odds that determine the confidence level. For each end of the confidence interval, the chance that the true median lies beyond that
 end is at most 1 in 40. The chance that the median lies outside the interval is therefore at most 1 in 20.
-"""
-SAMPLES_FOR_INTERVAL = 6
-"""The minimum number of samples for a 95% confidence interval. With five samples, even the full range misses the median too often, because
-2 * 0.5**5 > 0.05.
 """
 SAMPLES_MIN = 3
 
