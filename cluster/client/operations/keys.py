@@ -24,7 +24,7 @@ from quorate.cluster.kv_api.results import (
     TxnResult,
 )
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.request_limits import check_size
+from quorate.cluster.wire.request_limits import check_size, unencodable
 from quorate.errors import BadRequest, TooLarge
 
 
@@ -78,10 +78,13 @@ class KeyOperations(Operations):
                 [written] = (await self.transaction([], [operation], timeout=timeout)).results
                 return cast(PutResult, written)
         else:  # Inlines commands.put, because most requests are plain puts.
-            if type(key) is str and len(key) <= KEY_BYTES_MAX:
-                key = key.encode()
-            if type(value) is str and len(value) <= VALUE_BYTES_MAX:
-                value = value.encode()
+            try:
+                if type(key) is str and len(key) <= KEY_BYTES_MAX:
+                    key = key.encode()
+                if type(value) is str and len(value) <= VALUE_BYTES_MAX:
+                    value = value.encode()
+            except UnicodeEncodeError as error:
+                raise unencodable(error) from None
             if type(key) is not bytes or type(value) is not bytes or len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
                 key, value = to_bytes(key), _value(value)
             operation = (PUT, key, value)

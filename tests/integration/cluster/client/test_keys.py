@@ -348,3 +348,11 @@ async def test_differs_is_true_only_for_another_value(cluster: FakeCluster) -> N
     await client.put("x", "1")
 
     assert [True, False, True] == [(await client.transaction([txn.value("x").differs(each)], [])).succeeded for each in "012"]
+
+
+@pytest.mark.parametrize("previous", [False, True])
+async def test_a_put_of_text_that_cannot_be_encoded_is_a_bad_request(cluster: FakeCluster, previous: bool) -> None:
+    client = await cluster.connected()
+
+    with pytest.raises(BadRequest, match="cannot be encoded"):
+        await client.put("x", "\udc80", previous=previous)
