@@ -299,6 +299,9 @@ class GroupClient(Client):
     def abort(self) -> None:
         """Does nothing, because the connections belong to the client on which `Client.group` was called."""
 
+    def _reopen_if_closed(self) -> None:
+        self._first._reopen_if_closed()
+
     def group(self, name: str) -> Client:
         return self._first.group(name)
 
