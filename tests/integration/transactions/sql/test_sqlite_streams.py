@@ -61,3 +61,12 @@ async def test_an_error_in_the_unread_rows_reaches_the_reader_and_not_the_commit
 
     with pytest.raises(OperationalError, match="integer overflow"):
         await stream.all()
+
+
+async def test_an_endless_query_is_interrupted_when_its_transaction_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sqlite_streams, "BUFFERING_S_MAX", 0.01)
+    endless = "WITH RECURSIVE c(x) AS (SELECT n UNION ALL SELECT x + 1 FROM c) SELECT count(*) FROM c"
+    stream = await unfinished_stream(tmp_path, column=f"CASE WHEN n < 40 THEN n ELSE ({endless}) END")
+
+    with pytest.raises(Refused, match="read them inside the transaction"):
+        await stream.all()
