@@ -68,7 +68,9 @@ class Instance:
         if self._change is None or self._change.done():
             self.state = State.STARTING
             self._change = self._spawn(self._enter())
-        await asyncio.shield(self._change)
+        starting = self._change
+        await asyncio.wait([starting])  # From Python 3.14, asyncio.shield would log a failure that follows the caller's cancellation.
+        starting.result()
 
     async def _wait_for_change(self) -> None:
         while self._change is not None and not self._change.done():

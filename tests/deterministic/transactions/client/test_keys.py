@@ -197,7 +197,7 @@ def test_keys_outside_of_a_transaction_are_refused(program: Program) -> None:
     program.run(work)
 
 
-def test_a_transaction_over_two_groups_needs_one_task_and_one_timeout(program: Program, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_transaction_needs_one_task_for_its_commit_and_two_for_each_group(program: Program, monkeypatch: pytest.MonkeyPatch) -> None:
     async def write() -> None:
         async with program.tx.begin():
             await program.orders.put("cheap", "1")
@@ -223,7 +223,7 @@ def test_a_transaction_over_two_groups_needs_one_task_and_one_timeout(program: P
     created: list[str] = []
     program.run(work)
 
-    assert ["timeout", "task"] == created
+    assert ["timeout", "task", "timeout", *["task"] * 4] == created
 
 
 def test_a_group_that_does_not_respond_makes_the_transaction_time_out_while_preparing(program: Program) -> None:
