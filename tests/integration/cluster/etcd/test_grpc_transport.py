@@ -570,8 +570,13 @@ async def test_no_kind_of_work_of_a_connection_holds_the_loop(served: Served, mo
     monkeypatch.setattr(served.budgets.scheduler, "work_s", lambda: next(readings) * TURN_S_MAX / 20)
 
     client = await served.grpc(window_bytes=0)
-    for _ in range(60):
-        client.start("Range", pb.RangeRequest(key=HELD))
+    # The requests must arrive together, because a turn has one budget for waiting requests and another for those that arrive in it.
+    frames = []
+    with monkeypatch.context() as patched:
+        patched.setattr(client, "send", lambda *more: frames.extend(more))
+        for _ in range(60):
+            client.start("Range", pb.RangeRequest(key=HELD))
+    client.send(*frames)
     assert await most_per_turn(lambda: len(served.calls), 60) <= 10
     served.calls.pop().finish(pb.RangeResponse(kvs=[{"value": bytes(100_000)}] * 100), is_large=True)
     assert await most_per_turn(lambda: served.unsent_bytes, 10_000_000) <= 4_500_000
