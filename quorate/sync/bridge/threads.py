@@ -14,6 +14,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Protocol
 
 from quorate.errors import BadRequest
+from quorate.sync.bridge.loop import BridgeLoop
 from quorate.sync.bridge.uwsgi import new_loop
 
 IDLE_S = 60.0
@@ -89,7 +90,7 @@ class GeventThreads(SystemThreads):
             # The threads that code on the loop starts are greenlets of the loop's thread, and run only while the loop waits in gevent. A
             # gevent selector must be created in the thread that uses it.
             try:
-                loops.append(asyncio.SelectorEventLoop(GeventSelector()))
+                loops.append(BridgeLoop(GeventSelector()))
             finally:
                 created.release()
             _run_forever(loops[0])

@@ -16,12 +16,13 @@ from typing import Any
 
 from quorate.clock import sleep_blocking
 from quorate.logs import warn_once
+from quorate.sync.bridge.loop import BridgeLoop
 
 POLL_INTERVAL_S, POLL_COUNT_MAX = 0.001, 1000
 """A caller in the master waits about a second for the loop to block. Only a loop that other threads keep busy takes longer."""
 
 
-class PausingLoop(asyncio.SelectorEventLoop):
+class PausingLoop(BridgeLoop):
     """An event loop that pauses until its next call whenever `is_idle` returns True in the master process."""
 
     def __init__(self, is_idle: Callable[[], bool]) -> None:
@@ -65,12 +66,12 @@ class _PausingSelector(DefaultSelector):
         return events
 
 
-def new_loop(is_idle: Callable[[], bool]) -> asyncio.SelectorEventLoop:
+def new_loop(is_idle: Callable[[], bool]) -> BridgeLoop:
     """Returns the event loop that this process needs, and warns about unsuitable options of uWSGI."""
     if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
         warn_once("uWSGI pauses Quorate's thread between requests, which delays releases and renewals; pass --enable-threads")
     if not _forks_unsafely():
-        return asyncio.SelectorEventLoop()
+        return BridgeLoop()
     warn_once("Quorate was called before uWSGI forked, and a thread can make a worker hang; pass --py-call-uwsgi-fork-hooks or --lazy-apps")
     return PausingLoop(is_idle)
 

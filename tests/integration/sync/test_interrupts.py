@@ -4,6 +4,7 @@ CPython runs signal handlers when a Python function starts and after a C functio
 so these tests raise the exception at each of them in turn. tests/full/sync/test_signals.py sends real signals.
 """
 
+import gc
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -13,6 +14,7 @@ from types import FrameType
 import pytest
 
 from quorate.sync import Barrier, Client, Election, InMemoryBackend, Lock, Queue, Semaphore, ServiceClient
+from quorate.sync.bridge.calls import run_on_loop
 from quorate.sync.bridge.runtime import current_runtime
 from tests.support.sync.threads import LONG_S, client, contenders, name
 from tests.support.waiting import wait_until
@@ -47,6 +49,19 @@ def interrupting(operation: Callable[[], object], error: type[BaseException] = K
             assert index > 5
             return
         yield points[index]
+
+
+def test_a_timeout_error_from_a_signal_handler_always_reaches_the_caller(request: pytest.FixtureRequest) -> None:
+    """TimeoutError is an OSError, which asyncio's own loop ignores while a thread wakes it."""
+    gc.disable()  # Python itself ignores an exception in a finalizer.
+    request.addfinalizer(gc.enable)
+    results = []
+
+    def call() -> None:
+        results[:] = [run_on_loop(int)]
+
+    for point in interrupting(call, TimeoutError):
+        assert [] == results, point
 
 
 BLOCKS = {
