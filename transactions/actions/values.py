@@ -357,16 +357,16 @@ def _reference(cls: type) -> tuple[str, str, bool]:
 
 
 def _find(module: str, name: str, was_main: bool) -> type | None:
-    return next((cls for each in _module_names(module, was_main) if (cls := _imported(each, name)) is not None), None)
+    return next((cls for each in _module_names(module, name, was_main) if (cls := _imported(each, name)) is not None), None)
 
 
-def _module_names(module: str, was_main: bool) -> Iterator[str]:
-    """Yields the names that a module may have here, best first. One process can run as a script what another one imports."""
+def _module_names(module: str, name: str, was_main: bool) -> Iterator[str]:
+    """Yields the names that the module of a class may have here, best first. One process can run as a script what another imports."""
     main = _main_name()
     if was_main and module == main:
         yield "__main__"
     yield module
-    if was_main and len(in_packages := [name for name in list(sys.modules) if name.endswith(f".{module}")]) == 1:
+    if was_main and len(in_packages := [each for each in list(sys.modules) if each.endswith(f".{module}") and _imported(each, name)]) == 1:
         yield in_packages[0]  # A script does not know its package.
     if was_main or f".{module}".endswith(f".{main}"):
         yield "__main__"

@@ -254,6 +254,7 @@ def test_a_script_and_the_module_of_its_name_share_their_classes(module: str, is
     with pytest.MonkeyPatch.context() as process:
         stored = pack_value(load(process, source, writer).Item(1))
     with pytest.MonkeyPatch.context() as process:
+        load(process, "", "unrelated.shop")
         assert load(process, source, reader).Item(1) == unpack_value(stored)
 
 
