@@ -70,9 +70,11 @@ def read_key(query: bytes) -> bytes | None:
 
 def decode_plain_puts(commands: Iterable[bytes]) -> list[list[Any]] | None:
     """Returns the arrays [PUT, key, value] of the commands, or None unless all of them are plain puts that every version accepts."""
+    puts = []
     try:
-        puts = list(map(unpackb, commands))
-        for code, key, value in puts:
+        for command in commands:
+            code, key, value = put = unpackb(command)
+            puts.append(put)
             if code != PUT or type(key) is not bytes or type(value) is not bytes:
                 return None
             if not 0 < len(key) <= KEY_BYTES_MAX or len(value) > OLDER_VALUE_BYTES_MAX:

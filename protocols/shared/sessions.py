@@ -21,7 +21,6 @@ byte followed by a payload.
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from enum import IntEnum
-from itertools import repeat
 from struct import Struct
 from types import GeneratorType
 from typing import Any, cast
@@ -336,19 +335,19 @@ class Sessions:
 
     def _store(self, session: Session, sequence: int, results: Sequence[bytes]) -> None:
         """Stores the results of new commands, whose sequence numbers start at `sequence`."""
-        session.results.update(enumerate(results, sequence))
-        self._count(session, results, 1)
+        stored, size = session.results, 0
+        for result in results:
+            stored[sequence] = result
+            sequence += 1
+            size += (length := len(result))
+            if length > SMALL_BYTES_MAX:
+                session.large_bytes += length
+        self._result_count += len(results)
+        self._bytes += size + RESULT_OVERHEAD * len(results)
         if self._result_count > RESULT_COUNT_MAX and self.evicts_results:
             self._evict_sequences()
         if self._bytes > RESULT_BYTES_MAX and self.evicts_results:
             self._evict_payloads(session)
-
-    def _count(self, session: Session, results: Sequence[bytes], sign: int) -> None:
-        sizes = list(map(len, results))
-        self._result_count += sign * len(sizes)
-        self._bytes += sign * ((total := sum(sizes)) + RESULT_OVERHEAD * len(sizes))
-        if total > SMALL_BYTES_MAX and max(sizes) > SMALL_BYTES_MAX:
-            session.large_bytes += sign * sum([size for size in sizes if size > SMALL_BYTES_MAX])
 
     def _evict_sequences(self) -> None:
         """Raises the low-water marks of the least recently used sessions that exceed their share."""
@@ -380,9 +379,16 @@ class Sessions:
         """Drops the results up to `low_water`, and rejects their sequence numbers from now on."""
         results = session.results
         mark, session.low_water = session.low_water, low_water
+        count = size = 0
         # If the low-water mark jumps far ahead, the cost must not be proportional to the distance.
-        passed = range(mark + 1, low_water + 1) if low_water - mark <= len(results) else [s for s in results if s <= low_water]
-        self._count(session, list(filter(None, map(results.pop, passed, repeat(None)))), -1)
+        for sequence in range(mark + 1, low_water + 1) if low_water - mark <= len(results) else [*results]:
+            if sequence <= low_water and (result := results.pop(sequence, None)):
+                count += 1
+                size += (length := len(result))
+                if length > SMALL_BYTES_MAX:
+                    session.large_bytes -= length
+        self._result_count -= count
+        self._bytes -= size + RESULT_OVERHEAD * count
 
     def _apply_control(self, kind: int, entry: Entry) -> bytes | Steps[bytes]:
         """Applies a request that opens, refreshes, closes or expires a session."""
