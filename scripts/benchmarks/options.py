@@ -12,14 +12,19 @@ from quorate.protocols.engines import ENGINES
 
 PEERS = ("etcd", "zookeeper", "redis")
 KINDS = ("native", "python")
-OPS = ("write", "separate-write", "read", "watch", "failover")
+OPS = ("write", "separate-write", "read", "leader-read", "watch", "failover")
 """The operations that are measured by default."""
 QUORATE_OPS = ("held-handover", "task-handover")
 """Operations that are measured on Quorate only."""
 LOCK_OPS = ("lock", "handover", *QUORATE_OPS)
 LOCK_CLIENTS = ("etcd", ETCD_API, "zookeeper-python", "redis-python")
 """The clients of other systems that are included in the lock benchmarks."""
-PEER_CLIENTS = {"separate-write": ("etcd", ETCD_API, "zookeeper"), "watch": ("etcd", ETCD_API)} | dict.fromkeys(QUORATE_OPS, ())
+PEER_CLIENTS = {
+    "separate-write": ("etcd", ETCD_API, "zookeeper"),
+    "watch": ("etcd", ETCD_API),
+    "leader-read": ("zookeeper",),
+    **dict.fromkeys(QUORATE_OPS, ()),
+}
 """The clients of other systems that support an operation, for each operation that not all of them support."""
 WORKLOADS = ("quorate", "memory", "one-put", "local", "keys", "decisions", "puts", "update", "images", "at", "saga", "empty-saga")
 """The default workloads of --transactions. benchmarks/transactions.py describes them."""
@@ -44,7 +49,8 @@ cluster that etcd's Go client drives through the etcd port. As with etcd, the co
 
 In "write" and "read", the loops share one Quorate client, or up to eight clients of another system. In "separate-write", every
 loop has a client of its own, with its own connection and session, so no client can combine requests. "watch" writes one key
-that N watches follow, 20 for each client, and measures the time from the start of the write until the last watch has the event."""
+that N watches follow, 20 for each client, and measures the time from the start of the write until the last watch has the event.
+"leader-read" uses Consistency.LEADER. ZooKeeper's read is the same as in "read", because its sync also trusts the leader."""
 EXAMPLES = """\
 examples:
   scripts/bench --quick                                  measure only Quorate; takes three minutes

@@ -72,6 +72,7 @@ class Report:
             "write": "Writes",
             "separate-write": "Writes from separate clients",
             "read": "Linearizable reads",
+            "leader-read": "Reads under the leader's lease",
             "watch": "Watch fan-out, from the start of a write until the last watch has the event",
             "lock": "Uncontended locks, acquired and released",
             "handover": "Contended lock handover, from release to the next acquisition",

@@ -98,7 +98,7 @@ def _locks(results: Results) -> Iterator[Target]:
 
 
 def _reads(results: Results) -> Iterator[Target]:
-    yield _compare("reads at 1: at least as many as ZooKeeper", results.ratio("ops_per_s", "read", "zookeeper", 1), ge, 1)
+    yield _compare("leader reads at 1: at least as many as ZooKeeper", results.ratio("ops_per_s", "leader-read", "zookeeper", 1), ge, 1)
     for in_flight in (64, 256):
         text = f"reads at {in_flight}: at least 2 x the better of etcd and ZooKeeper"
         ratios = [results.ratio("ops_per_s", "read", peer, in_flight) for peer in ("etcd", "zookeeper")]

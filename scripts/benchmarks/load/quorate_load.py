@@ -5,6 +5,7 @@ With "spread", linearizable reads go to all nodes in turn instead of to the lead
 The generator reads one request per line from standard input. It accepts those of generator.py and the following:
 
     separate-write IN_FLIGHT WARM_S SECONDS        like write, but each loop has its own client, connections and session
+    leader-read IN_FLIGHT WARM_S SECONDS           like read, but with Consistency.LEADER
     watch WATCHES WARM_S SECONDS                   one loop writes a key and waits until every watch has the event
     failover WRITERS KILL_AT_S SECONDS TIMELINE    print @kill and a JSON row; save the times (us) of successful writes in TIMELINE
     task-handover IN_FLIGHT WARM_S SECONDS         like handover, but the contenders share one client instead of having one each
@@ -33,7 +34,7 @@ from closed_loop import Loop, Spans, measure
 from generator import KEY_COUNT, VALUE, Cell, key, lock_loops, respond, walk
 from ledger import REFUSED, UNCERTAIN, Ledger, Write
 
-from quorate import Client, Lock, QuorateError, Watch, connect
+from quorate import Client, Consistency, Lock, QuorateError, Watch, connect
 
 KEYS = [key(number).encode() for number in range(KEY_COUNT)]
 NUMBER_BYTES = 8
@@ -81,9 +82,9 @@ class Writer:
             yield Write(self._walk[number % len(self._walk)], self.value(number), *span)
 
 
-def read_loop(cell: Cell, client: Client) -> Loop:
-    """Returns a coroutine that performs linearizable reads in a loop."""
-    return cell.repeat(map(client.get, itertools.cycle([KEYS[number] for number in walk()])))
+def read_loop(cell: Cell, client: Client, consistency: Consistency = Consistency.LINEARIZABLE) -> Loop:
+    """Returns a coroutine that performs reads in a loop."""
+    return cell.repeat(client.get(each, consistency=consistency) for each in itertools.cycle([KEYS[number] for number in walk()]))
 
 
 class FanOut:
@@ -147,10 +148,10 @@ class Load:
         self._settle(writers)
         cell.report()
 
-    async def read(self, in_flight: int, warm_s: float, measured_s: float) -> None:
+    async def read(self, consistency: Consistency, in_flight: int, warm_s: float, measured_s: float) -> None:
         cell = Cell(QuorateError)
         async with connect(self._endpoints, spread_reads=self._spread_reads) as client:
-            await cell.measure((read_loop(cell, client) for _ in range(in_flight)), measured_s, warm_s=warm_s)
+            await cell.measure((read_loop(cell, client, consistency) for _ in range(in_flight)), measured_s, warm_s=warm_s)
         cell.report()
 
     async def watch(self, count: int, warm_s: float, measured_s: float) -> None:
@@ -267,7 +268,9 @@ def main() -> None:
             case ["separate-write", in_flight, warm_s, measured_s]:
                 uvloop.run(load.write(int(in_flight), int(in_flight), float(warm_s), float(measured_s)))
             case ["read", in_flight, warm_s, measured_s]:
-                uvloop.run(load.read(int(in_flight), float(warm_s), float(measured_s)))
+                uvloop.run(load.read(Consistency.LINEARIZABLE, int(in_flight), float(warm_s), float(measured_s)))
+            case ["leader-read", in_flight, warm_s, measured_s]:
+                uvloop.run(load.read(Consistency.LEADER, int(in_flight), float(warm_s), float(measured_s)))
             case ["watch", count, warm_s, measured_s]:
                 uvloop.run(load.watch(int(count), float(warm_s), float(measured_s)))
             case [("lock" | "handover" | "held-handover" | "task-handover") as op, in_flight, warm_s, measured_s]:

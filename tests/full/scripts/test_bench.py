@@ -16,7 +16,7 @@ GO_CLIENT = Path("/usr/share/gocode/src/go.etcd.io/etcd/clientv3")
 def test_a_short_run_writes_a_row_for_each_cell_and_finds_every_write_again(tmp_path: Path) -> None:
     file, data = tmp_path / "rows.json", tmp_path / "data"
     data.mkdir()
-    ops = ["write", "separate-write", "read", "watch"]
+    ops = ["write", "separate-write", "read", "leader-read", "watch"]
     done = bench(
         "--quick",
         "--ops",

@@ -172,8 +172,8 @@ public class ZkLoad {
             String[] w = line.trim().split(" +");
             switch (w[0]) {
                 case "fill": fill(); break;
-                case "write": case "separate-write": case "read":
-                    measure(!w[0].equals("read"), w[0].equals("separate-write") ? Integer.MAX_VALUE : SESSIONS_MAX,
+                case "write": case "separate-write": case "read": case "leader-read":
+                    measure(!w[0].endsWith("read"), w[0].equals("separate-write") ? Integer.MAX_VALUE : SESSIONS_MAX,
                         Integer.parseInt(w[1]), Double.parseDouble(w[2]), Double.parseDouble(w[3]));
                     break;
                 case "failover": new Failover(w[4]).run(Integer.parseInt(w[1]), Double.parseDouble(w[2]), Double.parseDouble(w[3])); break;
