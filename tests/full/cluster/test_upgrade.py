@@ -101,6 +101,7 @@ async def older_load(endpoints: str, older: dict[str, str]) -> AsyncIterator[Non
     assert {"failed_count": 0, "violations": []} == json.loads(report)
 
 
+@pytest.mark.every_engine
 async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tmp_path: Path, engine: str, older: dict[str, str]) -> None:
     """Each node leads after its restart, and starts from snapshots that the other release wrote."""
     quorate = Terminal(tmp_path)
