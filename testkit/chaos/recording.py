@@ -33,9 +33,11 @@ def impacts(meter: OperationMeter, bands: Sequence[FaultBand], observer: Cluster
 
 
 def node_exits(unexpected: Sequence[local.UnexpectedExit], tried: Sequence[Injection], began_ns: int) -> tuple[NodeExit, ...]:
-    """Returns a record of each unexpected node exit, including the fault that explains the exit, if any."""
+    """Returns a record of each unexpected node exit during the run, including the fault that explains the exit, if any."""
     return tuple(
-        NodeExit(each.node, round((each.at_ns - began_ns) / 1e6, 3), each.what, explain_exit(each, tried), each.log) for each in unexpected
+        NodeExit(each.node, round((each.at_ns - began_ns) / 1e6, 3), each.what, explain_exit(each, tried), each.log)
+        for each in unexpected
+        if each.at_ns >= began_ns
     )
 
 

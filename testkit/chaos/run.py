@@ -89,10 +89,12 @@ class _Observations:
 
 class ChaosRun:
     """A single chaos run. Call `run` to execute it and get its record. The constructor raises Unplannable if the requested duration is too
-    short for the scenario.
+    short for the scenario. `workload` is a class that is used instead of the one that the options name.
     """
 
-    def __init__(self, options: RunOptions, cluster: ClusterUnderTest, report_progress: Callable[[str], None]) -> None:
+    def __init__(
+        self, options: RunOptions, cluster: ClusterUnderTest, report_progress: Callable[[str], None], workload: type[Workload] | None = None
+    ) -> None:
         self._options = options
         self._cluster = cluster
         self._plan = schedule(options.scenario, options.seed, options.duration_s)
@@ -107,7 +109,7 @@ class ChaosRun:
         """True while the run is healing the cluster or writing its record. Interruptions are ignored during that time."""
         self._end_ms = 0.0
         self._observer: ClusterMonitor
-        self._kind = named(options.workload)
+        self._kind = workload or named(options.workload)
         self._workload: Workload
         self._fault_plan: FaultPlan
         self._injector: FaultInjector

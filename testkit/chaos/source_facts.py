@@ -33,11 +33,11 @@ def command(scenario: str, engine: str, seed: int, duration_s: float, data: Path
 def sample_resources(cluster: LocalCluster, now_ms: Ms = 0.0) -> dict[str, ResourceSample]:
     """Samples the resource usage of every running node, the proxy and this process."""
     pids = {name: cluster.pid(name) for name in cluster.names} | {PROXY: cluster.proxy.pid, CLIENTS: os.getpid()}
-    found = {name: _sample_process(pid, now_ms) for name, pid in pids.items() if pid}
+    found = {name: sample_process(pid, now_ms) for name, pid in pids.items() if pid}
     return {name: each for name, each in found.items() if each is not None}
 
 
-def _sample_process(pid: int, now_ms: Ms) -> ResourceSample | None:
+def sample_process(pid: int, now_ms: Ms = 0.0) -> ResourceSample | None:
     try:
         status = Path(f"/proc/{pid}/status").read_text("utf-8")
         count = len(os.listdir(f"/proc/{pid}/fd"))

@@ -25,6 +25,7 @@ METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
         "gauge",
         "CPU time of the event loop's longest step in the last minute, including up to 10 ms of other work",
     ),
+    "loop_tasks": ("gauge", "unfinished asyncio tasks"),
     "client_connections": ("gauge", "open client connections"),
     "connections_refused": ("counter", "connections refused because too few file descriptors were left"),
     "requests": ("counter", "client requests by kind (write, read, other), excluding pings, logins and status requests"),

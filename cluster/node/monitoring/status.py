@@ -1,5 +1,6 @@
 """Builds a node's identity and status responses, and its samples for /metrics. The responses contain only built-in types."""
 
+import asyncio
 from collections.abc import Iterator
 
 from quorate.cluster.alarms import AlarmKind
@@ -127,6 +128,7 @@ def _readings(node: WiredNode) -> Iterator[metrics.Reading]:
     for kind in AlarmKind:
         yield "alarm", {"kind": kind.label}, node.alarms.count(kind)
     yield "loop_longest_step_seconds", {}, node.steps.longest_s
+    yield "loop_tasks", {}, len(asyncio.all_tasks())
     yield "client_connections", {}, len(node.ports.connections)
     yield "connections_refused", {}, node.ports.limit.refused_count
     yield from metrics.request_readings(node.ports.meters)

@@ -1,0 +1,1 @@
+"""The soak test, which scripts/soak runs."""

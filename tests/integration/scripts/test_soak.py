@@ -1,0 +1,52 @@
+"""The checks of scripts/soak detect what they are meant to detect."""
+
+import importlib
+import sys
+from collections import Counter
+
+import pytest
+
+from quorate.transactions import Outcome
+from tests.support.paths import ROOT
+
+sys.path.insert(0, str(ROOT / "scripts"))
+ledgers, resources, rounds = (importlib.import_module(f"soaking.{name}") for name in ("ledgers", "resources", "rounds"))
+
+
+@pytest.mark.parametrize("resource", ["memory_mib", "disk_mib", "files", "tasks"])
+@pytest.mark.parametrize(
+    ("usage_at", "is_leak"),
+    [(lambda minute: 100 + minute / 5, True), (lambda minute: min(minute, 70), False), (lambda minute: 3 * (minute % 17), False)],
+    ids=["steady growth", "growth that ends", "sawtooth"],
+)
+def test_only_growth_that_continues_is_a_leak(resource, usage_at, is_leak):
+    samples = [resources.Sample(minute, {"n1": {"pid": 1, resource: usage_at(minute)}}) for minute in range(121)]
+
+    assert is_leak == resources.report(samples)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "accepted"),
+    [
+        (Outcome.COMMITTED, [(1, 1)]),
+        (Outcome.ROLLED_BACK, [(0, 0)]),
+        (Outcome.UNKNOWN, [(0, 0), (1, 1)]),
+        (Outcome.MIXED, []),
+        (Outcome.ROLLING_BACK, []),
+    ],
+)
+def test_the_audit_accepts_only_ledgers_that_match_a_final_outcome(outcome, accepted):
+    cases = [(left, right) for left in range(3) for right in range(3)]
+
+    assert accepted == [case for case in cases if not ledgers.discrepancies({7: outcome}, [Counter([7] * each) for each in case])]
+
+
+def test_the_audit_finds_a_reservation_that_was_left_behind():
+    assert "-7" in ledgers.discrepancies({7: Outcome.ROLLED_BACK}, [Counter([-7]), Counter()])[0]
+
+
+def test_the_spared_node_is_partitioned_but_never_killed():
+    faults = {text for text, _ in rounds.scenario_of(1, spares_a_node=True).random.faults}
+
+    assert "isolate leader" in faults
+    assert {"n2", "n3"} == {text.split()[1] for text in faults if text.startswith(("kill", "stop", "restart", "wipe"))}
