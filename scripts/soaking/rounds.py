@@ -99,6 +99,8 @@ def mixed_workload(cluster: LocalCluster, application: ApplicationProcess, folde
     """Returns a workload that writes its histories to `folder`, and counts its acknowledged operations in `operations`."""
 
     class MixedWorkload(KeysWorkload):
+        acknowledged_min = 2 * LOADS[KEYS].rate  # The default suits a much higher rate.
+
         async def __aenter__(self) -> KeysWorkload:
             self._others: dict[str, Workload] = {}
             self._verdicts: list[Verdict] = []
