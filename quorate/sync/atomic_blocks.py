@@ -119,12 +119,17 @@ class _Lock:
                 if before == self._progress() and await self._has_waiters() and before == self._progress():
                     for transaction in self.transactions:
                         transaction.failure = f"{self.wanted} {DEADLOCKED}"
+                    # `_commit` sets its flag and then reads the failure, so at least one of the two threads sees the other's write.
+                    if any(each.is_committing for each in self.transactions):
+                        continue
                     self.transactions.clear()
                     await self.hold.release()
                     return
 
     def _progress(self) -> object:
-        return object() if self.is_in_use else {each: (each.write_mark, each.read_count) for each in self.transactions}
+        if self.is_in_use or any(each.is_committing for each in self.transactions):
+            return object()
+        return {each: (each.write_mark, each.read_count) for each in self.transactions}
 
     async def _has_waiters(self) -> bool:
         found = await self.backend.contenders(self.wanted.kind, self.wanted.name)
@@ -158,6 +163,7 @@ class _Transaction:
         self.connection = connection
         self.locks: dict[object, set[_Lock]] = {}
         self.failure = ""
+        self.is_committing = False
         self._cursor_count = self.read_count = self._write_count = 0
         connection._quorate_transaction = self
         connection.execute_wrappers.insert(0, self._execute)  # The end of an enclosing `execute_wrapper` block removes the last wrapper.
@@ -186,6 +192,10 @@ class _Transaction:
         return execute(sql, *arguments)
 
     def _commit(self, commit: Callable[[], object]) -> None:
+        if self.locks and not self.connection.in_atomic_block:
+            if self.connection.vendor == "postgresql":
+                self._check_constraints()
+            self.is_committing = True
         lost = (lock for locks in self.locks.values() for lock in locks if self in lock.transactions and not lock.hold.is_valid)
         failure = self.failure or next((f"{each.wanted} was lost before the commit" for each in lost), "")
         if failure and not self.connection.in_atomic_block:
@@ -196,6 +206,15 @@ class _Transaction:
             )
         self._end(commit)
 
+    def _check_constraints(self) -> None:
+        """Checks the deferred foreign keys, which can wait for row locks. A deadlock inside COMMIT could no longer be rolled back."""
+        try:
+            with self.connection.wrap_database_errors, self.connection.connection.cursor() as cursor:
+                cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        except BaseException:
+            self.connection.rollback()
+            raise
+
     def _end(self, end: Callable[[], object]) -> None:
         try:
             end()
@@ -205,6 +224,7 @@ class _Transaction:
                 run_release(next(iter(locks)).runtime, partial(self._release, locks))
 
     async def _release(self, locks: set[_Lock]) -> None:
+        self.failure, self.is_committing = "", False
         for lock in locks:
             lock.transactions.discard(self)
         await asyncio.gather(*(lock.release_if_unused() for lock in locks))

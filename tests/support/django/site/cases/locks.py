@@ -1,7 +1,7 @@
 """Locks inside atomic blocks, which is where ATOMIC_REQUESTS puts every lock of a view."""
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from unittest import skipIf
 from unittest.mock import patch
 
@@ -119,6 +119,48 @@ class InAtomicBlocks(TransactionTestCase):
             wait_until(lambda: is_held("b"), "the other thread holds its first lock")
             Lock("b", on=client)(write)()
         assert ([], False, False) == (entries(), is_held("a"), is_held("b"))
+
+    @skipIf(connection.vendor != "postgresql", "only PostgreSQL waits for row locks when it commits")
+    @patch("quorate.sync.atomic_blocks.DEADLOCK_S", 0.02)
+    def test_a_deadlock_in_a_deferred_constraint_rolls_the_transaction_back(self):
+        def execute(sql):
+            with connection.cursor() as cursor:
+                cursor.execute(sql)
+                return cursor.rowcount
+
+        def book():
+            with closing(connection), transaction.atomic(), Lock("a", on=client):
+                execute("INSERT INTO seat SELECT id FROM shop_entry")
+
+        write()
+        execute("CREATE TABLE seat (entry bigint REFERENCES shop_entry DEFERRABLE INITIALLY DEFERRED)")
+        self.addCleanup(execute, "DROP TABLE seat")
+        with ThreadPoolExecutor() as threads, transaction.atomic():
+            Entry.objects.select_for_update().get()
+            booking = threads.submit(book)
+            wait_until(lambda: execute("SELECT FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"), "the commit is blocked")
+            Lock("a", on=client)(entries)()
+        self.assertRaisesRegex(LockLost, "deadlock", booking.result)
+        assert 0 == execute("SELECT * FROM seat")
+
+    def test_a_slow_commit_is_not_mistaken_for_a_deadlock(self):
+        def commit_slowly():  # Django calls the replaced method at the start of a commit.
+            validate.side_effect = None
+            waiting = threads.submit(Lock("a", on=client)(lambda: None))
+            wait_until(lambda: waiting.done() or len(contenders(client, "a", "lock")) == 2, "the other thread waits")
+            before = jitter.call_count
+            wait_until(lambda: waiting.done() or jitter.call_count > before + 2, "deadlock detection has run twice")
+            assert not waiting.done()
+
+        with (
+            patch("quorate.sync.atomic_blocks.SystemRandom.uniform", return_value=0.002) as jitter,
+            patch.object(connection, "validate_no_atomic_block") as validate,
+            ThreadPoolExecutor() as threads,
+            transaction.atomic(),
+        ):
+            Lock("a", on=client)(write)()
+            validate.side_effect = commit_slowly
+        assert validate.side_effect is None
 
     @skipIf(connection.vendor == "sqlite", "Django does not close an in-memory database")
     def test_a_closed_connection_releases_the_lock(self):
