@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from types import TracebackType
 
 from quorate.cluster.client import Client
-from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Forbidden, QuorateError
+from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Forbidden, QuorateError, Unavailable
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend, Contender, LockRequest
 from quorate.primitives.backends.keys.backend import backend_of
@@ -18,7 +18,7 @@ from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.coordination.locks import TTL_S, Grant, GrantBlock
 from quorate.primitives.errors import LeadershipLost, LockLost
 from quorate.primitives.events import Events
-from quorate.tasks import wait_until_done
+from quorate.tasks import BackgroundTasks, wait_until_done
 
 BACKOFF_S = 0.5
 """The backoff after a backend error. It is short because the backend's client has already waited for a response."""
@@ -125,11 +125,18 @@ class Election:
             The leader, or None while there is no leader.
         """
         seen: tuple[int, str] | None = (0, "")
-        async for leader in self._backend.observe_first(self._wanted.kind, self._wanted.name):
-            now = (leader.token, leader.note) if leader is not None else None
-            if now != seen:
-                seen = now
-                yield leader
+        while True:
+            try:
+                async for leader in self._backend.observe_first(self._wanted.kind, self._wanted.name):
+                    now = (leader.token, leader.note) if leader is not None else None
+                    if now != seen:
+                        seen = now
+                        yield leader
+                return
+            except Unavailable:
+                if seen == (0, ""):  # Like a watch, the iteration outlasts an outage only once it has started.
+                    raise
+                await asyncio.sleep(BACKOFF_S)
 
     def events(self) -> AsyncIterator[LeadershipStarted | LeadershipEnded]:
         """Returns an async iterator over the `LeadershipStarted` and `LeadershipEnded` events of this `Election` object.
@@ -162,8 +169,8 @@ class Election:
                 application_logger().warning("cannot campaign for leadership", name=self._wanted.name, reason=str(error))
                 await asyncio.sleep(BACKOFF_S)
 
-    async def _lead(self, term: LeaderTerm, function: LeaderFunction) -> None:
-        """Runs the leader function and keeps the leadership until the term is lost. Exceptions from the function propagate."""
+    async def _lead(self, term: LeaderTerm, function: LeaderFunction, stopped: asyncio.Event) -> None:
+        """Runs the leader function and keeps the leadership until it is lost or given up. Exceptions from the function propagate."""
         token = term.hold.token
         self._leading[token] = LeadershipStarted(term.name, token)
         self._events.publish(self._leading[token])
@@ -171,10 +178,18 @@ class Election:
         error: BaseException | None = None
         try:
             await function(term)
-            await term.lost.wait()
+            if not stopped.is_set():
+                await term.lost.wait()
         except (Exception, asyncio.CancelledError) as raised:
             error = raised
+            if isinstance(raised, asyncio.CancelledError) and (task := asyncio.current_task()) and not task.cancelling():
+                error = RuntimeError(
+                    "the leader function raised CancelledError although it was not cancelled; it may have awaited a cancelled task"
+                )
+                error.__cause__ = raised
         ended_by_loss = block.end(error) or (isinstance(error, LeadershipLost) and not term.hold.is_valid)
+        # Before Python 3.13, a TaskGroup that has failed can leave the task's cancellation count raised, which misleads `end`.
+        ended_by_loss |= isinstance(error, asyncio.CancelledError) and term.lost.is_set()
         try:
             await term.release()
         finally:
@@ -193,7 +208,11 @@ class Candidacy:
     def __init__(self, election: Election, function: LeaderFunction) -> None:
         self._election = election
         self._function = function
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks()
+        """The current campaign, and the earlier ones whose leader function has not ended yet."""
+        self._stopped = asyncio.Event()
+        """Set when the current campaign must end. A cancellation is not enough, because the leader function can catch it."""
+        self._has_exited = False
         self._term: LeaderTerm | None = None
         """The current term of leadership. It is kept until the end of the term has been reported."""
         self._failure: BaseException | None = None
@@ -202,16 +221,16 @@ class Candidacy:
 
     async def __aenter__(self) -> "Candidacy":
         self._interruption = BlockCancellation()
+        self._has_exited = False
         self.resume()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         is_interrupted = self._interruption.end(error)
-        assert self._task is not None, self
-        term = self._term
-        self._task.cancel()
-        await wait_until_done(self._task)
-        self._on_ended(self._task)  # The event loop may not have run this callback yet.
+        term, self._has_exited = self._term, True
+        for task in self._stop_campaigning():
+            await wait_until_done(task)
+            self._on_ended(task)  # The event loop may not have run this callback yet.
         if self._failure is None:
             if error is None and term is not None and term.lost.is_set():
                 raise term.loss()
@@ -225,30 +244,32 @@ class Candidacy:
 
         When this method returns, the leader function has ended, and another candidate can become the leader.
         """
-        await asyncio.wait([self._stop_campaigning()])
+        if tasks := self._stop_campaigning():
+            await asyncio.wait(tasks)
 
-    def _stop_campaigning(self) -> "asyncio.Task[None]":
-        assert self._task is not None, "resign() must be called after the block has been entered"
-        self._task.cancel()
-        return self._task
+    def _stop_campaigning(self) -> "list[asyncio.Task[object]]":
+        self._stopped.set()
+        for task in self._tasks.running:
+            task.cancel()
+        return list(self._tasks.running)
 
     def resume(self) -> None:
         """Rejoins the election at the back of the queue. This method has no effect unless this process has resigned."""
-        if self._task is None or self._task.done() or self._task.cancelling():
-            self._task = asyncio.create_task(self._campaign(after=self._task))
-            self._task.add_done_callback(self._on_ended)
+        if not self._has_exited and (self._stopped.is_set() or not self._tasks.running):
+            self._stopped = asyncio.Event()
+            self._tasks.spawn(self._campaign(self._stopped, list(self._tasks.running))).add_done_callback(self._on_ended)
 
-    async def _campaign(self, after: "asyncio.Task[None] | None") -> None:
-        if after is not None:
-            await asyncio.wait([after])  # Two calls of the function must never overlap.
-        while True:
+    async def _campaign(self, stopped: asyncio.Event, earlier: "list[asyncio.Task[object]]") -> None:
+        if earlier:
+            await asyncio.wait(earlier)  # Two calls of the function must never overlap.
+        while not stopped.is_set():
             self._term = await self._election.campaign()
             try:
-                await self._election._lead(self._term, self._function)
+                await self._election._lead(self._term, self._function, stopped)
             finally:
                 self._term = None
 
-    def _on_ended(self, task: "asyncio.Task[None]") -> None:
+    def _on_ended(self, task: "asyncio.Task[object]") -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._failure = error
             self._interruption.interrupt()

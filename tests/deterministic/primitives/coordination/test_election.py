@@ -2,10 +2,12 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import pytest
 
 from quorate import BadRequest, Contender, Election, InMemoryBackend, LeadershipEnded, LeadershipStarted, LeaderTerm, ManualClock
+from quorate.errors import Unavailable
 from tests.support.waiting import until
 
 
@@ -225,3 +227,80 @@ async def until_contenders(memory: InMemoryBackend, count: int) -> None:
         return len(await memory.contenders("election", "scheduler")) == count
 
     await until(are_there, f"{count} contenders")
+
+
+async def test_a_leader_function_that_catches_its_cancellation_gives_up_the_leadership(memory: InMemoryBackend) -> None:
+    worker = Worker()
+
+    async def lead(term: LeaderTerm) -> None:
+        with suppress(asyncio.CancelledError):
+            await worker.lead(term)
+
+    async with Election("scheduler", on=memory).leading(lead) as candidacy:
+        await worker.leads_again()
+        await asyncio.wait_for(candidacy.resign(), 60)
+        candidacy.resume()
+        await worker.leads_again()
+    assert [] == await memory.contenders("election", "scheduler")
+
+
+async def test_a_leader_function_that_awaits_a_cancelled_task_ends_the_block(memory: InMemoryBackend) -> None:
+    async def lead(term: LeaderTerm) -> None:
+        child = asyncio.create_task(asyncio.Event().wait())
+        child.cancel()
+        await child
+
+    with pytest.raises(RuntimeError, match="CancelledError"):
+        async with asyncio.timeout(60), Election("scheduler", on=memory).leading(lead):
+            await asyncio.Event().wait()
+
+
+async def test_a_leader_whose_task_group_has_failed_is_reelected_after_a_loss(memory: InMemoryBackend) -> None:
+    worker = Worker()
+
+    async def fail() -> None:
+        raise ValueError
+
+    async def lead(term: LeaderTerm) -> None:
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        await worker.lead(term)
+
+    async with asyncio.timeout(60), Election("scheduler", on=memory).leading(lead):
+        await worker.leads_again()
+        memory.expire_leases()
+        await worker.leads_again()
+
+
+async def test_no_campaign_outlives_the_block(memory: InMemoryBackend) -> None:
+    worker = Worker()
+
+    async def lead(term: LeaderTerm) -> None:
+        try:
+            await worker.lead(term)
+        finally:
+            candidacy.resume()
+            await worker.lead(term)
+
+    async with Election("scheduler", on=memory).leading(lead) as candidacy:
+        await worker.leads_again()
+        resigning = asyncio.create_task(candidacy.resign())
+        await worker.leads_again()
+    assert 2 == worker.cancelled_count
+    await resigning
+    tasks = asyncio.all_tasks()
+    candidacy.resume()
+    assert tasks == asyncio.all_tasks()
+
+
+async def test_an_observer_outlasts_an_outage(memory: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    tokens = [2, 1, 1]
+
+    async def observe_first(kind: str, name: str) -> AsyncIterator[Contender]:
+        yield Contender("web", tokens.pop())
+        raise Unavailable("outage")
+
+    monkeypatch.setattr(memory, "observe_first", observe_first)
+    leaders = Election("scheduler", on=memory).observe()
+    assert [Contender("web", 1), Contender("web", 2)] == [await anext(leaders), await anext(leaders)]
