@@ -21,6 +21,7 @@ from quorate.logs import warn_once
 from quorate.loops import running_loop
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest, checked_count
 from quorate.primitives.backends.keys.backend import backend_of
+from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.blocks import BlockCancellation, Blocks
 from quorate.primitives.coordination.lock_names import named_by_arguments, warn_of_placeholders
 from quorate.primitives.decorators import AsyncBlockFactory, BlockPolicy, Function, Policy
@@ -40,6 +41,10 @@ class Grant:
     """
 
     _span = tracing.NO_SPAN
+    _backend: Backend | None = None
+    _inner_block_count = 0
+    """The number of open blocks that have re-entered the lock. The last of them performs a release that is due."""
+    _is_release_due = False
     error: type[LockLost] = LockLost
     """The exception class that reports the loss of the grant."""
 
@@ -51,7 +56,8 @@ class Grant:
         self.wanted = wanted
         """The `LockRequest` with which the lock was acquired."""
         self.is_released = False
-        """True once `release` has been called."""
+        """True once `release` has been called and no block that has re-entered the lock is open."""
+        self._on_released: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
         return f"<Grant {self.wanted} token={self.hold.token}{' lost' if not self.hold.is_valid else ''}>"
@@ -84,7 +90,12 @@ class Grant:
 
         If the lock may have been lost before the call, `lost` is set when this method returns.
         """
+        if self._inner_block_count:
+            self._is_release_due = True
+            return
         was_lost, self.is_released = self._may_be_lost, True
+        for callback in self._on_released:
+            callback()
         try:
             await self._release_hold()
         finally:
@@ -104,6 +115,28 @@ class Grant:
     @property
     def _expired(self) -> str:
         return f"was not renewed for {self.wanted.ttl:g} s"
+
+
+class _ReenteredHandle(LockHandle):
+    """The handle of a lock that `acquire` has re-entered. Its release leaves the lock with the owner, and the owner's release ends it."""
+
+    def __init__(self, owner: Grant) -> None:
+        super().__init__(owner.token)
+        self._outer = owner.hold
+        self._callback_lists = [owner.hold.on_lost, owner._on_released]
+        for callbacks in self._callback_lists:
+            callbacks.append(self._on_ended)
+
+    @property
+    def is_valid(self) -> bool:
+        return not self.lost.is_set() and self._outer.is_valid
+
+    def _on_ended(self) -> None:
+        self.lose(self._outer.loss_reason or "was released through the grant passed as `owner`")
+
+    async def release(self) -> None:
+        while self._callback_lists:
+            self._callback_lists.pop().remove(self._on_ended)
 
 
 class GrantBlock:
@@ -178,12 +211,10 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
             LockLost: This process lost its position in the wait queue, or the `owner` grant is no longer valid.
         """
         if self._owner is not None:
-            if self._owner.is_released:
-                raise LockLost(
-                    f"{self._wanted}: the grant passed as `owner` has already been released; acquire the lock again without `owner`"
-                )
-            _ = self._owner.token  # Raises LockLost if the grant is no longer valid.
-            return self._owner
+            await self._check_owner(self._owner)
+            grant = self.grant(self._owner.wanted, _ReenteredHandle(self._owner))
+            grant._backend = self._backend
+            return grant
         wanted, acquire = self._wanted, acquiring.get()
         warn_of_placeholders(str(wanted.name))
         attributes: tracing.Attributes = {"quorate.lock.name": wanted.name, "quorate.lock.shared": wanted.is_shared}
@@ -195,12 +226,30 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
                     span.end()
                 raise
         grant._span = tracing.span(f"hold {wanted.kind}", {**attributes, "quorate.lock.token": grant.hold.token})
+        grant._backend = self._backend
         return grant
+
+    async def _check_owner(self, owner: Grant) -> None:
+        wanted = self._wanted
+        # Two clients or backends can lead to the same lock, which only its wait queue shows.
+        is_holder = owner._backend is self._backend or any(
+            (each.token, each.who) == (owner.hold.token, this_process())
+            for each in await self._backend.contenders(wanted.kind, wanted.name)
+        )
+        if owner.is_released:
+            raise LockLost(f"{wanted}: the grant passed as `owner` has already been released; acquire the lock again without `owner`")
+        _ = owner.token  # Raises LockLost if the grant is no longer valid.
+        if not is_holder:
+            raise BadRequest(f"`owner` does not hold {wanted} on {self._backend!r}; pass a grant from the same group or server")
 
     __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> Grant:
-        grant = await self.acquire()
+        if (grant := self._owner) is None:
+            grant = await self.acquire()
+        else:
+            await self._check_owner(grant)
+            grant._inner_block_count += 1
         self._blocks.begin((grant, GrantBlock(grant) if self._on_loss == "cancel" else None))
         if self._owner is None:
             grant._span.activate()
@@ -214,6 +263,10 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
         if self._owner is None:
             grant._span.deactivate()
             await grant.release()
+        else:
+            grant._inner_block_count -= 1
+            if grant._is_release_due:
+                await grant.release()
         if was_cancelled or (block is not None and error is None and grant._may_be_lost):
             raise grant.loss() from error
 

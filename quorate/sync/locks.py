@@ -31,7 +31,7 @@ class Grant(Handle[aio.Grant]):
 
     name = Attribute[str]("The name of the lock.")
     wanted = Attribute[LockRequest]("The `LockRequest` with which the lock was acquired.")
-    is_released = Attribute[bool]("True once `release` has been called.")
+    is_released = Attribute[bool]("True once `release` has been called and no block that has re-entered the lock is open.")
     error = Attribute[type[LockLost]]("The exception class that reports the loss of the grant.")
 
     @property
@@ -72,7 +72,7 @@ class Grant(Handle[aio.Grant]):
     @documented_like(aio.Grant.release)
     def release(self) -> None:
         run_release(self._runtime, self._release)
-        if type(self._object) is aio.Grant and atomic_transactions():
+        if type(self._object) is aio.Grant and not isinstance(self._object.hold, aio._ReenteredHandle) and atomic_transactions():
             warn_once("a lock from before an atomic block was released inside it, so the next holder can read old rows; release it later")
 
     async def _release(self) -> None:
@@ -117,7 +117,7 @@ class BaseLock(BlockWrapper[aio.BaseLock, Grant], SyncPolicy):
         """
         inner, transactions = self._inner, atomic_transactions()
         if self._owner is not None:
-            return self._entered(run(inner.acquire))
+            return Grant(run(inner.acquire))
 
         async def acquire() -> Grant:
             grant = await acquire_for(transactions, inner.acquire())

@@ -130,6 +130,8 @@ def test_an_owner_reenters_its_lock_and_readers_exclude_a_writer(backend: InMemo
     with lock.write() as grant:
         with lock.read(owner=grant) as again, lock.write(owner=grant):
             assert grant is again
+        lock.write(owner=grant).acquire().release()
+        assert not grant.is_released
         assert grant.token
     with lock.read(), lock.read(), pytest.raises(Busy):
         lock.write().acquire()
