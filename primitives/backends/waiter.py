@@ -77,7 +77,7 @@ class Waiter(ABC):
 
     async def _acquire_in_time(self) -> LockHandle:
         warning = self._timing.call_later(LONG_WAIT_MS, self._log_wait)
-        deadline = self._timing.call_later(to_ms(self.wanted.timeout), self._interruption.interrupt) if self.wanted.timeout else None
+        deadline = self._timing.call_later(to_ms(self.wanted.timeout), self._on_timeout) if self.wanted.timeout else None
         try:
             hold = await self._join_and_wait()
         except GeneratorExit:
@@ -101,6 +101,9 @@ class Waiter(ABC):
     @abstractmethod
     def _leave(self) -> None:
         """Removes the queue entry that `_join_and_wait` wrote, whether or not the last request succeeded."""
+
+    def _on_timeout(self) -> None:
+        self._interruption.interrupt()
 
     def on_session_lost(self) -> None:
         """Aborts the wait, because the position in the queue is lost or about to expire."""

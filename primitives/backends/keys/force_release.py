@@ -3,10 +3,11 @@
 import asyncio
 from functools import cached_property
 
+from quorate.clock import sleep
 from quorate.cluster.client.transaction import create_revision
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import TxnResult
-from quorate.errors import QuorateError
+from quorate.errors import BadRequest, Forbidden, QuorateError
 from quorate.primitives.backends.keys.recipe import KeyHandle, KeyWaiter
 from quorate.primitives.backends.waiter import FORCE_RELEASED, SETTLED_MS
 
@@ -63,13 +64,18 @@ class WatchedHandle(KeyHandle):
         self._watching = self.entry.store.background.start(self._watch())
 
     async def _watch(self) -> None:
-        try:
-            result = await self._write_description(is_unchanged=not self._waiter.entered_ms)
-            if result.succeeded:
-                await self._wait_for_deletion(result.revision)
-        except QuorateError:
-            return  # The lease expires if the cluster stays unreachable.
-        self.lose(FORCE_RELEASED)
+        is_unchanged = not self._waiter.entered_ms
+        while self.is_valid:
+            try:
+                result = await self._write_description(is_unchanged=is_unchanged)
+                if result.succeeded:
+                    await self._wait_for_deletion(result.revision)
+                self.lose(FORCE_RELEASED)
+            except (BadRequest, Forbidden):
+                return  # The client is closed, or may not read the key.
+            except QuorateError:  # The lease can outlast an outage or a compaction, so the watch must too.
+                is_unchanged = True
+                await sleep(self.entry.store.timing, SETTLED_MS)
 
     async def _wait_for_deletion(self, revision: int) -> None:
         key = self.entry.key

@@ -29,6 +29,12 @@ class MarkedEntry(QueueEntry):
 class DelayedWaiter(NotifiedWaiter):
     _may_have_mark = False
     """True if a marker key may exist. It is False if the queue was found empty when this waiter's key was written."""
+    _is_delayed = False
+
+    def _on_timeout(self) -> None:
+        # Each waiter starts the delay anew, so a timeout that is shorter than the delay would keep the lock unavailable forever.
+        if not self._is_delayed:
+            super()._on_timeout()
 
     async def _wait_for_turn(self, before: RangeResult) -> int:
         self._may_have_mark = True
@@ -38,6 +44,7 @@ class DelayedWaiter(NotifiedWaiter):
         token = await super()._acquire()
         store, key, mark = self.entry.store, self.entry.key, self.entry.prefix + MARKER
         if self._may_have_mark and (await store.range(*commands.single(mark))).items:
+            self._is_delayed = True
             await sleep(store.timing, to_ms(self.wanted.delay))
         # The marker has no lease. `keep_lease` is set only so that the write counts as a coordination command, which the store accepts even
         # when its storage quota is exceeded.

@@ -71,6 +71,7 @@ class LeaseSession:
         self._batch = WriteBatch()
         self._late_writes: set[asyncio.Task[None]] = set()
         self._watching = store.background.start(self._watch())
+        self._watching.add_done_callback(self._on_watch_ended)
 
     @property
     def is_usable(self) -> bool:
@@ -189,8 +190,17 @@ class LeaseSession:
 
     async def _watch(self) -> None:
         await self.lease.lost.wait()
-        for dependent in list(self.dependents):
-            dependent.on_session_lost()
+        self._report_loss()
+
+    def _on_watch_ended(self, watching: "asyncio.Task[None]") -> None:
+        # Closing the client or cancelling all tasks also ends the renewals. Holders can still release their locks until the lease expires.
+        if watching.cancelled() and self.dependents:
+            self._store.timing.call_later(self.lease.left_ms, self._report_loss)
+
+    def _report_loss(self) -> None:
+        if not self._loop.is_closed():
+            for dependent in list(self.dependents):
+                dependent.on_session_lost()
 
 
 class LeaseSessionPool(SessionPool[LeaseSession]):

@@ -2,10 +2,12 @@
 
 import asyncio
 from contextlib import nullcontext, suppress
+from unittest.mock import DEFAULT, patch
 
 import pytest
 
-from quorate import Busy, Grant, InMemoryBackend, Lock, LockLost, ManualClock, Semaphore
+from quorate import Busy, Grant, InMemoryBackend, Lock, LockLost, ManualClock, Semaphore, Unavailable
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -284,3 +286,30 @@ async def test_generators_that_share_a_semaphore_release_their_own_permits(memor
 
     assert [True, False] == [grant.is_released for grant in grants]
     await second.aclose()
+
+
+async def test_a_timeout_below_the_lock_delay_does_not_keep_the_lock_unavailable(memory: InMemoryBackend) -> None:
+    lock = Lock("x", on=memory, delay=5, timeout=1)
+    await lock.acquire()
+    memory.expire_leases()
+    async with lock:
+        with pytest.raises(Busy):
+            await lock.acquire()
+
+
+async def test_a_holder_notices_a_force_release_after_its_watch_has_failed(memory: InMemoryBackend) -> None:
+    with patch.object(memory.store, "watch", wraps=memory.store.watch, side_effect=[Unavailable("outage"), DEFAULT]) as watch:
+        grant = await Lock("x", on=memory).acquire()
+        await until(lambda: watch.called, "the watch has failed")
+        [item] = (await memory.store.range(prefix="_quorate/lock/")).items
+        await memory.store.delete(item.key)
+        await asyncio.wait_for(grant.lost.wait(), 60)
+
+
+async def test_a_holder_is_notified_after_the_background_tasks_were_cancelled(memory: InMemoryBackend) -> None:
+    with pytest.raises(LockLost), patch.object(memory.store, "watch", wraps=memory.store.watch) as watch:
+        async with asyncio.timeout(60), Lock("x", on=memory):
+            await until(lambda: watch.called, "the lease and the key are watched")
+            await memory.store.background.close()
+            memory.expire_leases()
+            await forever()
