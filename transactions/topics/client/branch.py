@@ -76,7 +76,8 @@ class MessagesWork(Work):
         self._until = asyncio.get_running_loop().time() + timeout
 
     def add(self, topic: str, body: object, *, key: str, id: str) -> None:
-        id = checked_id(id) or f"{self._branch.gid}.{len(self.rows) + 1}"
+        # The broker drops a repeated id, so the id must differ from those of the transaction's other services.
+        id = checked_id(id) or f"{held_id(self._branch)}.{len(self.rows) + 1}"
         with tracing.message_span("create", topic, id) as span:
             self.rows.append(self._topics.row(topic, body, key, id, span.carried))
 
