@@ -388,14 +388,15 @@ class TccAction(CompensableAction[P, T]):
         async def work(session: object) -> tuple[T]:
             return (await self._function(session, *args, **kwargs),)
 
-        try:
-            with transaction._work_span("action", self.name, "tcc"):
-                done = await self._resource.run(branch, Operation.TRY, work)
-        except BaseException as error:
-            transaction.fail(error)
-            raise
-        assert done is not None, f"{branch} is new, so its try phase cannot have run before"
-        await self._store_result(transaction, branch, kwargs, done[0])
+        async with transaction.interruptible():  # The block might end in another task, and must not commit an unfinished try phase.
+            try:
+                with transaction._work_span("action", self.name, "tcc"):
+                    done = await self._resource.run(branch, Operation.TRY, work)
+            except BaseException as error:
+                transaction.fail(error)
+                raise
+            assert done is not None, f"{branch} is new, so its try phase cannot have run before"
+            await self._store_result(transaction, branch, kwargs, done[0])
         return done[0]
 
     async def _finish(

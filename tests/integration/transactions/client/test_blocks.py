@@ -13,7 +13,7 @@ import pytest
 from quorate.errors import BadRequest
 from quorate.transactions import Closed, Coordinator, Mixed, Outcome, Refused, RolledBack
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, until
 
 
 class Shop:
@@ -159,6 +159,27 @@ async def test_the_end_of_the_block_waits_for_a_step_in_another_task(shop: Shop)
         asyncio.get_running_loop().call_later(0.01, shop.may_continue.set)
 
     assert (True, Outcome.COMMITTED) == (booking.done(), deal.outcome)
+
+
+async def test_a_try_phase_that_fails_after_the_end_of_the_block_prevents_the_commit(tmp_path: Path) -> None:
+    coordinator, started = Coordinator(data=tmp_path / "log"), asyncio.Event()
+    stock = coordinator.database("stock", f"sqlite:///{tmp_path}/stock.db", mode="local")
+
+    @stock.action
+    async def reserve(session) -> None:
+        started.set()
+        await until(lambda: tx.is_closed, "the block has ended")
+        raise LookupError("out of stock")
+
+    @reserve.cancel
+    async def release(session) -> None: ...
+
+    with pytest.raises(RolledBack, match="out of stock"):
+        async with coordinator, coordinator.begin() as tx:
+            reserving = asyncio.create_task(reserve())
+            await started.wait()
+
+    assert isinstance(reserving.exception(), LookupError)
 
 
 async def test_a_generator_left_early_inside_its_session_fails_nothing(shop: Shop) -> None:
