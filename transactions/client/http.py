@@ -12,8 +12,8 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.arguments import advise, require
 from quorate.transactions.client.context import TransactionContext, current
 from quorate.transactions.client.joining import JoinedTransaction, invite, invite_from_thread, record_vote
-from quorate.transactions.client.responses import PendingResponse, ending
-from quorate.transactions.errors import Outcome
+from quorate.transactions.client.responses import PendingResponse, ending, is_failure
+from quorate.transactions.errors import Outcome, RolledBack
 from quorate.transactions.header import HEADER
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class TransactionMiddleware:
                     raise  # This also keeps the body and the background tasks from running.
                 if joined is not None:
                     with ending():
-                        vote = await joined.vote()
+                        vote = await _vote(joined, message["status"])
                     message["headers"] = [*message.get("headers", ()), (ASGI_HEADER, vote.encode())]
             await output.send(message)
 
@@ -166,6 +166,13 @@ class _Output:
             await self._send(self._withheld.pop(0))
 
 
+async def _vote(joined: JoinedTransaction, status: int) -> str:
+    """Returns the vote for a response. A failed request votes no if it has done any work, because that work might be incomplete."""
+    if is_failure(status) and (joined.branches or joined.open_branches or joined.votes or joined.working_tasks):
+        joined.fail(RolledBack(f"the response has status {status}"))
+    return await joined.vote()
+
+
 async def _refuse(send: Send, error: QuorateError) -> None:
     body = error.message.encode()
     headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", str(len(body)).encode())]
@@ -190,7 +197,7 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
             try:
                 response = await handler(request)
             except web.HTTPException as vote:
-                vote.headers[HEADER] = await joined.vote()
+                vote.headers[HEADER] = await _vote(joined, vote.status)
                 raise
             if response.prepared:
                 raise BadRequest(
@@ -198,7 +205,7 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
                     f"{joined.gid} is rolled back; to stream inside a transaction, return web.Response(body=an_async_generator) "
                     "instead of calling prepare()"
                 )
-            response.headers[HEADER] = await joined.vote()
+            response.headers[HEADER] = await _vote(joined, response.status)
             return response
 
     return join

@@ -134,8 +134,7 @@ class PendingResponse:
         loop = asyncio.get_running_loop()  # A thread's blocks belong to the loop of the synchronous API.
         self.held.update(block for block in _enclosing.get() if self in block.responses and block.loop is loop and block.is_open)
         if self.held:
-            has_failed = status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.REQUEST_TIMEOUT
-            await run_to_completion(self.end_blocks(RolledBack(f"the response has status {status}") if has_failed else None))
+            await run_to_completion(self.end_blocks(RolledBack(f"the response has status {status}") if is_failure(status) else None))
         self._is_doubtful = bool(self.unclassified)
 
     async def end_blocks(self, reason: BaseException | None) -> None:
@@ -239,3 +238,8 @@ def _callers() -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
+
+
+def is_failure(status: int) -> bool:
+    """Returns True if a response with this status rolls back the request's work."""
+    return status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.REQUEST_TIMEOUT

@@ -301,3 +301,25 @@ async def test_an_aiohttp_handler_may_stream_after_the_vote_but_not_before(world
         await until(lambda: prepares == (explanation in caplog.text), "the service explains its refusal")
 
     assert [10, 10 if prepares else 9] == world.values()
+
+
+@pytest.mark.parametrize("has_worked", [True, False])
+@pytest.mark.parametrize("path", ["asgi", "returned", "raised"])
+async def test_the_work_of_a_request_with_status_5xx_is_not_committed(world: World, path: str, has_worked: bool) -> None:
+    async def fail(request: Request | web.Request) -> PlainTextResponse | web.Response:
+        if has_worked:
+            await world.take(1)
+        if path == "raised":
+            raise web.HTTPServiceUnavailable
+        return PlainTextResponse("", 503) if path == "asgi" else web.Response(status=503)
+
+    app = web.Application(middlewares=[world.stock_tx.aiohttp])
+    app.router.add_get("/", fail)
+    asgi = httpx.ASGITransport(TransactionMiddleware(Starlette(routes=[Route("/", fail)]), world.stock_tx))
+    client = httpx.AsyncClient(transport=asgi if path == "asgi" else None, event_hooks=dict(world.shop_tx.httpx), trust_env=False)
+    async with served(app) as address, client:
+        with pytest.raises(RolledBack, match="voted no") if has_worked else nullcontext():
+            async with world.shop_tx.begin():
+                await client.get(address)
+
+    assert [10, 10] == world.values()
