@@ -3,6 +3,8 @@
 Quorate-Transaction: <gid>; left=8.5                     request: the number of seconds until the deadline
 Quorate-Transaction: <gid>; branches=1; voted=shop.3f9a  response: the service joined and has prepared these branches
 Quorate-Transaction: <gid>; failed=1                     response: the service joined and votes no
+
+In either response, `refused` can list the branches that were registered but had no effect. Older releases ignore this parameter.
 """
 
 from collections.abc import Mapping
@@ -54,8 +56,8 @@ def votes_of(gid: str, header: str | None) -> tuple[str, ...] | None:
     return None if answered != gid or "failed" in values else voted_branches(values)
 
 
-def voted_branches(values: Mapping[str, str]) -> tuple[str, ...]:
-    return tuple(filter(None, values.get("voted", "").split(",")))
+def voted_branches(values: Mapping[str, str], parameter: str = "voted") -> tuple[str, ...]:
+    return tuple(filter(None, values.get(parameter, "").split(",")))
 
 
 def parse_header(header: str) -> tuple[str, dict[str, str]]:

@@ -126,6 +126,8 @@ class JoinedTransaction(TransactionContext):
             else:
                 voted = [*self.branches, *self.votes]
                 self._vote = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
+            if self.refused:
+                self._vote += f"; refused={','.join(self.refused)}"
             if self._status is Status.CLOSED:  # Another task may have voted meanwhile.
                 self._become(Status.VOTED)
                 self._span.end(self.failure)
@@ -182,3 +184,4 @@ def record_vote(transaction: TransactionContext, header: str | None, service: st
     if "failed" in values:
         transaction.fail(RolledBack(f"{service} failed and voted no"))
     transaction.votes.extend(voted_branches(values))
+    transaction.refused.extend(voted_branches(values, "refused"))

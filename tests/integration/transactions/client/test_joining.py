@@ -1,11 +1,11 @@
 """Messages and saga steps behave in a service that has joined a transaction as they do in the process that began it."""
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from quorate.cluster.embedded import embedded
-from quorate.transactions import Coordinator
+from quorate.transactions import Coordinator, Outcome, Refused
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.joining import invite, record_vote
 from tests.support.waiting import until
@@ -38,3 +38,30 @@ async def test_the_messages_of_every_service_are_published(tmp_path: Path) -> No
             bodies.append(message.body)
 
     assert ["ordered", "packed", "shipped"] == sorted(bodies)
+
+
+def service_with_step(client, name: str, compensated: list[str]):
+    coordinator = Coordinator(client, service=name)
+
+    @coordinator.action
+    async def book(seat: str) -> None:
+        if seat == "taken":
+            raise Refused("the seat is taken")
+
+    @book.cancel
+    async def cancel(seat: str) -> None:
+        compensated.append(seat)
+
+    return coordinator, book
+
+
+async def test_a_service_can_try_an_alternative_after_a_refused_step(tmp_path: Path) -> None:
+    compensated: list[str] = []
+    async with embedded(tmp_path) as client:
+        airline, book = service_with_step(client, "airline", compensated)
+        async with Coordinator(client) as shop, airline, shop.begin() as tx, request(tx, airline):
+            with suppress(Refused):
+                await book("taken")
+            await book("free")
+
+    assert (Outcome.COMMITTED, []) == (tx.outcome, compensated)
