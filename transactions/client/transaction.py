@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import dropwhile
 from types import TracebackType
 from typing import TypeVar, cast
 
@@ -512,8 +513,17 @@ class Transaction(TransactionContext):
             return Verdict(Outcome.ROLLING_BACK, (*own.differences, f"the state of the services that joined is unknown ({error})"))
 
     async def _compensate(self, steps: list[Branch]) -> None:
+        """Compensates the steps in turn, but leaves those that precede another service's saga step to the coordinator."""
+        waiting: set[str] = set()
+        if self._is_announced and steps[0].mode == Mode.ACTION:
+            try:
+                record = await self.log.show(self.gid)
+            except QuorateError:
+                return
+            logged = [each.id for each in record.open_branches if each.undo_group == steps[0].undo_group] if record else []
+            waiting = set(dropwhile(lambda id: id in self.branches, reversed(logged)))
         for step in steps:
-            if not await self._finish_branch(step, commit=False):
+            if step.id in waiting or not await self._finish_branch(step, commit=False):
                 return  # A later retry resumes from this step.
 
     async def _finish_branch(self, branch: Branch, *, commit: bool) -> bool:

@@ -4,6 +4,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+import pytest
+
 from quorate.cluster.embedded import embedded
 from quorate.transactions import Coordinator, Outcome, Refused
 from quorate.transactions.client.context import TransactionContext
@@ -65,3 +67,21 @@ async def test_a_service_can_try_an_alternative_after_a_refused_step(tmp_path: P
             await book("free")
 
     assert (Outcome.COMMITTED, []) == (tx.outcome, compensated)
+
+
+@pytest.mark.full
+async def test_steps_are_compensated_in_reverse_order_across_services(tmp_path: Path) -> None:
+    compensated: list[str] = []
+    async with embedded(tmp_path) as client:
+        (shop, order), (airline, book) = (service_with_step(client, name, compensated) for name in ("shop", "airline"))
+        async with shop, airline:
+            with suppress(LookupError):
+                async with shop.begin() as tx:
+                    await order("first")
+                    async with request(tx, airline):
+                        await book("second")
+                    await order("third")
+                    raise LookupError
+            await until(lambda: len(set(compensated)) == 3, "every step is compensated")
+
+    assert ["third", "second", "first"] == list(dict.fromkeys(compensated))
