@@ -570,5 +570,8 @@ def local_mode_error(database: str) -> BadRequest:
 
 
 def error_text(error: BaseException) -> str:
-    """Returns the message of an exception, or its class name if the message is empty."""
-    return str(error) or type(error).__name__
+    """Returns the message of an exception, or its class name if it has none. UTF-8 can encode the result, so it can be logged."""
+    try:
+        return str(error).encode(errors="backslashreplace").decode() or type(error).__name__
+    except Exception:
+        return type(error).__name__

@@ -266,7 +266,7 @@ class Transaction(TransactionContext):
     async def _end(self, error: BaseException | None) -> None:
         self.ended_by = asyncio.current_task()
         try:
-            await run_to_completion(self._commit() if error is None else self._roll_back(f"{type(error).__name__}: {error}"))
+            await run_to_completion(self._commit() if error is None else self._roll_back(f"{type(error).__name__}: {error_text(error)}"))
         except asyncio.CancelledError as cancellation:
             cancellation.add_note(self._note)
             raise
@@ -384,7 +384,7 @@ class Transaction(TransactionContext):
         if self._inner_response is not None:
             await self._end_inner_sessions(self._inner_response, self.failure)
         if self.failure is not None:
-            await self._roll_back(f"{type(self.failure).__name__}: {self.failure}")
+            await self._roll_back(f"{type(self.failure).__name__}: {error_text(self.failure)}")
             raise self._rolled_back(f"one of its operations failed: {error_text(self.failure)}") from self.failure
         deciding = self._deciding_branch()
         try:
@@ -535,11 +535,11 @@ class Transaction(TransactionContext):
         except Exception as error:
             self._keep_if_interruption(error)
             application_logger().warning(
-                "could not finish a branch; it will be retried", gid=self.gid, branch=branch.id, commit=commit, reason=str(error)
+                "could not finish a branch; it will be retried", gid=self.gid, branch=branch.id, commit=commit, reason=error_text(error)
             )
             self._results[branch.id] = branch._replace(note=error_text(error))
             if self._is_in_log:
-                await self.log.failed(self.gid, branch.id, f"{type(error).__name__}: {error}")
+                await self.log.failed(self.gid, branch.id, f"{type(error).__name__}: {error_text(error)}")
             return False
         if not commit and (own := self.open_branches.get(branch.id)) is not None and own.work.leftover:
             state, note = BranchState.HEURISTIC, own.work.leftover

@@ -13,6 +13,7 @@ from quorate.cluster.client import Subscription
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import application_logger
 from quorate.tasks import cancel_all, wait_until_set
+from quorate.transactions.client.context import error_text
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, BranchState, Mode, capability
@@ -165,8 +166,8 @@ class Worker:
                 state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit, is_own=False)
                 span.end("heuristic" if state is BranchState.HEURISTIC else None)
         except Exception as error:
-            application_logger().warning("could not finish a branch yet", gid=gid, branch=branch.id, reason=str(error))
-            await self._log.failed(gid, branch.id, f"{type(error).__name__}: {error}")
+            application_logger().warning("could not finish a branch yet", gid=gid, branch=branch.id, reason=error_text(error))
+            await self._log.failed(gid, branch.id, f"{type(error).__name__}: {error_text(error)}")
         else:
             if branch.mode == Mode.AT and not commit:
                 await self._log.undone(gid, branch.id, state, note)

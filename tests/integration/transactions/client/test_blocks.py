@@ -286,3 +286,18 @@ async def test_an_irreversible_step_is_never_reported_as_rolled_back(shop: Shop)
             with suppress(LookupError):
                 async with shop.tx.begin():
                     raise LookupError
+
+
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise AttributeError
+
+
+@pytest.mark.parametrize("error", [ValueError("no file \udc80"), Unprintable()], ids=["surrogate", "unprintable"])
+async def test_an_error_whose_message_cannot_be_stored_still_rolls_back(shop: Shop, error: Exception) -> None:
+    with pytest.raises(type(error)) as raised:
+        async with shop.tx.begin() as tx:
+            await shop.book("12A")
+            raise error
+
+    assert (error, Outcome.ROLLED_BACK, ["book 12A", "compensate 12A"]) == (raised.value, tx.outcome, shop.calls)
