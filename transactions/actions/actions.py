@@ -447,7 +447,15 @@ class XaAction(Action[P, T]):
         if transaction.phases == 2:
             return await self._run(args, kwargs)
         transaction.check_open()
-        transaction.defer(lambda: self._can(args, kwargs), lambda: self._run(args, kwargs))
+        called = [_snapshot(value) for value in (*args, *kwargs.values())]
+
+        def check() -> Awaitable[None]:
+            """Compares the arguments before any handler has started, because handlers and actions may change them."""
+            if any(old and old != _snapshot(value) for old, value in zip(called, (*args, *kwargs.values()))):
+                transaction.fail(BadRequest(f"an argument of {self.name} changed before phases=3 could run the action; pass a copy"))
+            return self._can(args, kwargs)
+
+        transaction.defer(check, lambda: self._run(args, kwargs))
         return None  # type: ignore[return-value]
 
     async def _run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> T:
@@ -462,6 +470,13 @@ class XaAction(Action[P, T]):
             async with self._reading_session() as session:
                 if not await self._check(session, *args, **kwargs):
                     raise RolledBack(f"the check of {self.described(args, kwargs)} failed: {self._check.name} returned false")
+
+
+def _snapshot(value: object) -> bytes:
+    """Returns the encoding of a value, or empty bytes if it has none."""
+    with suppress(BadRequest):
+        return pack_value(value)
+    return b""
 
 
 def _parameters(function: Handler) -> Mapping[str, inspect.Parameter]:

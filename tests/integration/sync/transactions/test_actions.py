@@ -179,3 +179,19 @@ def test_a_function_that_returns_a_coroutine_is_not_taken_to_have_succeeded(coor
     book.cancel(lambda: None)
     with pytest.raises(BadRequest, match="book returned an awaitable"), coordinator.begin():
         book()
+
+
+@pytest.mark.parametrize("store", ["postgresql-xa"], indirect=True)
+def test_a_deferred_action_does_not_commit_with_arguments_that_changed_after_the_call(coordinator: Coordinator, store: Store) -> None:
+    bank, payment = coordinator.database("bank", store.url, mode="xa"), {}
+
+    @bank.action
+    def pay(session, payment: dict[str, int]) -> None:
+        add(session, payment["cents"])
+
+    with pytest.raises(RolledBack, match="pass a copy"), coordinator.begin(phases=3):
+        for cents in (1, 2):
+            payment["cents"] = cents
+            pay(payment)
+
+    assert 100 == store.balances()[0]
