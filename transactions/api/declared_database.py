@@ -226,7 +226,8 @@ class Database(RenamedMembers, Generic[S]):
             True for the first delivery, and False for a duplicate.
 
         Raises:
-            BadRequest: If an argument is invalid, or the database user lacks the privileges for the inbox table.
+            BadRequest: If an argument is invalid, the connection is in autocommit mode, or the database user lacks the privileges for the
+                inbox table.
         """
         return await self._inbox.is_first_delivery(session, consumer, message_id)
 

@@ -16,7 +16,7 @@ from quorate.transactions.actions.writes import StepWrites, admit_write, current
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.location import Location, may_write_to
-from quorate.transactions.sql.open_transaction import is_quorate_connection
+from quorate.transactions.sql.open_transaction import is_autocommit, is_quorate_connection
 from quorate.transactions.sql.routines import is_reading_call
 from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
 from quorate.transactions.sql.urls import DIALECTS, MARIADB
@@ -90,18 +90,5 @@ def _after_statement(connection: Connection, cursor: Any, sql: str, parameters: 
 
 
 def _on_rollback(connection: Connection) -> None:
-    if not connection.invalidated and (local := connection.get_transaction()) is not None and _can_roll_back(connection):
+    if not connection.invalidated and (local := connection.get_transaction()) is not None and is_autocommit(connection) is False:
         _rolled_back.add(local)
-
-
-def _can_roll_back(connection: Connection) -> bool:
-    """Asks the driver, because SQLAlchemy reports a transaction even in autocommit mode. The answer for an unknown driver is False."""
-    pooled: Any = connection.connection
-    match connection.dialect.driver:
-        case "pysqlite" | "aiosqlite":
-            return bool(pooled.driver_connection.in_transaction)
-        case "asyncpg" | "psycopg" | "psycopg2":
-            return not pooled.dbapi_connection.autocommit
-        case "pymysql" | "mysqldb" | "asyncmy" | "aiomysql":
-            return not pooled.driver_connection.get_autocommit()
-    return False

@@ -17,6 +17,7 @@ from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, create_now, delete_by_key, is_mysql, now_ms
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Dialect
+from quorate.transactions.sql.open_transaction import is_autocommit, is_quorate_connection
 
 RETENTION_MS = 7 * 24 * 3_600_000
 """How long a message id is retained. A message that is redelivered after more than a week is treated as new."""
@@ -60,6 +61,13 @@ class Inbox:
             # back.
             create_now(connection, dialect, INBOX)
             self._is_created = True
+        # By default, sqlite3 begins its transaction only at the first write.
+        will_begin = dialect.has_one_writer and getattr(connection.connection.driver_connection, "isolation_level", None) is not None
+        if not is_quorate_connection(connection) and is_autocommit(connection) and not will_begin:
+            raise self._connections.bad(
+                "is_first_delivery needs a transaction, but the connection is in autocommit mode, so a failure after this call would "
+                "lose the message; give the connection another isolation_level"
+            )
         return dialect.insert_now(connection, inbox_insert(dialect), row)
 
     async def prepare(self) -> None:

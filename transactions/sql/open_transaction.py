@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from enum import Enum
-from typing import cast
+from typing import Any, cast
 from weakref import ref
 
 from sqlalchemy import event
@@ -228,6 +228,8 @@ class OpenTransaction:
         level = options.get("isolation_level")
         if level is None or self.stage is not Stage.OPEN:
             return
+        if str(level).upper() == "AUTOCOMMIT":
+            raise BadRequest("the session of a transaction cannot use the isolation level AUTOCOMMIT; use the database's engine instead")
         if self._is_used:
             raise BadRequest("the isolation level must be set before the first statement of a session")
         del options["isolation_level"]
@@ -324,6 +326,19 @@ def is_quorate_connection(connection: Connection) -> bool:
     """Returns True unless the application decides whether the connection's writes commit."""
     options = connection.get_execution_options()
     return OPTION in options or CONTROL_OPTION in options
+
+
+def is_autocommit(connection: Connection) -> bool | None:
+    """Asks the driver, because SQLAlchemy reports a transaction even in autocommit mode. The answer for an unknown driver is None."""
+    pooled: Any = connection.connection
+    match connection.dialect.driver:
+        case "pysqlite" | "aiosqlite":
+            return not pooled.driver_connection.in_transaction
+        case "asyncpg" | "psycopg" | "psycopg2":
+            return bool(pooled.dbapi_connection.autocommit)
+        case "pymysql" | "mysqldb" | "asyncmy" | "aiomysql":
+            return bool(pooled.driver_connection.get_autocommit())
+    return None
 
 
 def _on_begin(connection: Connection) -> None:

@@ -134,3 +134,23 @@ def test_a_missing_privilege_is_reported_with_the_statements_that_grant_it(coord
 
     with outbox.engine.connect() as connection, pytest.raises(BadRequest, match=r"GRANT SELECT, INSERT, .* ON \S*quorate_outbox TO"):
         outbox.send(connection, "orders", 2)
+
+
+@every_driver
+def test_the_inbox_refuses_a_connection_that_cannot_roll_back(coordinator: Coordinator, store: Store) -> None:
+    bank = coordinator.database("bank", store.url, mode="local")
+    with suppress(BadRequest, Stop), bank.engine.execution_options(isolation_level="AUTOCOMMIT").begin() as connection:
+        bank.is_first_delivery(connection, "billing", "7")
+        raise Stop
+
+    with bank.engine.begin() as connection:
+        assert bank.is_first_delivery(connection, "billing", "7")
+
+
+@pytest.mark.parametrize("store", ["postgresql-xa"], indirect=True)
+def test_the_session_of_a_transaction_refuses_autocommit(coordinator: Coordinator, store: Store) -> None:
+    bank = coordinator.database("bank", store.url, mode=store.mode)
+    with pytest.raises(BadRequest, match="AUTOCOMMIT"), coordinator.begin() as tx, bank.session() as session:
+        session.connection(execution_options={"isolation_level": "AUTOCOMMIT"})
+
+    assert "rolled back" == tx.outcome.value
