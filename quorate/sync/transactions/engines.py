@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
+from sqlalchemy import event
 from sqlalchemy.engine import URL, Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -70,6 +71,8 @@ class Engines:
             url = source.url if isinstance(source, Engine | AsyncEngine) else source
             self._async_url = with_async_driver(url)
             self.engine = given or make_sync_engine(url)
+        if self.engine.dialect.driver == "pysqlite":
+            event.listen(self.engine, "savepoint", _begin_before_savepoint)
         call_in_forked_child(self)
 
     def _on_forked(self) -> None:
@@ -130,7 +133,7 @@ class Engines:
     async def _compare(self, connections: Connections, connection: AsyncConnection) -> None:
         label = connections.dialect.label
         if label != "SQLite" and (listeners := _listeners(self.engine) - _listeners(connections.engine.sync_engine)):
-            names = ", ".join(sorted(f'{name_of(listener)} for "{event}"' for event, listener in listeners))
+            names = ", ".join(sorted(f'{name_of(listener)} for "{name}"' for name, listener in listeners))
             raise connections.bad(
                 f"the connections of its transactions would not run these listeners of its Engine: {names}. Listen for the session's "
                 f'"after_begin" event instead, or {BOTH_ENGINES}'
@@ -192,3 +195,10 @@ def _options_of(engine: Engine) -> dict[str, Any]:
         "hide_parameters": engine.hide_parameters,
     }
     return {name: value for name, value in options.items() if value is not None}
+
+
+def _begin_before_savepoint(connection: Connection, name: object) -> None:
+    """Begins the transaction, which sqlite3 does only at the first write. Releasing the savepoint would otherwise commit its messages."""
+    driver: Any = connection.connection.driver_connection
+    if not driver.in_transaction and driver.isolation_level is not None and getattr(driver, "autocommit", None) is not True:
+        driver.execute("BEGIN")

@@ -154,3 +154,15 @@ def test_the_session_of_a_transaction_refuses_autocommit(coordinator: Coordinato
         session.connection(execution_options={"isolation_level": "AUTOCOMMIT"})
 
     assert "rolled back" == tx.outcome.value
+
+
+@pytest.mark.parametrize("store", ["sqlite-local"], indirect=True)
+def test_a_savepoint_before_the_first_write_does_not_commit_messages(coordinator: Coordinator, store: Store) -> None:
+    bank, firsts = coordinator.database("bank", store.url, mode="local"), []
+    outbox = bank.outbox()
+    for _ in range(2):
+        with Session(bank.engine) as session, session.begin_nested():
+            firsts.append(bank.is_first_delivery(session, "billing", "7"))
+            outbox.send(session, "orders", "rolled back")
+
+    assert ([True, True], 0) == (firsts, outbox.status().waiting)
