@@ -90,5 +90,6 @@ def _after_statement(connection: Connection, cursor: Any, sql: str, parameters: 
 
 
 def _on_rollback(connection: Connection) -> None:
-    if not connection.invalidated and (local := connection.get_transaction()) is not None and is_autocommit(connection) is False:
+    local = None if connection.invalidated else connection.get_transaction()
+    if local is not None and is_autocommit(connection.dialect.driver, connection.connection) is False:
         _rolled_back.add(local)

@@ -63,7 +63,7 @@ class Inbox:
             self._is_created = True
         # By default, sqlite3 begins its transaction only at the first write.
         will_begin = dialect.has_one_writer and getattr(connection.connection.driver_connection, "isolation_level", None) is not None
-        if not is_quorate_connection(connection) and is_autocommit(connection) and not will_begin:
+        if not is_quorate_connection(connection) and is_autocommit(connection.dialect.driver, connection.connection) and not will_begin:
             raise self._connections.bad(
                 "is_first_delivery needs a transaction, but the connection is in autocommit mode, so a failure after this call would "
                 "lose the message; give the connection another isolation_level"

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, suppress
 from weakref import WeakSet
 
 from sqlalchemy import event
-from sqlalchemy.engine import URL, Engine
+from sqlalchemy.engine import URL, Dialect, Engine
 from sqlalchemy.exc import DBAPIError, DisconnectionError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -18,7 +18,7 @@ from quorate.logs import application_logger
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.location import Location, locate
-from quorate.transactions.sql.open_transaction import CONTROL_OPTION, OpenTransaction, discard, install
+from quorate.transactions.sql.open_transaction import CONTROL_OPTION, OpenTransaction, discard, install, is_autocommit
 from quorate.transactions.sql.sessions import Sessions, plain_session
 from quorate.transactions.sql.tables import Tables
 from quorate.transactions.sql.urls import make_engine, supported
@@ -209,6 +209,7 @@ def replace_inherited_connections(engine: AsyncEngine) -> None:
     if engine.sync_engine in _watched:
         return
     _watched.add(engine.sync_engine)
+    dialect = engine.dialect
     declared_by = _current_owner()  # This is the presumed owner of the connections that are already in the pool.
 
     @event.listens_for(engine.sync_engine, "connect")
@@ -221,9 +222,20 @@ def replace_inherited_connections(engine: AsyncEngine) -> None:
         if pid != os.getpid():
             _inherited.append(connection)
         elif loop is not None and not loop.is_closed():
+            _restore_autocommit(dialect, proxy)
             return
         entry.dbapi_connection = proxy.dbapi_connection = None  # type: ignore[misc]  # The pool must not try to close it.
         raise DisconnectionError("this connection was opened by another process or event loop")
+
+
+def _restore_autocommit(dialect: Dialect, pooled: PoolProxiedConnection) -> None:
+    """Turns a driver's own `autocommit` option on again. SQLAlchemy turns it off when it resets an isolation level that Quorate has set."""
+    is_on = dialect.name != "sqlite" and is_autocommit(dialect.driver, pooled)
+    if pooled.info.setdefault("quorate_autocommit", is_on) and not is_on and pooled.dbapi_connection is not None:
+        try:
+            dialect.set_isolation_level(pooled.dbapi_connection, "AUTOCOMMIT")
+        except Exception as error:
+            raise DisconnectionError(first_line(error)) from error
 
 
 def _current_owner() -> tuple[int, asyncio.AbstractEventLoop | None]:

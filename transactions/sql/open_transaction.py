@@ -328,10 +328,9 @@ def is_quorate_connection(connection: Connection) -> bool:
     return OPTION in options or CONTROL_OPTION in options
 
 
-def is_autocommit(connection: Connection) -> bool | None:
+def is_autocommit(driver: str, pooled: Any) -> bool | None:
     """Asks the driver, because SQLAlchemy reports a transaction even in autocommit mode. The answer for an unknown driver is None."""
-    pooled: Any = connection.connection
-    match connection.dialect.driver:
+    match driver:
         case "pysqlite" | "aiosqlite":
             return not pooled.driver_connection.in_transaction
         case "asyncpg" | "psycopg" | "psycopg2":

@@ -6,12 +6,13 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate.clock import unix_ms
 from quorate.cluster.local.ports import free_ports
 from quorate.errors import BadRequest, QuorateError, Unavailable
+from quorate.transactions import Coordinator
 from quorate.transactions.coordinator.decisions import TIMEOUT_MS_MAX
 from quorate.transactions.resources import BranchResult, Operation
 from quorate.transactions.sql.database import SqlDatabase
@@ -167,3 +168,18 @@ async def test_expired_rows_are_removed(account: Account) -> None:
     await database.remove_old(unix_ms())
 
     assert [recent.gid, "identity"] == await gids()
+
+
+async def test_an_engine_keeps_the_autocommit_option_of_its_driver(account: Account, tmp_path: Path) -> None:
+    url = make_url(account.url)
+    url = url.set(drivername=url.drivername.replace("asyncpg", "psycopg"))  # asyncpg has no such option.
+    engine = create_async_engine(url, pool_size=1, max_overflow=0, connect_args={"autocommit": True})
+    coordinator = Coordinator(data=tmp_path)
+    coordinator.database("bank", engine, mode="local")
+    async with coordinator, engine.connect() as connection:
+        await connection.execute(text("UPDATE account SET balance = 7"))
+    async with engine.connect() as connection:
+        balance = await connection.scalar(text("SELECT balance FROM account"))
+    await engine.dispose()
+
+    assert 7 == balance
