@@ -4,6 +4,8 @@ A read waits for a read barrier and then uses this node's own store. The leader 
 through a client of its own (forwarding.py), which applies it exactly once, and responds only when it has applied the write too.
 A serializable read on the same node therefore sees every write that the node has acknowledged.
 
+A write is not sent once its call is cancelled. The client may have repeated it on another node, and it would undo that client's next write.
+
 The common cases, a read while there is a leader and a write on the leader, need no task.
 """
 
@@ -27,7 +29,7 @@ from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
 from quorate.cluster.etcd.responses import respond_later
 from quorate.cluster.etcd.status import RpcError
-from quorate.cluster.etcd.tasks import Work, ending, fail
+from quorate.cluster.etcd.tasks import Work, ending, fail, stop_with
 from quorate.cluster.etcd.transport.resources import response_dropped
 from quorate.cluster.kv.decoder import with_leases
 from quorate.cluster.kv.permissions import redacted, required_permissions
@@ -53,6 +55,8 @@ from quorate.tasks import BackgroundTasks
 REQUEST_S = 7.0
 """How long a request waits for a leader and for its result. etcd has the same limit by default."""
 REQUEST_MS = int(REQUEST_S * 1000)
+CANCELLED_S = 1.0
+"""How long a cancelled write still counts against its connection. Otherwise, a client could fill the leader's queue by cancelling calls."""
 WARNING_MS = 10_000
 """The minimum interval between two warnings about calls that could not be forwarded."""
 REQUEST_BYTES_MAX = 3 << 19
@@ -393,7 +397,7 @@ class _Write:
             pacer.hold(call.peer, Held(self._command, self.start, partial(self.fail, 0), lambda: call.is_open, call.peer.unsent))
 
     def start(self) -> None:
-        if self._group.replica.is_leader:
+        if self._group.replica.is_leader and self._call.is_open:
             self._group.replica.propose_for(self, 0, plain(self._command))
         else:
             self.forward()
@@ -404,10 +408,15 @@ class _Write:
 
     async def forwarded(self, effort: int) -> None:
         replica = self._group.replica
-        try:  # Without a leader, the time that the write was held counts, or each part of a backlog would wait for a timeout of its own.
+        try:
+            stop_with(self._call)
+            # Without a leader, the time that the write was held counts, or each part of a backlog would wait for a timeout of its own.
             encoded = await self._group._forward(self._command, self._call.caller, 0 if replica.core.leader else self._deadline_ms)
         finally:
-            replica.pacer.end_forwarding(self._call.peer, effort)
+            if self._call.is_open:
+                replica.pacer.end_forwarding(self._call.peer, effort)
+            else:
+                asyncio.get_running_loop().call_later(CANCELLED_S, replica.pacer.end_forwarding, self._call.peer, effort)
         if len(encoded) <= SMALL_RESULT_BYTES or self._call.reserve(RESULT_COPIES * len(encoded)):
             await self._group._reach(_revision_of(_decoded(encoded)) if encoded[1] == OK else 0)
             self._finish(encoded)

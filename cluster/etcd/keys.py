@@ -12,6 +12,7 @@ from quorate.cluster.etcd.group import Group, Result, require
 from quorate.cluster.etcd.messages import ONEOF, Message, pb
 from quorate.cluster.etcd.responses import ITEM_BYTES, Draft, each_in_steps, respond_to_read
 from quorate.cluster.etcd.status import Code, RpcError
+from quorate.cluster.etcd.tasks import stop_with
 from quorate.cluster.kv.history import Segment
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.reads import Branch, Selected, read_in_slices
@@ -83,6 +84,7 @@ class Keys:
             filling = each_in_steps(pairs, lambda pair: set_pair(response.prev_kvs.add(), pair[0], fields(pair[1])))
             return Draft(response, (yield from _measure(pb.RangeRequest(), Selected(count, False, pairs))), filling)
 
+        stop_with(call)
         async with self._large_deletion:
             await group.barrier()
             try:

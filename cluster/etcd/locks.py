@@ -4,6 +4,7 @@ Both use the same keys as the `concurrency` package of etcd's Go client. A conte
 holds the lock or leads once no key with that prefix is older. Each contender waits only for the key before its own.
 """
 
+import asyncio
 from contextlib import suppress
 from functools import partial
 
@@ -101,6 +102,10 @@ class Locks:
         # The key is written even if it exists, so that the cleanup of an earlier, cancelled call cannot delete it from under this one.
         operation: Operation = codes.EXTENDED_TXN, [], [put(pb.PutRequest(key=key, value=value, lease=lease)), commands.get(key)], []
         command = commands.encode(await group.authorized(call, operation))
+        if group.replica.core.leader is None:
+            await group.barrier()  # The write cannot be cancelled, because the cleanup needs its result, so it must not wait for a leader.
+        if not call.is_open:
+            raise asyncio.CancelledError
         _, (_, (_, _, (_, (_, created, modified, *_)))) = (await group.write_keys(command))[3]
         try:
             stop_with(call)

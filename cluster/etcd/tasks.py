@@ -27,12 +27,12 @@ def fail(call: Call, error: Exception) -> None:
 
 
 def stop_with(call: Call) -> None:
-    """Makes the cancellation of a call cancel the current task. Work that ends by itself within seconds does not need this."""
+    """Makes the cancellation of a call cancel the current task. If the call is already cancelled, the task stops here."""
     task = asyncio.current_task()
     assert task is not None, call
     call.on_cancel = task.cancel
     if not call.is_open:
-        task.cancel()
+        raise asyncio.CancelledError
 
 
 def abort(call: Call, error: RpcError) -> None:
