@@ -1,8 +1,8 @@
 """etcd's Lease service. The leases are those of the key-value service, with TTLs in whole seconds."""
 
 import asyncio
-from collections.abc import Sequence
 from functools import partial
+from itertools import compress
 from typing import Any, cast
 
 from quorate.cluster.etcd import status
@@ -21,11 +21,16 @@ from quorate.cluster.kv_api.limits import LEASE_TTL_MS_MAX
 from quorate.cluster.replica.replica import call_locally
 from quorate.errors import LeaseNotFound, QuorateError
 from quorate.steps import Steps
+from quorate.tasks import cancel_all
 
 TTL_S_MIN = 2
 """The TTL that a shorter one is raised to, as in etcd with its default election timeout."""
 BATCH_MAX, BATCH_S = 128, 0.5
 """The number of leases at which a batch of keep-alives is full, and the time after which its leases are renewed one by one."""
+SINGLES_MAX = 16
+"""The number of single renewals that a stream has in flight. Each needs a task."""
+HELD_MS_MAX = 100
+"""The time for which a confirmation can wait for earlier ones. Clients count the TTL from its arrival, so a late one would be untrue."""
 EXPIRED_TTL = -1
 """The TTL that LeaseTimeToLive reports for a lease that does not exist."""
 
@@ -35,7 +40,7 @@ class _Batch:
 
     def __init__(self) -> None:
         self.grants: list[tuple[int, int]] = []
-        self.results: Any = None
+        self.results: Any = ()
         self.is_answered = asyncio.Event()
 
 
@@ -74,34 +79,50 @@ class Leases:
     async def keep_alive(self, call: Call, request: None) -> None:
         stop_with(call)
         while requests := await call.receive():
-            ids = [each.ID for each in requests]
-            for id, outcome in zip(ids, await self._renew_all(call, ids), strict=True):
-                if isinstance(outcome, BaseException):
-                    raise outcome
-                call.send(pb.LeaseKeepAliveResponse(header=self._group.header(), ID=id, TTL=outcome))
+            ids, group, caller = [each.ID for each in requests], self._group, call.caller
+            leases = filter(None, map(group.machine.leases.get, ids))
+            own = [lease for lease in leases if caller is None or b"" != lease.owner == caller.owner]
+            for lease in own:
+                require(call, permissions_to_use_lease(group.replica, lease.id))
+            while ids:
+                # Even a batch that fails reports its leases to the leader, so they wait for one checkpoint and not for one each.
+                ttls = await self._renew_together(own) if own else {}
+                while ids and ids[0] in ttls:
+                    call.send(pb.LeaseKeepAliveResponse(header=group.header(), ID=ids[0], TTL=ttls[ids.pop(0)]))
+                if ids:
+                    del ids[: await self._confirm_singly(call, ids[:SINGLES_MAX], own)]
             await room(call)
         call.finish()
 
-    async def _renew_all(self, call: Call, ids: list[int]) -> Sequence[int | BaseException]:
-        """Renews the caller's own leases in a batch with those of other streams. In any other case, each lease is renewed by itself."""
-        group, caller = self._group, call.caller
-        own = [lease for lease in map(group.machine.leases.get, ids) if lease and (caller is None or b"" != lease.owner == caller.owner)]
-        if len(own) < len(ids):
-            own = []
-        else:
-            for id in ids:
-                require(call, permissions_to_use_lease(group.replica, id))
-            if len(self._batch.grants) >= BATCH_MAX:
-                self._batch = _Batch()
-            batch, first = self._batch, len(self._batch.grants)
-            if not first:
-                group.tasks.start(self._send(batch))
-            batch.grants += [(lease.id, lease.granted) for lease in own]
-            await batch.is_answered.wait()
-            if batch.results and all(batch.results[first : first + len(own)]):
-                return [_seconds(lease.ttl_ms) for lease in own]
+    async def _renew_together(self, leases: list[Lease]) -> dict[int, int]:
+        """Renews leases in a batch with those of other streams, and returns the TTLs of the renewed ones by ID."""
+        if len(self._batch.grants) >= BATCH_MAX:
+            self._batch = _Batch()
+        batch, first = self._batch, len(self._batch.grants)
+        if not first:
+            self._group.tasks.start(self._send(batch))
+        batch.grants += [(lease.id, lease.granted) for lease in leases]
+        await batch.is_answered.wait()
+        return {lease.id: _seconds(lease.ttl_ms) for lease in compress(leases, batch.results[first : first + len(leases)])}
+
+    async def _confirm_singly(self, call: Call, ids: list[int], authorized: list[Lease]) -> int:
+        """Renews each lease by itself, responds in order, and returns the number of responses. The rest must be renewed again."""
+        group, now_ms = self._group, self._group.node.clock.now_ms
+
+        async def renew(id: int) -> tuple[int, int]:
+            return await self._renew(call, id, authorized), now_ms()
+
         await group.catch_up_with(call, ids)
-        return await asyncio.gather(*(self._renew(call, id, own) for id in ids), return_exceptions=True)
+        renewals = [group.tasks.spawn(renew(id)) for id in ids]
+        try:
+            for count, renewal in enumerate(renewals):
+                ttl_s, renewed_ms = await renewal
+                if count and now_ms() - renewed_ms > HELD_MS_MAX:
+                    return count
+                call.send(pb.LeaseKeepAliveResponse(header=group.header(), ID=ids[count], TTL=ttl_s))
+        finally:
+            await cancel_all(*renewals)
+        return len(ids)
 
     async def _send(self, batch: _Batch) -> None:
         """Lets a batch fill while an earlier one is in flight, and then sends it."""

@@ -37,6 +37,8 @@ RECEIVE_S, LARGE_RECEIVE_S = 0.0002, 0.005
 """The time that is charged for serving the requests of one `receive`, and the same if one can be large."""
 KEEP_ALIVE_BYTES = 16
 """The size of a single keep-alive in gRPC, which is charged only for waking its task."""
+KEEP_ALIVE_SHARES_MAX = 8
+"""A backlog of keep-alives is received and charged up to this many times over, because each `receive` can wait for the leader's disk."""
 
 Encoder = Generator[int, None, list[bytes]]
 """Returns the pieces of an encoded response. After each slice of work, it yields the number of bytes that it has added."""
@@ -218,9 +220,13 @@ class TransportCall(Call):
         if self._receiver is not None:
             is_cheap = len(self._buffer) <= KEEP_ALIVE_BYTES and self.method.name == "LeaseKeepAlive"
             self._connection.resources.scheduler.wake(
-                self._receiver, LARGE_RECEIVE_S if self._may_be_large() else 0 if is_cheap else RECEIVE_S
+                self._receiver, LARGE_RECEIVE_S if self._may_be_large() else 0 if is_cheap else RECEIVE_S * self._share_count()
             )
             self._receiver = None
+
+    def _share_count(self) -> int:
+        backlog_count = len(self._buffer) // KEEP_ALIVE_BYTES if self.method.name == "LeaseKeepAlive" else 0
+        return min(1 + backlog_count // MESSAGES_PER_RECEIVE_MAX, KEEP_ALIVE_SHARES_MAX)
 
     async def receive(self) -> list[Message]:
         try:
@@ -238,7 +244,7 @@ class TransportCall(Call):
 
     def _take_requests(self) -> list[Message]:
         requests: list[Message] = []
-        buffered_bytes, count_max = len(self._buffer), 1 if self._may_be_large() else MESSAGES_PER_RECEIVE_MAX
+        buffered_bytes, count_max = len(self._buffer), 1 if self._may_be_large() else MESSAGES_PER_RECEIVE_MAX * self._share_count()
         while self._buffer and len(requests) < count_max and (request := self._take_request()) is not None:
             requests.append(request)
         self._held_bytes -= buffered_bytes - len(self._buffer)

@@ -12,7 +12,7 @@ NEVER = float("inf")
 MESSAGE_BYTES_MAX = 2 * MIB
 """The maximum size of a request, before and after decompression. It is etcd's bound: 1.5 MiB of data, and room for the encoding."""
 MESSAGES_PER_RECEIVE_MAX = 16
-"""The maximum number of requests that one `Call.receive` returns."""
+"""The maximum number of requests that one `Call.receive` returns, except for keep-alives."""
 CONNECTION_RECEIVED_BYTES_MAX = 64 * MIB
 """The bound on the memory for open calls and their requests, whether complete or partial."""
 CONNECTION_UNSENT_BYTES_MAX = 640 * MIB

@@ -346,6 +346,15 @@ async def test_a_client_cannot_get_more_than_a_window_ahead_of_the_server(served
     assert (requests, True) == (received, call.is_open)
 
 
+async def test_a_backlog_of_keep_alives_is_received_in_larger_parts(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, calls = await served.grpc(), []
+    monkeypatch.setattr(served, "serve", lambda call, request: calls.append(call))
+    await client.upload(client.open("LeaseKeepAlive"), framed(pb.LeaseKeepAliveRequest(ID=1 << 60)) * 500)
+    await client.sync()
+
+    assert 128 == len(await calls[0].receive())
+
+
 async def test_the_window_of_the_connection_is_replenished(served: Served) -> None:
     client = await served.grpc()
     window_bytes = client.streams[0].window_bytes
