@@ -14,7 +14,7 @@ from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.etcd.translation import Transaction, bounds
 from quorate.cluster.kv_api import codes, commands, limits
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
-from quorate.errors import NotLeader, Overloaded, SessionExpired, Unavailable, Uncertain
+from quorate.errors import LeaseNotFound, NotLeader, Overloaded, SessionExpired, Unavailable, Uncertain
 from quorate.protocols.core import Configuration, Entry, Kind, Member, Reason, RequestRefused
 from tests.deterministic.cluster.etcd.scripted import RecordedPeer, ScriptedNode, settle
 from tests.support.waiting import until
@@ -143,6 +143,76 @@ async def test_the_keep_alives_of_all_streams_share_a_barrier_and_are_not_confir
         await settle()
 
     assert [10, 20, 30] == [call.responses[0].TTL for call in calls]
+
+
+@pytest.mark.parametrize("order", [(1, 2), (2, 1)])
+async def test_a_renewal_is_not_confirmed_late_because_another_lease_of_its_stream_waits(node, order):
+    is_released, ttls_ms = asyncio.Event(), {1: 2_000, 2: 60_000}
+
+    async def keep_alive(method, group, id, repeatable):
+        if id == 2:
+            await is_released.wait()
+        if id not in ttls_ms:
+            raise LeaseNotFound("expired")
+        return ttls_ms[id]
+
+    node.leader.call = keep_alive
+    call = await node.call("LeaseKeepAlive")
+    await call.request(*(pb.LeaseKeepAliveRequest(ID=id) for id in order))
+    early = call.take()
+    node.world.clock.pass_ms(3_000)
+    del ttls_ms[1]
+    is_released.set()
+    await until(lambda: len(early + call.responses) == 2)
+
+    assert order == tuple(each.ID for each in early + call.responses)
+    assert [2] == [each.ID for each in call.responses if each.TTL]
+
+
+async def test_the_leases_of_a_stream_share_a_checkpoint_although_one_has_expired(node):
+    await node.do(*(commands.lease_grant_with_id(60_000, id) for id in range(2, 100)))
+    reported, cleared, singles = set(), set(), []
+
+    async def leader(method, group, leases, **options):
+        if method == "keep_all_alive":
+            reported.update(id for id, _ in leases)
+            return [id in cleared for id, _ in leases]
+        singles.append(leases)
+        cleared.update(reported)
+        if leases == 1:
+            raise LeaseNotFound("expired")
+        return 60_000
+
+    node.leader.call = leader
+    call = await node.call("LeaseKeepAlive")
+    await call.request(*(pb.LeaseKeepAliveRequest(ID=id) for id in range(1, 100)))
+    await until(lambda: len(call.responses) == 99)
+
+    assert ([0] + [60] * 98, 16) == ([each.TTL for each in call.responses], len(singles))
+
+
+@pytest.mark.parametrize("method", ["Put", "DeleteRange", "Unlock"])
+async def test_a_cancelled_write_is_not_retried_but_counts_against_its_connection_for_a_while(node, method):
+    call = await node.call(method, key=b"a")
+    _, attempts = node.leader.proposals.pop()
+    await call.cancel()
+    assert attempts.cancelled()
+    assert node.world.replica.pacer._forwarded
+
+    await until(lambda: not node.world.replica.pacer._forwarded)
+    assert ([], True) == (node.leader.proposals, call.is_ended)
+
+
+async def test_a_campaign_that_is_cancelled_while_there_is_no_leader_writes_nothing(node):
+    node.world.core.leader = None
+    call = await node.call("Campaign", name=b"e", lease=7, value=b"outdated")
+    await call.cancel()
+    assert [] == node.leader.proposals
+
+    node.world.core.leader = "n2"
+    await node.barrier()
+    await until(lambda: call.is_ended)
+    assert [] == node.leader.proposals
 
 
 async def test_a_follower_that_cannot_apply_an_acknowledged_write_reports_a_timeout(node):
