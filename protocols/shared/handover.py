@@ -13,7 +13,8 @@ from quorate.protocols.shared.leadership import ElectedState, Leadership
 @dataclass(slots=True)
 class PendingTransfer:
     to: NodeId
-    token: Token
+    token: Token | None
+    """The request that awaits the outcome, or None if the engine started the transfer itself."""
     deadline: int
     """The timer tick at which the transfer is aborted."""
     notified: int | None = None
@@ -57,13 +58,15 @@ class LeadershipTransfer:
         if running is None:
             return
         if leader == running.to:
-            self.state.out.done.append(running.token)
+            if running.token is not None:
+                self.state.out.done.append(running.token)
             self.state.note("transfer_done", to=leader)
             self.running = None
         else:
             self._fail(running, f"{leader} became the leader instead")
 
     def _fail(self, running: PendingTransfer, detail: str) -> None:
-        self.state.refuse(running.token, Reason.TRANSFER_FAILED, self.state.leader, detail)
+        if running.token is not None:
+            self.state.refuse(running.token, Reason.TRANSFER_FAILED, self.state.leader, detail)
         self.state.note("transfer_failed", to=running.to)
         self.running = None

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Generic
 
 from quorate.protocols.core import Effects, Entry, Message, NodeId, Reason, Snapshot, Status, Token
+from quorate.protocols.shared.handover import PendingTransfer
 from quorate.protocols.shared.leader_based import LeaderBasedCore
 from quorate.protocols.shared.membership import LogMembership
 from quorate.protocols.shared.outcomes import Outcomes, take_removed
@@ -233,10 +234,21 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
             self.handover.advance(me)
         else:
             self.membership.promote_caught_up(me)
+            if self.elections.blocked:
+                self._yield_to_blocked(me)
         self.reads.serve(me)
         state.write_own(me)
         self.leading.replicate(me, state.out.entries, state.out.packed)
         return removed
+
+    def _yield_to_blocked(self, me: Leader[Peer]) -> None:
+        """Makes a leader with priority 0 try one transfer to each candidate that it has blocked, once that candidate has caught up."""
+        state = self.state
+        for name in sorted(self.elections.blocked.keys() & state.configuration.voters):
+            if me.peers[name].match >= state.commit >= me.first_index:
+                del self.elections.blocked[name]
+                self.handover.running = PendingTransfer(name, None, state.timer + state.options.election_ticks)
+                return
 
     def _follow(self) -> None:
         """Finishes a batch of inputs on a non-leader. It sends replies, forwards reads, reports outcomes and writes received entries."""

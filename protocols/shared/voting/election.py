@@ -5,6 +5,7 @@ leader stickiness and check-quorum prevent a single node that has lost contact w
 The timers are in protocols/shared/election_timer.
 
 Priorities follow JRaft: a node does not campaign while its priority is below a target priority, and the target decreases with each timeout.
+A node with priority 0 campaigns only if its newer log keeps blocking the other candidates, and then transfers leadership to one of them.
 """
 
 from typing import Generic
@@ -19,6 +20,8 @@ from quorate.protocols.shared.voting.state import Candidate, Peer, PreCandidate,
 # As in JRaft, each timeout lowers the target priority by a fifth, but by at least this much.
 PRIORITY_STEP_MIN = 10
 PRIORITY_STEP_PART = 5
+# The number of election timeouts for which a node with priority 0 lets the other nodes try, after it has first blocked a candidate.
+BLOCKED_TIMEOUTS = 5
 
 
 class Elections(ElectionTimer, Generic[Peer]):
@@ -26,6 +29,8 @@ class Elections(ElectionTimer, Generic[Peer]):
 
     def __init__(self, state: TermState[Peer]) -> None:
         self.target_priority = state.options.target_priority
+        self.blocked: dict[NodeId, int] = {}
+        """If this node has priority 0, the timer tick at which it first refused each candidate for an older log."""
         options = state.options
         super().__init__(state, state.rules, options.failover_tries, options.failover_ticks_max, starts_quickly=options.starts_quickly)
         self.state: TermState[Peer] = state
@@ -36,6 +41,7 @@ class Elections(ElectionTimer, Generic[Peer]):
 
     def leader_found(self) -> None:
         self.target_priority = self.state.options.target_priority
+        self.blocked.clear()
 
     def ignores(self, vote: Vote) -> bool:
         """Returns True if this node ignores a vote request and does not adopt its term. A request that results from a leadership transfer
@@ -58,7 +64,8 @@ class Elections(ElectionTimer, Generic[Peer]):
         # joining node is empty.
         node, disk = state.node, state.options.storage
         voter = latest.has_voter(node, disk) or (latest.index > state.commit and state.configurations[-2].has_voter(node, disk))
-        if not voter or state.options.priority == NEVER_ELECTED:
+        is_needed = any(state.timer - since >= BLOCKED_TIMEOUTS * state.options.election_ticks for since in self.blocked.values())
+        if not voter or (state.options.priority == NEVER_ELECTED and not is_needed):
             return False
         return hand_over or not self.promises.is_binding
 
@@ -68,7 +75,7 @@ class Elections(ElectionTimer, Generic[Peer]):
         Otherwise the method lowers the target priority, but never below 1, as in JRaft.
         """
         options = self.state.options
-        if options.priority < NEVER_ELECTED or options.priority >= self.target_priority:
+        if options.priority <= NEVER_ELECTED or options.priority >= self.target_priority:
             return True
         step = max(PRIORITY_STEP_MIN, self.target_priority // PRIORITY_STEP_PART)
         self.target_priority = max(1, self.target_priority - step)
@@ -133,6 +140,9 @@ class Elections(ElectionTimer, Generic[Peer]):
             and not self.is_sticky()
             and not self.promises.is_binding
         )
+        is_blocked = sender in state.configuration.voters and (message.last_term, message.last_index) < self.position()
+        if is_blocked and self.heard is None and state.options.priority == NEVER_ELECTED != message.priority:
+            self.blocked.setdefault(sender, state.timer)
         reply = PreVoteReply(state.term, message.term, granted)
         state.send_after_promise(sender, reply)
         return granted and self._yields_to(sender, message)

@@ -37,7 +37,7 @@ class TermOptions(LeaseOptions):
     If a node leads many groups that started at the same tick, it can then send all of their heartbeats to a peer in one frame.
     """
     priority: int = NO_PRIORITY
-    """The election priority. It is -1 to disable priorities, 0 to never be elected, or a positive number. Higher priorities are
+    """The election priority. It is -1 to disable priorities, 0 for a last resort, or a positive number. Higher priorities are
     preferred.
     """
     target_priority: int = NO_PRIORITY
