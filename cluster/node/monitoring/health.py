@@ -2,7 +2,7 @@
 
 from quorate.cluster.node.wiring import WiredNode
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replicated_log import BUILT_IN_GROUPS
+from quorate.cluster.replicated_log import BUILT_IN_GROUPS, DEFAULT_GROUP
 
 STOPPED_GROUPS_SHOWN = 10
 """The maximum number of stopped groups that /health lists. A faulty state machine can stop thousands of groups."""
@@ -50,11 +50,14 @@ def is_ignored(node: WiredNode, replica: Replica) -> bool:
 
     A third-party service group is ignored if it has stopped, or if it cannot elect a leader because too few nodes host it yet. If such
     groups were not ignored, a faulty service would make all nodes unready, and a rolling restart that installs a new service could not
-    continue.
+    continue. For the same reason, a restarted node ignores a configured group until that group's first election.
     """
-    if replica.group not in node.service_groups or replica.group in BUILT_IN_GROUPS:
+    if replica.group == DEFAULT_GROUP or replica.group in BUILT_IN_GROUPS:
         return False
-    return bool(replica.failure) or (replica.core.leader is None and not replica.core.status.last)
+    directory, is_new = node.opened.directory, replica.core.leader is None and not replica.core.status.last
+    if replica.group in node.service_groups:
+        return bool(replica.failure) or is_new
+    return is_new and directory.incarnation > 1 and not directory.repair_reason and not replica.failure
 
 
 def unready_reason(node: WiredNode, group: str, replica: Replica) -> str:
