@@ -32,6 +32,7 @@ from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.errors import ProtocolError
 from quorate.logs import logger
 from quorate.protocols.core import COUNTER_MAX, Configuration, InvalidMessage, Message, NodeId, Recovered
+from quorate.protocols.shared.leader_based import LeaderBasedCore
 
 TRANSFERS_MAX = 64
 """The number of leaderships that a stopping node transfers at a time. A thousand at once would make the nodes unresponsive to clients."""
@@ -123,6 +124,8 @@ class GroupHost:
         core = environment.make_core(
             config, initial, Random(environment.rng.getrandbits(64)), directory.incarnation, replace(recovered, storage=directory.storage)
         )
+        if isinstance(core, LeaderBasedCore):
+            core.reads.is_lease_respected = self._network.is_lease_respected
         inner = make_machine(config.machine)
         machine = self._service_groups.default_machine(inner, self._committed_members) if group == DEFAULT_GROUP else GroupMachine(inner)
         machine.allowed_version, machine.on_version = lambda: directory.commands_version, self.on_version

@@ -241,7 +241,7 @@ class Node(WiredNode):
         if recovered.snapshot is not None or recovered.entries or self.config.join or descent_of(directory.storage).generation:
             return Configuration()
         self._bootstrapper = Bootstrapper(self.config, identity, self.environment.resolve)
-        initial = await self._bootstrapper.run()
+        initial = await self._bootstrapper.run(has_ports=self.environment.has_ports)
         if initial.members:
             directory.record_commands_version(self._bootstrapper.commands_version)
             directory.record_bootstrap(initial)

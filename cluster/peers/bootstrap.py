@@ -12,6 +12,9 @@ member. There are three cases:
 The first start therefore requires all initial members to be reachable at the same time, because an unreachable member might already belong
 to a cluster. A node that was restored from a backup can only bootstrap a new cluster. In the third case, such a node keeps retrying instead
 of waiting to be added.
+
+One or two initial members can be a minority of a cluster that has since grown, and do not know the later members. They therefore give
+those members time to connect before they bootstrap.
 """
 
 import asyncio
@@ -21,6 +24,7 @@ from quorate.cluster.peers.dialing import HELLO_S_MAX, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import PROTOCOL_VERSION, Welcome
 from quorate.cluster.peers.member_discovery import MemberDiscovery
+from quorate.cluster.peers.peers import REFUSED_BACKOFF_S
 from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
 from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR
 from quorate.cluster.wire.tcp import Resolve, resolve
@@ -34,6 +38,8 @@ DISCOVERY_ROUND_S = 0.5
 """The interval between attempts to query all initial members, when each attempt also performs member discovery."""
 RESPONSE_S_MAX = 2 * HELLO_S_MAX
 """The timeout for a member's response, including name resolution. A member that times out is queried again in the next attempt."""
+LISTEN_S = REFUSED_BACKOFF_S
+"""How long one or two initial members wait for a later member to connect. It is the longest delay between that member's attempts."""
 LOG_ROUNDS = 50
 """The number of bootstrap attempts between log messages that list the missing members."""
 
@@ -55,9 +61,11 @@ class Bootstrapper:
         """The newest command version that all of the cluster's initial members support."""
         self.detail = "checking whether the other members already belong to a cluster"
 
-    async def run(self) -> Configuration:
+    async def run(self, *, has_ports: bool = False) -> Configuration:
         """Returns the initial configuration. The configuration is empty if this node must wait to be added to the cluster."""
-        rounds = 0
+        config, identity, rounds = self._config, self._identity, 0
+        if has_ports and (len(config.members) or config.discover.expect) in (1, 2) and not _backup_of(identity.storage):
+            await asyncio.sleep(LISTEN_S)
         while True:
             found, missing = await self._query_all()
             if found is not None:
@@ -113,6 +121,9 @@ class Bootstrapper:
             return None, [
                 f"{name} ({reason}: run `quorate restore` with the same file, groups and release on every node)" for name in differing
             ]
+        if len(storages) <= 2 and not mine and self._identity.dialed_by not in ("", *storages):
+            self._wait_to_be_added(self._identity.dialed_by)
+            return Configuration(), []
         self.commands_version = commands_version_of(min((welcome.protocol for welcome in welcomes.values()), default=PROTOCOL_VERSION))
         return self._config.configuration(storages), []
 

@@ -37,11 +37,13 @@ class PeerIdentity:
         self._groups = groups
         self.bootstrap = b""
         self.member = False
+        self.dialed_by: NodeId = ""
+        """The latest peer that belongs to a cluster and has connected to this node by name, or an empty string."""
         self.client_address = ""
         """The advertised client address. It is empty if the cluster should not record this node's addresses, for example because the node
         is behind a proxy.
         """
-        self.quota_bytes = 0
+        self.quota_bytes = self.lease_ms = 0
         self.commands_version = FIRST_COMMANDS_VERSION
         """The command version that the cluster has reached. It is below `COMMANDS_VERSION` until the upgrade is finished."""
         self.cluster_id = ""
@@ -73,6 +75,7 @@ class PeerIdentity:
             cluster_id=self.cluster_id,
             client_address=self.client_address,
             quota_bytes=self.quota_bytes,
+            lease_ms=self.lease_ms,
         )
 
     def _claim(self, configuration: Configuration) -> list[int]:
@@ -100,6 +103,8 @@ class PeerIdentity:
             )
         if hello.destination != ANY_NODE:
             self.check_hello(hello)
+            if hello.claim:
+                self.dialed_by = hello.source
             if self.configuration().get(hello.source) is not None:
                 self._claims[hello.source] = hello.storage, tuple(hello.claim)
         oldest = self.protocols.start

@@ -72,6 +72,8 @@ class Hello:
     """
     history: bytes = b""
     """The encoded history of the sender's log (witness.py). It is empty in a query, which is not followed by messages."""
+    lease_ms: int = 0
+    """The sender's `timing.lease_ms`, or 0 if its release does not send this field."""
 
     @property
     def protocols(self) -> range:

@@ -475,6 +475,10 @@ class PeerNetwork:
         """
         return {name: hello.quota_bytes for name, hello in self._last_hellos.items()}
 
+    def is_lease_respected(self) -> bool:
+        """Returns False if a peer last announced a shorter leader lease than this node's, as it does while the setting is being changed."""
+        return not any(0 < hello.lease_ms < self.identity.lease_ms for hello in self._last_hellos.values())
+
     def announced(self) -> dict[NodeId, str]:
         """Returns the addresses that the connected peers have announced.
 

@@ -10,6 +10,7 @@ index from its leader and serves the read itself. Every read is either confirmed
 
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
@@ -78,6 +79,8 @@ class Reads(Generic[Role]):
     def __init__(self, state: ElectedState[Role], rounds: HeartbeatRounds[Role]) -> None:
         self.state = state
         self.heartbeats = rounds
+        self.is_lease_respected: Callable[[], bool] | None = None
+        """An optional check by the host. It returns False if a peer has a shorter lease, and could vote while this node's is valid."""
         self.fresh = ReadBatch(0)
         """The reads that have been neither assigned to a heartbeat round nor sent to the leader."""
         self.rounds: deque[ReadBatch] = deque()
@@ -94,7 +97,7 @@ class Reads(Generic[Role]):
         if role is not None:
             if lease:
                 role.lease_read_at = state.now
-                if self.heartbeats.has_lease(role):
+                if self.heartbeats.has_lease(role) and (self.is_lease_respected is None or self.is_lease_respected()):
                     state.out.reads.append(ReadReady(token, state.commit))
                     return
         elif state.leader is None or lease:

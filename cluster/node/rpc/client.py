@@ -1,22 +1,23 @@
 """The core RPC methods of a node's client port. Parameter types are checked before a handler runs."""
 
 from abc import abstractmethod
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 
 from quorate.cluster.config.address_checks import destination_problems
-from quorate.cluster.config.settings import checked_name
+from quorate.cluster.config.settings import UNSAFE, checked_name
 from quorate.cluster.node.engines import ENVELOPED_BYTES_MAX
 from quorate.cluster.node.rpc.batches import BatchService
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.rpc.status_polls import StatusPolls
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
 from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replica.request_handling import CHANGE_RETRY_S
 from quorate.cluster.replica.state_hash import hash_in_steps
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.paced import WAITING_BYTES
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
-from quorate.errors import BadRequest, QuorateError, TooLarge, Unavailable
+from quorate.errors import BadRequest, ChangeRefused, QuorateError, TooLarge, Unavailable
 from quorate.protocols.core import NUMBER_MAX, AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 
 CONSISTENCIES = tuple(Consistency)
@@ -44,8 +45,9 @@ class ServingNode(HostingNode):
 class ClientService:
     """Serves replicated commands, reads, membership changes and status over msgpack-RPC."""
 
-    def __init__(self, node: ServingNode) -> None:
+    def __init__(self, node: ServingNode, is_connected: Callable[[str], bool] = lambda peer: True) -> None:
         self._node = node
+        self._is_connected = is_connected
         self._log_permissions = LogPermissions(node, node.service_of)
 
     def methods(self) -> dict[str, Method]:
@@ -82,7 +84,24 @@ class ClientService:
         self._node.replica(group).read_for(connection, id, asked, CONSISTENCIES[consistency])
 
     def _reconfigure(self, connection: ServerConnection, id: int, group: str, change: list[object]) -> None:
-        self._node.replica(group).reconfigure_for(connection, id, decode_change(change))
+        replica, decoded = self._node.replica(group), decode_change(change)
+        if isinstance(decoded, RemoveMember | PromoteLearner) and replica.is_leader and self._node.config.engine not in UNSAFE:
+            self._check_quorum(replica, decoded)
+        replica.reconfigure_for(connection, id, decoded)
+
+    def _check_quorum(self, replica: Replica, change: RemoveMember | PromoteLearner) -> None:
+        """Refuses a change after which no majority of the voters would respond. The group could neither commit it nor undo it."""
+        status = replica.core.status
+        before = status.configuration.voters
+        voters = before - {change.name} if isinstance(change, RemoveMember) else before | {change.name}
+        silent = {name for name, peer in status.progress.items() if not (peer.recently_active and self._is_connected(name))}
+        silent &= voters - {replica.node}
+        if silent and 2 * len(silent) >= len(voters):
+            raise ChangeRefused(
+                f"the change would leave group {replica.group} without a quorum, because there is no response from "
+                f"{', '.join(sorted(silent))}; start or remove each unresponsive member first",
+                retry_after=CHANGE_RETRY_S,
+            )
 
     def _transfer(self, connection: ServerConnection, id: int, group: str, to: str) -> None:
         replica = self._node.replica(group)

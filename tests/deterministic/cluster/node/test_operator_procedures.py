@@ -1,0 +1,124 @@
+"""Procedures from the manual, on complete nodes in virtual time. None of them may split or stall the cluster."""
+
+import pytest
+
+from quorate.cluster.config.settings import GroupConfig, TimingConfig
+from quorate.cluster.kv_api.commands import encode, get
+from quorate.cluster.replicated_log import Consistency
+from quorate.errors import ChangeRefused, Uncertain
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
+from quorate.testkit.node_simulator.disk import SimulatedDisk
+from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
+from tests.deterministic.cluster.node.steps import LIMIT, do
+from tests.support.seeds import first_in_gate
+
+
+def become_ready(cluster: SimulatedCluster) -> bool:
+    return cluster.run_until(lambda: all(host.node and host.node.is_serving for host in cluster.hosts.values()), LIMIT)
+
+
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+def test_the_only_initial_member_of_a_grown_cluster_forms_no_second_cluster_on_an_empty_disk(engine: str) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine, nodes=1, joining=2)) as cluster:
+        client, _ = cluster.client("c1")
+        for name in ("n2", "n3"):
+            do(cluster, client.add_member(name, peer_address=f"{name}:7000", client_address=f"{name}:7001", promote=True))
+            cluster.run_for(SECOND)
+        assert become_ready(cluster)
+        first = cluster.hosts["n1"]
+        first.crash(power_loss=True)
+        first.disk = SimulatedDisk(first.rng, lambda: None)
+        for _ in range(2):  # At the second start, the peers are backing off after a refused handshake.
+            first.crash(power_loss=False)
+            first.start()
+            assert not cluster.run_until(lambda: bool(first.node and first.node.is_serving), 4 * SECOND)
+
+        do(cluster, client.replace_member("n1"))
+        assert become_ready(cluster)
+
+
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_a_member_that_the_quorum_needs_is_not_removed(engine: str, is_paused: bool) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine)) as cluster:
+        client, _ = cluster.client("c1")
+        assert become_ready(cluster)
+        down = min(cluster.hosts.keys() - {cluster.leader()})
+        if is_paused:
+            cluster.hosts[down].pause()
+            cluster.run_for(SECOND)
+        else:
+            cluster.hosts[down].crash(power_loss=False)
+        do(cluster, client.put("x", "1"))
+        for name in sorted(cluster.hosts.keys() - {down}):
+            with pytest.raises(ChangeRefused, match=f"no response from {down}"):
+                do(cluster, client.remove_member(name, timeout=2))
+
+        do(cluster, client.remove_member(down))
+        do(cluster, client.put("x", "2"))
+
+
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+def test_a_learner_that_died_after_catching_up_is_not_promoted_into_the_quorum(engine: str) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine, nodes=1, joining=1)) as cluster:
+        client, _ = cluster.client("c1")
+        do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001", promote=False))
+        assert become_ready(cluster)
+        cluster.hosts["n2"].crash(power_loss=True)
+        cluster.run_for(SECOND)
+
+        with pytest.raises(ChangeRefused):
+            do(cluster, client.promote_member("n2", timeout=2))
+        do(cluster, client.put("x", "1"))
+
+
+@pytest.mark.parametrize("engine", first_in_gate(("raft", "kraft")))
+def test_a_node_with_priority_zero_passes_on_the_writes_that_only_it_has(engine: str) -> None:
+    with SimulatedCluster(1, RunSettings(engine=engine)) as cluster:
+        cluster.hosts["n3"].config = cluster.hosts["n3"].config.model_copy(update={"priority": 0})
+        cluster.start()
+        client, _ = cluster.client("c1")
+        assert become_ready(cluster)
+        cluster.hosts["n2"].crash(power_loss=False)
+        do(cluster, client.put("x", "1"))
+        cluster.hosts["n1"].crash(power_loss=False)
+        cluster.hosts["n2"].start()
+
+        assert cluster.run_until(lambda: cluster.leader() == "n2", LIMIT)
+        assert b"1" == do(cluster, client.get("x")).value
+
+
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+def test_a_group_is_added_by_a_rolling_restart_that_waits_for_readiness(engine: str) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine)) as cluster:
+        client, _ = cluster.client("c1")
+        assert become_ready(cluster)
+        for host in cluster.hosts.values():
+            host.crash(power_loss=False)
+            host.config = host.config.model_copy(update={"groups": {"orders": GroupConfig()}})
+            host.start()
+            assert become_ready(cluster)
+
+        do(cluster, client.group("orders").put("x", "1"))
+
+
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+def test_a_leader_does_not_read_from_a_lease_that_is_longer_than_its_peers_respect(engine: str) -> None:
+    with SimulatedCluster(1, RunSettings(engine=engine)) as cluster:
+        timing = TimingConfig(election_timeout_ms=6_000, heartbeat_ms=50, lease_ms=3_000)
+        first = cluster.hosts["n1"]
+        first.config = first.config.model_copy(update={"timing": timing})
+        cluster.start()
+        client, _ = cluster.client("c1")
+        assert become_ready(cluster)
+        do(cluster, client.transfer_leadership(to="n1", timeout=5))
+        do(cluster, client.get("x", consistency=Consistency.LEADER))
+        old, *others = cluster.replicas()
+        cluster.cut([pair for pair in cluster.links() if "n1" in pair])
+        assert cluster.run_until(lambda: any(replica.applier.index > old.applier.index for replica in others), LIMIT)
+
+        assert old.is_leader and first.process is not None
+        read = first.process.spawn(old.query(encode(get(b"x")), timeout=0.5, consistency=Consistency.LEADER))
+        assert cluster.run_until(read.done, LIMIT)
+        assert isinstance(read.exception(), Uncertain)
