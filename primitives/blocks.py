@@ -83,6 +83,14 @@ class Blocks(Generic[T]):
             self._open[owner] = enclosing
         return state
 
+    def discard(self, state: T) -> None:
+        """Forgets a block whose `with` statement has ended without a call of `end`."""
+        for owner, (innermost, _, enclosing) in self._open.copy().items():
+            if innermost is state:
+                del self._open[owner]
+                if enclosing is not None:
+                    self._open[owner] = enclosing
+
     def _likeliest_owner(self) -> Hashable:
         blocks, caller = self._open.copy(), _task_or_thread()
         if not blocks:

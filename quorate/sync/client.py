@@ -18,6 +18,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.sync.bridge.calls import clean_up, run, run_on_loop
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
+from quorate.sync.bridge.statements import HeldBlock
 from quorate.sync.bridge.wrappers import Attribute, Event, Handle, Wrapper, blocking, documented_like, iterate, iterating, on_loop
 
 R = TypeVar("R", bound=aio.Lease | aio.Watch | aio.Subscription)
@@ -30,9 +31,6 @@ SCAN_BATCH_COUNT = 256
 
 class _Resource(Handle[R]):
     """The base class of the context managers that do not depend on the task that entered their block."""
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         try:
@@ -51,7 +49,7 @@ class _Resource(Handle[R]):
         self._runtime.spawn(self._leave())
 
 
-class Lease(_Resource[aio.Lease]):
+class Lease(HeldBlock, _Resource[aio.Lease]):
     """A granted lease that is kept alive in the background. Use `Client.lease` to create one. See `quorate.Lease`.
 
     Exiting a `with` block revokes the lease. In a forked child process, the lease counts as lost and is not revoked.
@@ -62,6 +60,21 @@ class Lease(_Resource[aio.Lease]):
     left_ms = Attribute[int]("The time in milliseconds for which the lease is guaranteed to remain valid.")
     keep_alive = blocking(aio.Lease.keep_alive)
     revoke = blocking(aio.Lease.revoke)
+
+    def __init__(self, inner: aio.Lease) -> None:
+        super().__init__(inner)
+        self._prepare_exit()
+
+    def __enter__(self) -> Self:
+        try:
+            self._on_missed_exit(partial(clean_up, self._runtime, self._leave))
+        except BaseException:
+            clean_up(self._runtime, self._leave)
+            raise
+        return self
+
+    def _exit(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        _Resource.__exit__(self, kind, error, trace)
 
     @property
     def lost(self) -> Event:
@@ -107,7 +120,7 @@ class _Stream(_Resource[S], Generic[S, T]):
                 reading.cancel()
                 raise
             if not reading.done():
-                raise TimeoutError
+                raise StopAsyncIteration  # The caller could not tell a TimeoutError from that of a signal handler.
             if self._reading is reading:  # Otherwise another thread has taken the item.
                 self._reading = None
                 if not reading.cancelled():
@@ -142,7 +155,7 @@ class Watch(_Stream[aio.Watch, WatchEvent]):
         """
         try:
             return self._next(timeout)
-        except (StopIteration, TimeoutError):
+        except StopIteration:
             return None
 
 

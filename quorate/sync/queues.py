@@ -13,11 +13,12 @@ from quorate.primitives.errors import JobLost
 from quorate.sync.atomic_blocks import atomic_transactions
 from quorate.sync.backends import Backend, asyncio_backend
 from quorate.sync.bridge.calls import Block, clean_up, run
+from quorate.sync.bridge.statements import HeldBlock
 from quorate.sync.bridge.wrappers import Attribute, Handle, Wrapper, blocking, documented_like, on_loop
 from quorate.sync.client import Client
 
 
-class Job(Handle[aio.Job]):
+class Job(Handle[aio.Job], HeldBlock):
     """A job that this process has taken from a `Queue`. Process it inside `with job:`. See `quorate.Job`.
 
     The job is removed from the queue when the block ends normally, and is retried if the block raises an exception. If another worker may
@@ -27,6 +28,10 @@ class Job(Handle[aio.Job]):
     value = Attribute[bytes]("The content of the job.")
     attempt = Attribute[int]("The number of times that the job has been taken, including this time.")
     requeue = on_loop(aio.Job.requeue)
+
+    def __init__(self, inner: aio.Job) -> None:
+        super().__init__(inner)
+        self._prepare_exit()
 
     @property
     def token(self) -> int:
@@ -42,6 +47,7 @@ class Job(Handle[aio.Job]):
             if atomic_transactions():
                 warn_once("a job ends before the enclosing atomic block commits, so a rollback loses it; put `atomic()` inside `with job:`")
             self._block = Block()
+            self._on_missed_exit(partial(self._block.abandon, InterruptedError("a signal or a time limit interrupted the job")))
             self._block.enter(self._inner)
         except JobLost:
             raise
@@ -50,7 +56,7 @@ class Job(Handle[aio.Job]):
             raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def _exit(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         try:
             self._block.exit(error)
         except BaseException:

@@ -375,10 +375,10 @@ class Block:
             self.abandon()
             raise
 
-    def abandon(self) -> None:
-        """Leaves the block as a cancelled task would, if it is still open. The thread was interrupted while entering or leaving it."""
+    def abandon(self, error: Exception | None = None) -> None:
+        """Leaves the block, by default as a cancelled task would, if an interruption of its entry or exit has left it open."""
         if self in self._channel.blocks:
-            clean_up(self._channel.runtime, partial(self.leave, asyncio.CancelledError()), self._channel)
+            clean_up(self._channel.runtime, partial(self.leave, error or asyncio.CancelledError()), self._channel)
 
     def exit(self, error: BaseException | None, on_interrupt: OnInterrupt = None) -> bool:
         """Leaves the block with the exception that its body raised, if any. Returns True if that exception is to be suppressed."""

@@ -18,6 +18,7 @@ from quorate.primitives.blocks import Blocks
 from quorate.primitives.decorators import ASYNC_KINDS, BlockPolicy, Policy, kind_of, name_of
 from quorate.sync.bridge.calls import Block, clean_up, run, run_on_loop, without_await
 from quorate.sync.bridge.runtime import Runtime, current_runtime
+from quorate.sync.bridge.statements import guarded, on_missed_exit
 
 A = TypeVar("A", covariant=True)
 F = TypeVar("F", bound=Callable[..., object])
@@ -201,12 +202,14 @@ class BlockWrapper(Wrapper[A], Generic[A, V]):
         block = Block()
         try:
             value = self._entered(block.enter(self._manager()))
+            on_missed_exit(self, partial(self._abandon, block))
             self._blocks.begin(block)
         except BaseException:
             block.abandon()
             raise
         return value
 
+    @guarded
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         block = None
         try:
@@ -217,6 +220,10 @@ class BlockWrapper(Wrapper[A], Generic[A, V]):
             raise
         if block.is_inherited and error is None:
             self._on_inherited_exit()
+
+    def _abandon(self, block: Block) -> None:
+        self._blocks.discard(block)
+        block.abandon()
 
     def _manager(self) -> AbstractAsyncContextManager[object]:
         """Returns the asyncio context manager for a block of the calling thread."""

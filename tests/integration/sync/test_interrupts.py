@@ -7,9 +7,10 @@ so these tests raise the exception at each of them in turn. tests/full/sync/test
 import gc
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import count
 from types import FrameType
+from unittest.mock import patch
 
 import pytest
 
@@ -33,8 +34,8 @@ def interrupting(operation: Callable[[], object], error: type[BaseException] = K
         points: list[str] = []
 
         def profile(frame: FrameType, event: str, _: object, index: int = index, points: list[str] = points) -> None:
-            # No Python code can handle an exception that is raised before the first statement of these methods.
-            if event == "c_return" or (event == "call" and frame.f_code.co_name not in ("__enter__", "__exit__")):
+            # No Python code can handle an exception that is raised before the first statement of `__enter__`.
+            if event == "c_return" or (event == "call" and frame.f_code.co_name != "__enter__"):
                 points.append(f"{event} in {frame.f_code.co_qualname}, line {frame.f_lineno}")
                 if len(points) > index:
                     raise error
@@ -119,6 +120,21 @@ def test_an_interrupted_worker_does_not_keep_its_job() -> None:
     for point in interrupting(work):
         queue.put("job")
         wait_until(lambda: not queue.stats().running, f"no job is running after {point}", patience_s=5)
+
+
+def test_a_discarded_exit_method_does_not_release_a_lock() -> None:
+    lock = Lock("name", on=InMemoryBackend(), ttl=LONG_S)
+    with ExitStack() as stack:
+        method = lock.__exit__
+        grant = stack.enter_context(lock)
+        del method
+        assert hasattr(lock, "__exit__")
+        assert not grant.is_released
+
+
+def test_a_watch_does_not_mistake_a_time_limit_for_its_own_timeout(client: Client, name: str) -> None:
+    with client.watch(name) as watch, patch("quorate.sync.client.run", side_effect=TimeoutError), pytest.raises(TimeoutError):
+        watch.get()
 
 
 def test_an_interrupted_party_leaves_the_barrier_usable() -> None:
