@@ -3,7 +3,7 @@
 from collections.abc import Awaitable
 
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import Operation
+from quorate.cluster.kv_api.commands import Comparison, Operation
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult
 from quorate.errors import LeaseNotFound, QuorateError, SessionExpired, Uncertain
 from quorate.primitives.backends.interface import LockRequest, prefix_of
@@ -103,6 +103,10 @@ class QueueEntry:
         """The operations that release the lock. A holder may add them to its own transaction, and must then call `KeyHandle.end`."""
         return [commands.delete(self.key)]
 
+    @property
+    def _removal_conditions(self) -> list[Comparison]:
+        return []
+
     async def delete(self) -> bool:
         """Deletes a holder's key, and retries in the background if the first attempt fails. Returns True if the key was already gone."""
         try:
@@ -110,7 +114,7 @@ class QueueEntry:
         except GeneratorExit:
             raise  # The event loop was closed without finishing this task, so no background task can be started.
         except BaseException as error:
-            self.session.write_later([], self.removal)
+            self.session.write_later(self._removal_conditions, self.removal)
             if not isinstance(error, QuorateError):
                 raise
             return False

@@ -6,9 +6,9 @@ A holder writes a marker key next to its own key and deletes both together. The 
 from collections.abc import Awaitable
 
 from quorate.clock import sleep, to_ms
-from quorate.cluster.client.transaction import create_revision
+from quorate.cluster.client.transaction import create_revision, exists
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.commands import Operation
+from quorate.cluster.kv_api.commands import Comparison, Operation
 from quorate.cluster.kv_api.results import RangeResult, TxnResult
 from quorate.primitives.backends.keys.entry import QueueEntry
 from quorate.primitives.backends.keys.handover.shortcuts import NotifiedWaiter
@@ -22,8 +22,12 @@ class MarkedEntry(QueueEntry):
     def removal(self) -> list[Operation]:
         return [*super().removal, commands.delete(self.prefix + MARKER)]
 
+    @property
+    def _removal_conditions(self) -> list[Comparison]:
+        return [exists(self.key)]  # Once this key is gone, the marker may be that of the next holder.
+
     def _send_removal(self) -> Awaitable[TxnResult]:
-        return self.store.transaction([], self.removal)
+        return self.store.transaction(self._removal_conditions, self.removal, super().removal)
 
 
 class DelayedWaiter(NotifiedWaiter):

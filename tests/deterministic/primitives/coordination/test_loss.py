@@ -313,3 +313,14 @@ async def test_a_holder_is_notified_after_the_background_tasks_were_cancelled(me
             await memory.store.background.close()
             memory.expire_leases()
             await forever()
+
+
+async def test_a_late_release_does_not_cancel_the_lock_delay_of_the_next_holder(memory: InMemoryBackend) -> None:
+    lock = Lock("x", on=memory, delay=0.01)
+    memory.settled_ms = 60_000
+    first = await lock.acquire()
+    await memory.store.delete((await memory.store.range(prefix="_quorate/lock/")).items[0].key)
+    await lock.acquire()
+    before = await memory.store.range(prefix="_quorate/lock/")
+    await first.release()
+    assert before.items == (await memory.store.range(prefix="_quorate/lock/")).items
