@@ -221,7 +221,7 @@ class Candidacy:
 
     async def __aenter__(self) -> "Candidacy":
         self._interruption = BlockCancellation()
-        self._has_exited = False
+        self._has_exited, self._failure = False, None
         self.resume()
         return self
 
@@ -254,7 +254,9 @@ class Candidacy:
         return list(self._tasks.running)
 
     def resume(self) -> None:
-        """Rejoins the election at the back of the queue. This method has no effect unless this process has resigned."""
+        """Rejoins the election at the back of the queue. It has no effect unless this process has resigned or released its term."""
+        if self._term is not None and self._term.is_released and not self._stopped.is_set():
+            self._stop_campaigning()
         if not self._has_exited and (self._stopped.is_set() or not self._tasks.running):
             self._stopped = asyncio.Event()
             self._tasks.spawn(self._campaign(self._stopped, list(self._tasks.running))).add_done_callback(self._on_ended)

@@ -304,3 +304,23 @@ async def test_an_observer_outlasts_an_outage(memory: InMemoryBackend, monkeypat
     monkeypatch.setattr(memory, "observe_first", observe_first)
     leaders = Election("scheduler", on=memory).observe()
     assert [Contender("web", 1), Contender("web", 2)] == [await anext(leaders), await anext(leaders)]
+
+
+async def test_a_leader_that_has_released_its_term_can_resume(memory: InMemoryBackend) -> None:
+    worker = Worker()
+    async with asyncio.timeout(60), Election("scheduler", on=memory).leading(worker.lead) as candidacy:
+        await (await worker.leads_again()).release()
+        candidacy.resume()
+        await worker.leads_again()
+
+
+async def test_a_candidacy_does_not_raise_the_failure_of_an_earlier_block(memory: InMemoryBackend) -> None:
+    async def lead(term: LeaderTerm) -> None:
+        raise ValueError
+
+    candidacy = Election("scheduler", on=memory).leading(lead)
+    with pytest.raises(ValueError):
+        async with candidacy:
+            await asyncio.Event().wait()
+    async with candidacy:
+        pass
