@@ -112,7 +112,7 @@ class Job(RenamedMembers):
         if isinstance(error, GeneratorExit):  # A generator or the event loop was closed, so nothing may be awaited.
             if running_loop() is not None:
                 self.requeue()
-        elif isinstance(error, Exception):
+        elif isinstance(error, Exception) or _is_stray_cancellation(error):
             await self._wait_briefly(self._store.background.start(self._fail(error)))
         else:
             await self._wait_briefly(self._claim.release(is_failure=False))
@@ -143,7 +143,7 @@ class Job(RenamedMembers):
         if not is_done:
             raise self._loss()
 
-    async def _fail(self, error: Exception) -> None:
+    async def _fail(self, error: BaseException) -> None:
         queue, claim = self._queue, self._claim
         self._failure_count += 1
         text = "".join(format_exception_only(error)).strip().encode(errors="backslashreplace").decode()[:ERROR_LENGTH_MAX]
@@ -186,3 +186,9 @@ class Job(RenamedMembers):
         return JobLost(
             f"queue {self._queue.name}: this process was disconnected for {self._queue.ttl:g} s; another worker may have taken the job"
         )
+
+
+def _is_stray_cancellation(error: BaseException) -> bool:
+    """Returns True if a job raised CancelledError although its task was not cancelled. Requeuing it would block the queue forever."""
+    task, was_raised = asyncio.current_task(), error.__traceback__ is not None  # The synchronous API passes one that was never raised.
+    return isinstance(error, asyncio.CancelledError) and was_raised and task is not None and not task.cancelling()
