@@ -54,7 +54,7 @@ def watching_for_interruptions(signals: Sequence[int]) -> Iterator[None]:
                     watched[each] = each.raise_count
                     each.acquire()
         yield
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         if any(each.raise_count > count for each, count in watched.items()):
             vars(error)[_MARK] = True
         cause: BaseException | None = error
@@ -82,7 +82,7 @@ class _WatchedHandler:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         try:
             self._handler(number, frame)
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             vars(error)[_MARK] = True
             self.raise_count += 1
             raise

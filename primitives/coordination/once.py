@@ -19,6 +19,7 @@ from quorate.cluster.client.transaction import exists
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import BadRequest, QuorateError
+from quorate.interruptions import STOP_SIGNALS, is_interruption, watching_for_interruptions
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import PREFIX, Backend, prefix_of
 from quorate.primitives.backends.keys.backend import key_backend
@@ -136,7 +137,8 @@ class OncePerPeriod:
         @wraps(function)
         async def once(*args: P.args, **kwargs: P.kwargs) -> R | Skipped:
             async with self._attempt() as attempt:
-                return attempt if isinstance(attempt, Skipped) else await function(*args, **kwargs)
+                with watching_for_interruptions(STOP_SIGNALS):
+                    return attempt if isinstance(attempt, Skipped) else await function(*args, **kwargs)
 
         setattr(once, JOB_NAME, self._name)
         return once
@@ -182,7 +184,7 @@ class OncePerPeriod:
             except GeneratorExit:
                 raise  # The event loop was closed without finishing this task, so nothing can be awaited.
             except BaseException as error:
-                if isinstance(error, SystemExit) and error.code in (0, None):
+                if isinstance(error, SystemExit) and error.code in (0, None) and not is_interruption(error):
                     await self._write_success(grant, run, others)
                 else:
                     with suppress(QuorateError):  # The job's own error matters more, and "started" has the same effect as "failed".
