@@ -79,6 +79,8 @@ class StatusCheckResponder:
     async def _respond_to_all(self, checks: Subscription) -> None:
         async for check in checks:
             match check:
+                case []:  # The leader has dropped the subscription. A heartbeat does not reveal that once a consumer has resubscribed.
+                    return
                 case [str(id), str(identity)] if identity in self._databases and id not in self._responding:
                     task = self._responding[id] = asyncio.create_task(self._respond(id, identity))
                     task.add_done_callback(lambda _, id=id: self._responding.pop(id, None))  # type: ignore[misc]

@@ -63,6 +63,8 @@ class Consumer:
     """A function that returns False while the consumer still has unread data. In that case, delivery is retried in a later scan."""
     has: dict[int, None] = field(default_factory=dict)
     """The sequence numbers of the unacknowledged messages, in delivery order."""
+    lost_ms: int | None = None
+    """The time at which the subscription's connection closed. The process might reconnect without renewing this subscription."""
 
 
 @dataclass(slots=True, eq=False)
@@ -76,6 +78,8 @@ class Process:
     """The most recent connection of the process."""
     databases: frozenset[str] = frozenset()
     ask: Callable[[HeldMessages], None] | None = None
+    end_checks: Callable[[], None] = lambda: None
+    """The function that ends the subscription to status checks, so that the process subscribes again."""
     consumers: list[Consumer] = field(default_factory=list)
 
     def is_gone(self, now_ms: int) -> bool:
@@ -329,13 +333,13 @@ class Delivery:
 
     def on_consumer(self, process: Process, consumer: Consumer, had: Sequence[int], generation: int) -> None:
         """Adds a consumer. `had` lists the unacknowledged messages that it received over an earlier subscription."""
+        for earlier in [each for each in process.consumers if each.number == consumer.number]:
+            self._remove(process, earlier)  # This deletes the feed if it has no other consumer, so it must come first.
         topic = self.machine.topics[consumer.topic]
         group = topic.groups[consumer.group]
         feed = self._feeds.setdefault(topic.name, {}).get(consumer.group)
         if feed is None:
             feed = self._feeds[topic.name][consumer.group] = Feed(topic, group)
-        for earlier in [each for each in process.consumers if each.number == consumer.number]:
-            self._remove(process, earlier)
         process.consumers.append(consumer)
         feed.consumers.append(consumer)
         if generation == group.generation:
@@ -373,8 +377,12 @@ class Delivery:
         changed, self._changed = self._changed, {}
         if now_ms - self._scanned_ms >= SCAN_INTERVAL_MS:
             self._scanned_ms = now_ms
-            for process in [process for process in self.processes.values() if process.is_gone(now_ms)]:
-                self._remove_dead(process)
+            for process in list(self.processes.values()):
+                if process.is_gone(now_ms):
+                    self._remove_dead(process)
+                for consumer in list(process.consumers):
+                    if consumer.lost_ms is not None and now_ms - consumer.lost_ms >= HEARTBEAT_TIMEOUT_MS:
+                        self._remove(process, consumer)
             due.charged = list(self._charged.values())
             due.undecided = self._ask(now_ms, unix_ms)
             changed = dict.fromkeys(self._feeds)
@@ -390,6 +398,7 @@ class Delivery:
         message that keeps crashing its consumers therefore becomes a dead letter.
         """
         del self.processes[process.id]
+        process.end_checks()
         for consumer in list(process.consumers):
             feed = self._feeds[consumer.topic][consumer.group]
             first = next(iter(consumer.has), None)

@@ -30,7 +30,7 @@ from quorate.transactions.topics.broker import permissions
 from quorate.transactions.topics.broker.delivery import Consumer, Delivery, Process
 from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.operations import AnyOperation, Decide
-from quorate.transactions.topics.records import HeldMessages, Message, gid_of, split_trace
+from quorate.transactions.topics.records import GONE, HeldMessages, Message, gid_of, split_trace
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -145,6 +145,7 @@ class TopicsService(Service):
             connection.notify("topics_answer", [number, held.id, held.decider])
 
         process = self._leading().on_process(worker, self.node.clock.now_ms(), frozenset(map(str, databases)), ask)
+        process.end_checks = partial(connection.notify, "topics_answer", [number])
         self._keep(connection, number, process, None)
         connection.reply(id, None)
 
@@ -156,7 +157,8 @@ class TopicsService(Service):
 
         def on_lost() -> None:
             for lost in [each for each in self._subscriptions if each[0] is connection]:
-                del self._subscriptions[lost]
+                if (subscriber := self._subscriptions.pop(lost)[1]) is not None:
+                    subscriber.lost_ms = self.node.clock.now_ms()
             if process.connection is connection and self._delivery is not None:
                 self._delivery.on_lost(process, self.node.clock.now_ms())
 
@@ -206,6 +208,10 @@ class TopicsService(Service):
         finally:
             machine.listener = self._delivery = None
             self._subscriptions.clear()
+            for process in delivery.processes.values():  # This node might lead again before a subscriber has noticed the change.
+                process.end_checks()
+                for consumer in process.consumers:
+                    consumer.send(GONE, [])
             if deciding is not None:
                 deciding.cancel()
                 await asyncio.wait([deciding])

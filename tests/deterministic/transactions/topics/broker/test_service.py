@@ -6,12 +6,13 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import cast
 
+import pytest
 from msgpack import packb
 
 from quorate.cluster.node.services import HostingNode, NoSettings
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.wire.rpc import ServerConnection
-from quorate.transactions.topics.broker.delivery import FIRST_CHECK_AFTER_MS
+from quorate.transactions.topics.broker.delivery import FIRST_CHECK_AFTER_MS, HEARTBEAT_TIMEOUT_MS
 from quorate.transactions.topics.broker.service import GROUP as TOPICS
 from quorate.transactions.topics.broker.service import TopicsService
 from quorate.transactions.topics.operations import Operation
@@ -79,3 +80,31 @@ async def test_messages_are_delivered_while_the_coordinator_does_not_answer() ->
         consume(service, connection, 1)
         log.write(Operation.SEND, [row("m2")])
         await connection.is_notified.wait()
+
+
+@pytest.mark.parametrize("number", [1, 2], ids=["the same loop", "another loop"])
+async def test_a_process_that_reconnects_gets_the_messages_of_its_lost_subscription(number: int) -> None:
+    log, lost, connection = Log(), Connection(), Connection()
+    log.write(Operation.JOIN, TOPIC, GROUP)
+    log.write(Operation.SEND, [row("m1")])
+    async with leading(log) as service, asyncio.timeout(10):
+        consume(service, lost, 1)
+        await lost.is_notified.wait()
+        lost.at_end[0]()
+        log.now_ms += HEARTBEAT_TIMEOUT_MS
+        consume(service, connection, number)
+        await connection.is_notified.wait()
+
+
+@pytest.mark.parametrize("is_presumed_dead", [False, True])
+async def test_a_leader_notifies_the_subscribers_that_it_drops(is_presumed_dead: bool) -> None:
+    log, consumer, checker = Log(), Connection(), Connection()
+    log.write(Operation.JOIN, TOPIC, GROUP)
+    async with leading(log) as service, asyncio.timeout(10):
+        consume(service, consumer, 1)
+        service.methods()["topics_answer"].handler(cast(ServerConnection, checker), 1, 2, "w1", ["shop"])
+        if is_presumed_dead:
+            log.now_ms += HEARTBEAT_TIMEOUT_MS
+            await consumer.is_notified.wait()
+
+    assert (True, True) == (consumer.is_notified.is_set(), checker.is_notified.is_set())
