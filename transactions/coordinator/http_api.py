@@ -14,6 +14,7 @@ the same branch id, and a transaction is decided only once.
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from operator import attrgetter
 from secrets import token_hex
 from typing import Any, TypeVar
 
@@ -200,7 +201,7 @@ class HttpApi:
             raise BadRequest(
                 "a branch with `try` must also have `cancel`, so that its effect can be compensated if another branch votes no"
             )
-        id = body.branch or f"{body.service}.{token_hex(4)}"
+        id = body.branch or f"{body.service}.{token_hex(6)}"
         options = CallbackOptions(body.is_tried, body.is_confirmed, body.is_cancelled)
         try:
             arguments = json.dumps(body.arguments, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
@@ -209,6 +210,10 @@ class HttpApi:
         trace = request.headers.get("traceparent", "")[:100]
         branch = Branch(id, Mode.SERVICE, body.service, body.action, arguments, options.packed(), LEADER, trace)
         await self._connections.log().register(gid, [branch], timeout=REQUEST_TIMEOUT_S)
+        if body.branch and (transaction := await self._connections.log().show(gid, timeout=REQUEST_TIMEOUT_S)) is not None:
+            # The log keeps the first branch with an id, and treats any other as a retry.
+            if any(each.id == id and not _is_same_call(each, branch) for each in transaction.branches):
+                raise BadRequest(f"transaction {gid} already has a different branch with the id {id!r}; give each branch its own id")
         return web.json_response({"branch": id}, status=201)
 
     async def _commit(self, request: web.Request) -> web.Response:
@@ -256,6 +261,11 @@ class HttpApi:
         outcome = await self._connections.log().outcome_after(gid, decision, wait_s=UNDO_WAIT_S)
         status = 404 if decision is Outcome.UNKNOWN else 200 if decision is wanted and outcome is not Outcome.MIXED else 409
         return web.json_response({"gid": gid, "outcome": outcome.value, "reason": reason}, status=status)
+
+
+def _is_same_call(one: Branch, other: Branch) -> bool:
+    target = attrgetter("mode", "resource", "action", "details")
+    return bool(target(one) == target(other) and json.loads(one.arguments) == json.loads(other.arguments))
 
 
 def _gid(request: web.Request) -> str:

@@ -236,3 +236,13 @@ async def test_a_mixed_outcome_is_a_conflict_even_if_the_decision_is_the_request
     repeated = await nodes[0].post(f"/transactions/{gid}/commit")
 
     assert (200, 409, "mixed") == (committed.status, repeated.status, repeated.body["outcome"])
+
+
+async def test_a_branch_id_cannot_be_reused_for_a_different_call(nodes: list[Node], stock: WebService) -> None:
+    gid, first = await nodes[0].begin(), RESERVE | {"branch": "first", "arguments": {"a": 1, "b": 2}}
+    changes = [{}, {"arguments": {"b": 2, "a": 1}}, {"arguments": {"a": 2}}, {"action": "pack"}, {"confirm": False}]
+    statuses = [(await nodes[0].post(f"/transactions/{gid}/branches", first | change)).status for change in changes]
+    await nodes[0].post(f"/transactions/{gid}/commit")
+    await nodes[0].finished(gid)
+
+    assert [201, 201, 400, 400, 400] == statuses
