@@ -161,10 +161,8 @@ class Callbacks:
         for branch, result in zip(tried, results):
             if result.kind is ResponseKind.DONE:
                 votes.ready += [branch.id, *result.votes]
-                continue
-            votes.reason = votes.reason or result.reason
-            if result.kind is ResponseKind.REFUSED:
-                votes.refused.append(branch.id)
+            else:  # Even a refused branch is cancelled, because another attempt, possibly from another node, might take effect.
+                votes.reason = votes.reason or result.reason
         return votes
 
     async def _try(self, gid: str, branch: Branch, left: float) -> ServiceResponse:

@@ -30,7 +30,7 @@ async def test_a_branch_is_tried_and_confirmed_whichever_node_is_asked(nodes: li
     assert {(registered.body["branch"], '{"n": 3}')} == {(call.branch, str(call.arguments).replace("'", '"')) for call in stock.calls}
 
 
-async def test_one_definite_refusal_cancels_all_other_branches(nodes: list[Node], stock: WebService) -> None:
+async def test_one_definite_refusal_cancels_all_branches(nodes: list[Node], stock: WebService) -> None:
     stock.answers["/pack"] = [409]
     gid = await nodes[0].begin()
     await nodes[0].post(f"/transactions/{gid}/branches", RESERVE)
@@ -40,7 +40,7 @@ async def test_one_definite_refusal_cancels_all_other_branches(nodes: list[Node]
 
     assert 409 == committed.status
     assert {"gid": gid, "outcome": "rolled back", "reason": "service stock responded with 409 to POST /pack: sold out"} == committed.body
-    assert ["/pack", "/reserve", "/reserve/cancel"] == sorted(stock.paths(gid))
+    assert ["/pack", "/pack/cancel", "/reserve", "/reserve/cancel"] == sorted(stock.paths(gid))
 
 
 async def test_an_indefinite_response_or_a_redirect_is_retried(nodes: list[Node], stock: WebService) -> None:
@@ -246,3 +246,13 @@ async def test_a_branch_id_cannot_be_reused_for_a_different_call(nodes: list[Nod
     await nodes[0].finished(gid)
 
     assert [201, 201, 400, 400, 400] == statuses
+
+
+async def test_a_try_that_is_refused_after_an_indefinite_attempt_is_cancelled(nodes: list[Node], stock: WebService) -> None:
+    stock.answers["/reserve"] = [504, 409]
+    gid = await nodes[0].begin()
+    await nodes[0].post(f"/transactions/{gid}/branches", RESERVE)
+    await nodes[0].post(f"/transactions/{gid}/commit")
+    await nodes[0].finished(gid)
+
+    assert ["/reserve", "/reserve", "/reserve/cancel"] == stock.paths(gid)
