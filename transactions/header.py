@@ -56,6 +56,12 @@ def votes_of(gid: str, header: str | None) -> tuple[str, ...] | None:
     return None if answered != gid or "failed" in values else voted_branches(values)
 
 
+def refused_of(gid: str, header: str | None) -> tuple[str, ...]:
+    """Returns the branches without an effect that a service lists in its response header."""
+    answered, values = parse_header(header or gid)
+    return voted_branches(values, "refused") if answered == gid else ()
+
+
 def voted_branches(values: Mapping[str, str], parameter: str = "voted") -> tuple[str, ...]:
     return tuple(filter(None, values.get(parameter, "").split(",")))
 

@@ -28,7 +28,7 @@ from quorate.errors import QuorateError, Unavailable
 from quorate.tasks import cancel_all
 from quorate.transactions.administration import Administration
 from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
-from quorate.transactions.header import HEADER, votes_of
+from quorate.transactions.header import HEADER, refused_of, votes_of
 from quorate.transactions.records import AS_DECIDED, GROUP, Branch, Mode, TransactionRecord
 
 BRANCH_HEADER = "Quorate-Branch"
@@ -80,6 +80,8 @@ class ServiceResponse(NamedTuple):
     reason: str = ""
     votes: tuple[str, ...] = ()
     """The branches that the service has registered and prepared itself."""
+    refused: tuple[str, ...] = ()
+    """The branches that the service has registered itself and that had no effect."""
 
 
 @dataclass(slots=True)
@@ -132,7 +134,8 @@ class Callbacks:
                 self._session.post(address + path, data=branch.arguments, headers=headers, allow_redirects=False, ssl=context) as response,
             ):
                 body = (await response.content.read(RESPONSE_BYTES_MAX)).decode("utf-8", "replace").strip()
-                status, votes = response.status, votes_of(gid, response.headers.get(HEADER))
+                header = response.headers.get(HEADER)
+                status, votes, refused = response.status, votes_of(gid, header), refused_of(gid, header)
         except QuorateError as error:
             return ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource}: {error}")
         except (ClientError, TimeoutError, OSError) as error:
@@ -141,11 +144,12 @@ class Callbacks:
         reason = f"service {branch.resource} responded with {status} to POST {path}{f': {body}' if body else ''}"
         if 200 <= status < 300:
             return (
-                ServiceResponse(ResponseKind.DONE, votes=votes)
+                ServiceResponse(ResponseKind.DONE, votes=votes, refused=refused)
                 if votes is not None
-                else ServiceResponse(ResponseKind.UNKNOWN, f"{reason}, but voted no")
+                else ServiceResponse(ResponseKind.UNKNOWN, f"{reason}, but voted no", refused=refused)
             )
-        return ServiceResponse({409: ResponseKind.REFUSED, 425: ResponseKind.WORKING}.get(status, ResponseKind.UNKNOWN), reason)
+        kind = {409: ResponseKind.REFUSED, 425: ResponseKind.WORKING}.get(status, ResponseKind.UNKNOWN)
+        return ServiceResponse(kind, reason, refused=refused)
 
     async def ask(self, transaction: TransactionRecord, *, left: float) -> Votes:
         """Runs the try phase concurrently for all branches that need it. The `left` argument is the time limit in seconds."""
@@ -159,6 +163,7 @@ class Callbacks:
                     votes.ready.append(branch.id)
         results = await asyncio.gather(*(self._try(transaction.gid, branch, left) for branch in tried))
         for branch, result in zip(tried, results):
+            votes.refused += result.refused
             if result.kind is ResponseKind.DONE:
                 votes.ready += [branch.id, *result.votes]
             else:  # Even a refused branch is cancelled, because another attempt, possibly from another node, might take effect.

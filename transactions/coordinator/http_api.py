@@ -91,6 +91,8 @@ class CommitBody(BaseModel):
 
     voted: list[str] = Field(default=[], max_length=100)
     """The branches that services have registered themselves, as named in their response headers."""
+    refused: list[str] = Field(default=[], max_length=100)
+    """The branches that those headers report as having had no effect."""
 
 
 class RollbackBody(BaseModel):
@@ -233,7 +235,7 @@ class HttpApi:
             gid,
             commit=not votes.reason,
             ready=[*votes.ready, *body.voted],
-            refused=votes.refused,
+            refused=[*votes.refused, *body.refused],
             reason=votes.reason,
             timeout=DECIDE_TIMEOUT_S,
         )

@@ -8,6 +8,7 @@ import pytest
 from aiohttp import web
 
 from quorate import connect
+from quorate.errors import Refused
 from quorate.transactions.administration import Administration
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.errors import Outcome
@@ -256,3 +257,28 @@ async def test_a_try_that_is_refused_after_an_indefinite_attempt_is_cancelled(no
     await nodes[0].finished(gid)
 
     assert ["/reserve", "/reserve", "/reserve/cancel"] == stock.paths(gid)
+
+
+@pytest.mark.parametrize("is_tried", [True, False])
+async def test_a_refused_step_of_a_python_service_needs_no_vote(world: World, nodes: list[Node], is_tried: bool) -> None:
+    gid = await nodes[0].begin()
+
+    async def answer(request: web.Request) -> web.Response:
+        return web.Response(headers={"Quorate-Transaction": vote})
+
+    async with connect(world.cluster.endpoints) as client, listening(answer, world.port):
+        service = Coordinator(client)
+
+        @service.action
+        async def book() -> None:
+            raise Refused("the seat is taken")
+
+        async with service, service.join(gid) as joined:
+            with pytest.raises(Refused):
+                await book()
+            vote = await joined.vote()
+        await nodes[0].post(f"/transactions/{gid}/branches", RESERVE | {"try": is_tried})
+        committed = await nodes[0].post(f"/transactions/{gid}/commit", {} if is_tried else {"refused": [vote.partition("refused=")[2]]})
+
+        assert "committed" == committed.body.get("outcome")
+        await nodes[0].finished(gid)
