@@ -19,7 +19,7 @@ from quorate.transactions.actions.actions import SagaStep
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
 from quorate.transactions.arguments import advise, check_number, require
-from quorate.transactions.client.context import TransactionContext, current, current_context
+from quorate.transactions.client.context import SUFFIX_BYTES, TransactionContext, current, current_context
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
 from quorate.transactions.client.joining import JoinedTransaction
 from quorate.transactions.client.outcomes import find_outcome
@@ -362,7 +362,7 @@ class Coordinator:
             BadRequest: If the header is invalid, or the coordinator has not been entered.
         """
         require(isinstance(header, str), "header", "the text of the Quorate-Transaction header", header)
-        return JoinedTransaction(self._opened(), self._participants, TransactionHeader.parse(header), self._make_id(3))
+        return JoinedTransaction(self._opened(), self._participants, TransactionHeader.parse(header), self._make_id(SUFFIX_BYTES))
 
     async def outcome(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> Outcome:
         """Returns the outcome of a transaction, for example after `InDoubt` or `RollingBack`.

@@ -25,7 +25,7 @@ from quorate.transactions.errors import Closed, NoTransaction, Outcome, RolledBa
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.owners import qualified
 from quorate.transactions.records import Branch, Mode, State, describe_row, pack
-from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
+from quorate.transactions.resources import BRANCH_LENGTH_MAX, TOPICS, BranchId, ResourceManager, Work
 from quorate.transactions.topics.client.branch import MessagesWork
 
 
@@ -80,6 +80,10 @@ class OpenBranchStatus(IntEnum):
     """PREPARE may have been sent. From then on, only the coordinator's decision can end the branch."""
 
 
+SUFFIX_BYTES = 6
+"""The number of random bytes in the branch ids of a joined request. A branch with a repeated id would be mistaken for a retry."""
+STEM_LENGTH_MAX = BRANCH_LENGTH_MAX - len(".100.") - 2 * SUFFIX_BYTES
+"""The number of characters of an action's name that fit into a branch id beside the call's number and the suffix."""
 LOCK_RETRY_DELAY_S = 0.005
 """The minimum delay before a row lock is requested again, even if the coordinator responds immediately."""
 HOLDER_STATES = {
@@ -349,9 +353,10 @@ class TransactionContext(RenamedMembers, ABC):
         """Registers an action call in the log before the action runs, so that the call is always confirmed or compensated."""
         self.check_open()
         name = await self.participants.qualified_name(action, self.log.id)
-        count = self._counts[action.name] = self._counts.get(action.name, 0) + 1
+        stem = action.name[:STEM_LENGTH_MAX]
+        count = self._counts[stem] = self._counts.get(stem, 0) + 1
         branch = Branch(
-            f"{action.name}.{count}{self._suffix}", Mode.ACTION, resource, name, arguments, worker=self.log.worker, trace=self._span.carried
+            f"{stem}.{count}{self._suffix}", Mode.ACTION, resource, name, arguments, worker=self.log.worker, trace=self._span.carried
         )
         await self._register([branch])
         if self.is_closed:

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from secrets import token_hex
 
 import pytest
 
@@ -85,3 +86,22 @@ async def test_steps_are_compensated_in_reverse_order_across_services(tmp_path: 
             await until(lambda: len(set(compensated)) == 3, "every step is compensated")
 
     assert ["third", "second", "first"] == list(dict.fromkeys(compensated))
+
+
+async def test_branch_ids_differ_despite_long_names_and_24_equal_random_bits(tmp_path: Path) -> None:
+    shop = Coordinator(data=tmp_path / "log", make_id=lambda count: "abcdef" + token_hex(count - 3))
+    database, calls = shop.database("d" * 32, f"sqlite+aiosqlite:///{tmp_path}/shop.db", mode="local"), []
+
+    @database.action
+    async def reserve_for_customer(session, number: int) -> None:
+        calls.append(number)
+
+    @reserve_for_customer.cancel
+    async def release(session, number: int) -> None: ...
+
+    async with shop, shop.begin() as tx:
+        for number in range(2):
+            async with request(tx, shop):
+                await reserve_for_customer(number)
+
+    assert [0, 1] == calls
