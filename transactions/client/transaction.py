@@ -483,6 +483,8 @@ class Transaction(TransactionContext):
             else:
                 ordered.setdefault(branch.undo_group, []).append(branch)
         await gather_all([*others, *map(self._compensate, ordered.values())])
+        if commit and self.votes:
+            await self._commit_joined()
         leftovers = self.leftovers()
         # The branches' tasks refer to this transaction, so the sessions would otherwise be kept alive by a reference cycle.
         self.open_branches.clear()
@@ -498,6 +500,14 @@ class Transaction(TransactionContext):
         if self.outcome is Outcome.MIXED:
             # The application may be handling its own exception and never check the outcome.
             application_logger().error("transaction ended with a mixed outcome", gid=self.gid, difference="; ".join(self.differences))
+
+    async def _commit_joined(self) -> None:
+        """Applies the messages and keys of joined services in call order, so that the caller's next operation cannot overtake them."""
+        with suppress(QuorateError):  # The services and the nodes also finish these branches, and report their outcomes.
+            for id in self.votes:
+                resource = self.participants.resources.get(id.rpartition(".")[0])
+                if resource is not None and resource.asks_for_decisions:
+                    await resource.finish(BranchId(self.log.id, self.gid, id), commit=True, details={})
 
     async def _verdict(self, decision: Outcome) -> Verdict:
         """Derives the transaction's outcome from this process's branches. After a rollback, the branches of the services that joined are

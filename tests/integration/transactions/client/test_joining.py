@@ -1,7 +1,7 @@
 """Messages and saga steps behave in a service that has joined a transaction as they do in the process that began it."""
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 from secrets import token_hex
 
@@ -105,3 +105,17 @@ async def test_branch_ids_differ_despite_long_names_and_24_equal_random_bits(tmp
                 await reserve_for_customer(number)
 
     assert [0, 1] == calls
+
+
+async def test_the_next_operation_does_not_overtake_the_messages_and_keys_of_a_joined_service(tmp_path: Path) -> None:
+    async with embedded(tmp_path) as client:
+        shop, stock = Coordinator(client), Coordinator(client)
+        _, keys = shop.keys(), stock.keys()
+        async with shop, aclosing(shop.messages("events", group="audit")) as messages:
+            async with shop.begin() as tx, stock, request(tx, stock) as joined:  # The service exits before the decision.
+                await joined.send("events", "packed", key="7")
+                await keys.put("order/7", "packed")
+            await shop.send("events", "shipped", key="7")
+
+            assert await client.get("order/7") is not None
+            assert "packed" == (await anext(messages)).body
