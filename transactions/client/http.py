@@ -237,6 +237,16 @@ async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType")
     return response
 
 
+def set_header(request: "httpx.Request", header: str | None) -> None:
+    """Adds the header to an httpx request. With None, removes the one that was added when the same request was sent in a transaction."""
+    if header is not None:
+        request.headers[HEADER] = header
+        request.extensions = {**request.extensions, HEADER: header}
+        tracing.inject(request.headers)
+    elif request.headers.get(HEADER, "") == request.extensions.get(HEADER):
+        del request.headers[HEADER]
+
+
 def read_vote(response: "httpx.Response") -> None:
     """Records the vote in an httpx response, if its request belonged to the current transaction."""
     transaction = current.get()
@@ -255,16 +265,14 @@ def _is_called_by_synchronous_client() -> bool:
 
 
 def _on_request(request: "httpx.Request") -> Any:
+    transaction = transaction_to_propagate()
+
     async def add_header() -> None:
-        if (transaction := transaction_to_propagate()) is not None:
-            request.headers[HEADER] = await invite(transaction)
-            tracing.inject(request.headers)
+        set_header(request, None if transaction is None else await invite(transaction))
 
     if not _is_called_by_synchronous_client():
         return add_header()
-    if (transaction := transaction_to_propagate()) is not None:
-        request.headers[HEADER] = invite_from_thread(transaction)
-        tracing.inject(request.headers)
+    set_header(request, None if transaction is None else invite_from_thread(transaction))
     return None
 
 

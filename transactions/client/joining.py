@@ -16,7 +16,7 @@ from quorate.tasks import run_to_completion
 from quorate.transactions.client.context import Status, TransactionContext, current, error_text
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.commands import LockConflict
-from quorate.transactions.errors import NotJoined, RolledBack
+from quorate.transactions.errors import Closed, NotJoined, RolledBack
 from quorate.transactions.header import TransactionHeader, no_vote, parse_header, voted_branches
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch
@@ -185,3 +185,5 @@ def record_vote(transaction: TransactionContext, header: str | None, service: st
         transaction.fail(RolledBack(f"{service} failed and voted no"))
     transaction.votes.extend(voted_branches(values))
     transaction.refused.extend(voted_branches(values, "refused"))
+    if "failed" in values and transaction.is_closed:  # The block can no longer report this failure, and the status might be 200.
+        raise Closed(f"{service} voted no after the block of transaction {transaction.gid} had ended; await the request inside the block")

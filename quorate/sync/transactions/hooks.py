@@ -4,13 +4,11 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from quorate import tracing
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.transaction import in_transaction
 from quorate.transactions.client.context import TransactionContext
-from quorate.transactions.client.http import read_vote, transaction_to_propagate
+from quorate.transactions.client.http import read_vote, set_header, transaction_to_propagate
 from quorate.transactions.client.joining import invite, invite_from_thread
-from quorate.transactions.header import HEADER
 
 if TYPE_CHECKING:
     import httpx
@@ -24,9 +22,8 @@ def header_for(transaction: TransactionContext) -> str:
 
 
 def _add_header(request: "httpx.Request") -> None:
-    if (transaction := transaction_to_propagate()) is not None:
-        request.headers[HEADER] = header_for(transaction)
-        tracing.inject(request.headers)
+    transaction = transaction_to_propagate()
+    set_header(request, None if transaction is None else header_for(transaction))
 
 
 HTTPX: Mapping[str, list[Callable[[Any], None]]] = {"request": [_add_header], "response": [read_vote]}

@@ -323,3 +323,35 @@ async def test_the_work_of_a_request_with_status_5xx_is_not_committed(world: Wor
                 await client.get(address)
 
     assert [10, 10] == world.values()
+
+
+async def test_a_request_that_is_sent_again_after_its_transaction_is_an_ordinary_one(world: World) -> None:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app=_echo), event_hooks=dict(world.shop_tx.httpx)) as client:
+        request = client.build_request("GET", "http://echo/")
+        with pytest.raises(NotJoined):
+            async with world.shop_tx.begin():
+                await client.send(request)
+
+        assert "no header" == (await client.send(request)).text
+        assert "mine" == (await client.get("http://echo/", headers={HEADER: "mine"})).text
+
+
+async def test_a_request_whose_work_misses_the_commit_raises_closed(world: World) -> None:
+    has_worked, has_committed = asyncio.Event(), asyncio.Event()
+
+    async def take(request: Request) -> PlainTextResponse:
+        await world.take(1)
+        has_worked.set()
+        await has_committed.wait()
+        return PlainTextResponse("taken")
+
+    transport = httpx.ASGITransport(TransactionMiddleware(Starlette(routes=[Route("/", take)]), world.stock_tx))
+    async with httpx.AsyncClient(transport=transport, event_hooks=dict(world.shop_tx.httpx)) as client:
+        async with world.shop_tx.begin():
+            late = asyncio.create_task(client.get("http://stock/"))
+            await has_worked.wait()
+        has_committed.set()
+        with pytest.raises(Closed, match="voted no"):
+            await late
+
+    assert [10, 10] == world.values()
