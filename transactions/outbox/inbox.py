@@ -23,6 +23,9 @@ RETENTION_MS = 7 * 24 * 3_600_000
 """How long a message id is retained. A message that is redelivered after more than a week is treated as new."""
 REMOVED_MAX = 500
 """The maximum number of rows that one statement deletes, so that it holds locks for only a few milliseconds."""
+PADDED_TWIN = f"SELECT CONCAT(message_id, 0) <> CONCAT(%s, 0) FROM {INBOX.name} WHERE consumer = %s AND message_id = %s LOCK IN SHARE MODE"
+"""The query for whether MariaDB or MySQL has mistaken another id for this one. The lock makes it see rows newer than the snapshot."""
+PADDED_TWIN_ERROR = "differs from a recorded id only by trailing spaces, which this database ignores; end each id with another character"
 
 
 def inbox_row(consumer: str, message_id: str) -> dict[str, str]:
@@ -68,7 +71,10 @@ class Inbox:
                 "is_first_delivery needs a transaction, but the connection is in autocommit mode, so a failure after this call would "
                 "lose the message; give the connection another isolation_level"
             )
-        return dialect.insert_now(connection, inbox_insert(dialect), row)
+        is_first = dialect.insert_now(connection, inbox_insert(dialect), row)
+        if not is_first and is_mysql(dialect) and connection.exec_driver_sql(PADDED_TWIN, (row["id"], row["consumer"], row["id"])).scalar():
+            raise self._connections.bad(f"message_id {row['id']!r} {PADDED_TWIN_ERROR}")
+        return is_first
 
     async def prepare(self) -> None:
         """Creates the table if it is missing, outside the caller's transaction."""

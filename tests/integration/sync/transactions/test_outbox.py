@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from queue import SimpleQueue
 
 import pytest
@@ -166,3 +166,13 @@ def test_a_savepoint_before_the_first_write_does_not_commit_messages(coordinator
             outbox.send(session, "orders", "rolled back")
 
     assert ([True, True], 0) == (firsts, outbox.status().waiting)
+
+
+@every_driver
+def test_an_id_with_other_trailing_spaces_is_never_reported_as_a_duplicate(coordinator: Coordinator, store: Store) -> None:
+    bank = coordinator.database("bank", store.url, mode="local")
+    with bank.engine.begin() as connection:
+        assert [True, False] == [bank.is_first_delivery(connection, "billing", "é ") for _ in range(2)]
+        for id in ("é", "é  "):
+            with pytest.raises(BadRequest, match="trailing spaces") if bank.engine.name in ("mariadb", "mysql") else nullcontext():
+                assert bank.is_first_delivery(connection, "billing", id)
