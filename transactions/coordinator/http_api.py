@@ -212,10 +212,10 @@ class HttpApi:
         trace = request.headers.get("traceparent", "")[:100]
         branch = Branch(id, Mode.SERVICE, body.service, body.action, arguments, options.packed(), LEADER, trace)
         await self._connections.log().register(gid, [branch], timeout=REQUEST_TIMEOUT_S)
-        if body.branch and (transaction := await self._connections.log().show(gid, timeout=REQUEST_TIMEOUT_S)) is not None:
-            # The log keeps the first branch with an id, and treats any other as a retry.
-            if any(each.id == id and not _is_same_call(each, branch) for each in transaction.branches):
-                raise BadRequest(f"transaction {gid} already has a different branch with the id {id!r}; give each branch its own id")
+        transaction = await self._connections.log().show(gid, timeout=REQUEST_TIMEOUT_S) if body.branch else None
+        # The log keeps the first branch with an id, and treats any other as a retry.
+        if transaction is not None and any(each.id == id and not _is_same_call(each, branch) for each in transaction.branches):
+            raise BadRequest(f"transaction {gid} already has a different branch with the id {id!r}; give each branch its own id")
         return web.json_response({"branch": id}, status=201)
 
     async def _commit(self, request: web.Request) -> web.Response:
