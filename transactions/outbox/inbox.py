@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Mapping
 
 from sqlalchemy import Connection, select, tuple_
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
 from quorate.transactions.arguments import check_column_text
@@ -16,13 +17,15 @@ from quorate.transactions.outbox.outbox import own_connection
 from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, create_now, delete_by_key, is_mysql, now_ms
 from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.dialect import Dialect
+from quorate.transactions.sql.dialect import Dialect, root
 from quorate.transactions.sql.open_transaction import is_autocommit, is_quorate_connection
 
 RETENTION_MS = 7 * 24 * 3_600_000
 """How long a message id is retained. A message that is redelivered after more than a week is treated as new."""
 REMOVED_MAX = 500
 """The maximum number of rows that one statement deletes, so that it holds locks for only a few milliseconds."""
+TABLE_IS_NEWER = 1412
+"""InnoDB's error for reading a table that was created after the transaction's snapshot. Only the statement fails."""
 PADDED_TWIN = f"SELECT CONCAT(message_id, 0) <> CONCAT(%s, 0) FROM {INBOX.name} WHERE consumer = %s AND message_id = %s LOCK IN SHARE MODE"
 """The query for whether MariaDB or MySQL has mistaken another id for this one. The lock makes it see rows newer than the snapshot."""
 PADDED_TWIN_ERROR = "differs from a recorded id only by trailing spaces, which this database ignores; end each id with another character"
@@ -37,6 +40,15 @@ def inbox_row(consumer: str, message_id: str) -> dict[str, str]:
 
 def inbox_insert(dialect: Dialect) -> str:
     return f"INSERT INTO {INBOX.name} (consumer, message_id, seen_at) VALUES (:consumer, :id, {now_ms(dialect)})"
+
+
+def _has_padded_twin(connection: Connection, row: Mapping[str, str]) -> bool:
+    try:
+        return bool(connection.exec_driver_sql(PADDED_TWIN, (row["id"], row["consumer"], row["id"])).scalar())
+    except DBAPIError as error:
+        if root(error).args[:1] != (TABLE_IS_NEWER,):
+            raise
+        return False
 
 
 class Inbox:
@@ -72,7 +84,7 @@ class Inbox:
                 "lose the message; give the connection another isolation_level"
             )
         is_first = dialect.insert_now(connection, inbox_insert(dialect), row)
-        if not is_first and is_mysql(dialect) and connection.exec_driver_sql(PADDED_TWIN, (row["id"], row["consumer"], row["id"])).scalar():
+        if not is_first and is_mysql(dialect) and _has_padded_twin(connection, row):
             raise self._connections.bad(f"message_id {row['id']!r} {PADDED_TWIN_ERROR}")
         return is_first
 
