@@ -66,6 +66,14 @@ class InTestCase(TestCase):
 
         assert ([True, False, True, True], ["after"]) == (found, entries())
 
+    def test_an_id_with_a_trailing_space_is_not_taken_for_a_duplicate(self):
+        with transaction.atomic():
+            assert is_first_delivery("billing", "m")
+            if connection.vendor == "mysql":
+                self.assertRaisesMessage(BadRequest, "trailing spaces", is_first_delivery, "billing", "m ")
+            else:
+                assert is_first_delivery("billing", "m ")
+
     def test_the_atomic_block_of_the_test_does_not_hide_a_missing_one(self):
         with self.assertRaisesMessage(BadRequest, "inside `transaction.atomic"):
             is_first_delivery("billing", "m")
