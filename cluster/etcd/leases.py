@@ -57,6 +57,7 @@ class Leases:
             raise RpcError(*status.TTL_TOO_LARGE)
         if request.ID < 0:
             raise RpcError(Code.INVALID_ARGUMENT, f"a lease ID must be positive, or 0 for a random one, got {request.ID}")
+        stop_with(call)
         ttl_s = max(request.TTL, TTL_S_MIN)
         id = await self.create(call, ttl_s, request.ID)
         call.finish(pb.LeaseGrantResponse(header=self._group.header(), ID=id, TTL=ttl_s))
@@ -78,12 +79,9 @@ class Leases:
 
     async def keep_alive(self, call: Call, request: None) -> None:
         stop_with(call)
+        group = self._group
         while requests := await call.receive():
-            ids, group, caller = [each.ID for each in requests], self._group, call.caller
-            leases = filter(None, map(group.machine.leases.get, ids))
-            own = [lease for lease in leases if caller is None or b"" != lease.owner == caller.owner]
-            for lease in own:
-                require(call, permissions_to_use_lease(group.replica, lease.id))
+            ids, own, refusal = self._admit(call, [each.ID for each in requests])
             while ids:
                 # Even a batch that fails reports its leases to the leader, so they wait for one checkpoint and not for one each.
                 ttls = await self._renew_together(own) if own else {}
@@ -91,8 +89,22 @@ class Leases:
                     call.send(pb.LeaseKeepAliveResponse(header=group.header(), ID=ids[0], TTL=ttls[ids.pop(0)]))
                 if ids:
                     del ids[: await self._confirm_singly(call, ids[:SINGLES_MAX], own)]
+            if refusal is not None:
+                raise refusal
             await room(call)
         call.finish()
+
+    def _admit(self, call: Call, ids: list[int]) -> tuple[list[int], list[Lease], QuorateError | None]:
+        """Returns the IDs before the first refusal, which have used up the rate limit, the caller's leases among them, and the refusal."""
+        own: list[Lease] = []
+        for count, lease in enumerate(map(self._group.machine.leases.get, ids)):
+            if lease and (call.caller is None or b"" != lease.owner == call.caller.owner):
+                try:
+                    require(call, permissions_to_use_lease(self._group.replica, lease.id))
+                except QuorateError as refusal:
+                    return ids[:count], own, refusal
+                own.append(lease)
+        return ids, own, None
 
     async def _renew_together(self, leases: list[Lease]) -> dict[int, int]:
         """Renews leases in a batch with those of other streams, and returns the TTLs of the renewed ones by ID."""

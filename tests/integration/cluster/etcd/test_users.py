@@ -196,3 +196,18 @@ async def test_only_administrators_are_served_until_the_users_are_loaded(tmp_pat
         assert status.NO_LEADER == await cluster.caller().error("Authenticate", name="shop", password=PASSWORD)
         assert await cluster.caller(certificate="ada").error("Range", **KEY) is None
         assert (503, {"health": "false", "reason": "reason withheld"}) == await cluster.json("/health")
+
+
+async def test_a_burst_of_keep_alives_beyond_the_rate_limit_renews_as_many_leases_as_it_allows(tmp_path, monkeypatch):
+    async with secured_etcd(tmp_path) as cluster:
+        shop = await cluster.etcd_user("shop", APP)
+        ids = [(await shop("LeaseGrant", TTL=600)).ID for _ in range(5)]
+        monkeypatch.setattr(cluster.node.access, "now_ms", lambda: 0)
+        await cluster.change(Change.LIMIT, "shop", None, 2)
+
+        async with shop.stream("LeaseKeepAlive", timeout_s=PATIENCE_S) as stream:
+            for id in ids:
+                await stream.send(pb.LeaseKeepAliveRequest(ID=id))
+            assert ids[:2] == [(await stream.receive()).ID for _ in range(2)]
+            with pytest.raises(RpcError, match="too many requests"):
+                await stream.receive()
