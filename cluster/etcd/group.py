@@ -11,6 +11,7 @@ The common cases, a read while there is a leader and a write on the leader, need
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import lru_cache, partial
 from heapq import heappop, heappush
 from itertools import count
@@ -56,7 +57,7 @@ REQUEST_S = 7.0
 """How long a request waits for a leader and for its result. etcd has the same limit by default."""
 REQUEST_MS = int(REQUEST_S * 1000)
 CANCELLED_S = 1.0
-"""How long a cancelled write still counts against its connection. Otherwise, a client could fill the leader's queue by cancelling calls."""
+"""How long a cancelled write can count against its connection. Otherwise, a client could fill the leader's queue by cancelling calls."""
 WARNING_MS = 10_000
 """The minimum interval between two warnings about calls that could not be forwarded."""
 REQUEST_BYTES_MAX = 3 << 19
@@ -416,12 +417,18 @@ class _Write:
             if self._call.is_open:
                 replica.pacer.end_forwarding(self._call.peer, effort)
             else:
-                asyncio.get_running_loop().call_later(CANCELLED_S, replica.pacer.end_forwarding, self._call.peer, effort)
+                self._group.tasks.start(self._release_cancelled(effort))
         if len(encoded) <= SMALL_RESULT_BYTES or self._call.reserve(RESULT_COPIES * len(encoded)):
             await self._group._reach(_revision_of(_decoded(encoded)) if encoded[1] == OK else 0)
             self._finish(encoded)
         else:
             raise response_dropped(is_stream=False)
+
+    async def _release_cancelled(self, effort: int) -> None:
+        """Charges a round trip to the leader. A fixed time would make the writes behind this one miss their deadlines too, indefinitely."""
+        with suppress(QuorateError):
+            await self._group.replica.barrier(timeout=CANCELLED_S)
+        self._group.replica.pacer.end_forwarding(self._call.peer, effort)
 
     def _finish(self, encoded: bytes) -> None:
         if encoded[1] == TOO_LARGE and self._on_too_large is not None:
