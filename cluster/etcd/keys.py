@@ -112,6 +112,7 @@ class Keys:
         # A watch from etcd's compaction revision must work, so Quorate's compacted revision is one lower.
         group, operation = self._group, commands.compact(max(0, request.revision - 1))
         group.authorize(call, operation)
+        stop_with(call)
         await group.barrier()
         if request.revision > group.machine.revision:
             raise RpcError(*status.FUTURE_REVISION)

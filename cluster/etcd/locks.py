@@ -100,13 +100,17 @@ class Locks:
         lease = lease or await self._leases.create(call, DEFAULT_TTL_S)
         key = b"%s/%x" % (name, lease)
         # The key is written even if it exists, so that the cleanup of an earlier, cancelled call cannot delete it from under this one.
-        operation: Operation = codes.EXTENDED_TXN, [], [put(pb.PutRequest(key=key, value=value, lease=lease)), commands.get(key)], []
-        command = commands.encode(await group.authorized(call, operation))
-        if group.replica.core.leader is None:
-            await group.barrier()  # The write cannot be cancelled, because the cleanup needs its result, so it must not wait for a leader.
-        if not call.is_open:
-            raise asyncio.CancelledError
-        _, (_, (_, _, (_, (_, created, modified, *_)))) = (await group.write_keys(command))[3]
+        writes, is_written = [put(pb.PutRequest(key=key, value=value, lease=lease)), commands.get(key)], False
+        while not is_written:
+            # The write cannot be cancelled, because the cleanup needs its result. It must not wait for a leader or replace a later value.
+            if group.replica.core.leader is None:
+                await group.barrier()
+            is_unchanged = compare(key, Target.MOD_REVISION, Relation.LESS, group.machine.revision + 1)
+            command = commands.encode(await group.authorized(call, (codes.EXTENDED_TXN, [is_unchanged], writes, [])))
+            if not call.is_open:
+                raise asyncio.CancelledError
+            _, is_written, _, results = await group.write_keys(command)
+        _, (_, (_, _, (_, (_, created, modified, *_)))) = results
         try:
             stop_with(call)
             await self._wait_for_turn(call, contenders, key, created)

@@ -13,7 +13,7 @@ from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.group import REQUEST_S, Group, require
 from quorate.cluster.etcd.messages import Message
 from quorate.cluster.etcd.status import Code, RpcError
-from quorate.cluster.etcd.tasks import room
+from quorate.cluster.etcd.tasks import room, stop_with
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.accounts import Accounts, describe
 from quorate.cluster.security.access.changes import Change
@@ -57,6 +57,7 @@ class Users:
         accounts = replica.machine
         assert isinstance(accounts, Accounts), accounts
         require(call, ANY_USER if _concerns_only_caller(call, request, accounts) else ADMINISTRATOR)
+        stop_with(call)
         await replica.barrier(timeout=REQUEST_S)
         await room(call)
         response = call.method.response(header=self._group.header())

@@ -461,8 +461,9 @@ async def test_a_contender_gives_up_its_place_when_cancelled_and_fails_when_its_
 
 async def test_the_cleanup_of_a_cancelled_lock_call_spares_a_lock_that_its_lease_has_acquired_meanwhile(node):
     await node.do(*(commands.lease_grant_with_id(60_000, id) for id in (1, 2)), commands.put("lock/1", "", lease=1))
-    retry, late = await node.call("Lock", name=b"lock", lease=2), await node.call("Lock", name=b"lock", lease=2)
+    retry = await node.call("Lock", name=b"lock", lease=2)
     await node.commit_forwarded()
+    late = await node.call("Lock", name=b"lock", lease=2)
     await node.commit_forwarded()
     await late.cancel()
     await node.do(commands.delete("lock/1"))
@@ -600,3 +601,54 @@ async def test_a_wildcard_host_is_advertised_as_the_host_of_the_client_address(n
     node.api._address = listen
 
     assert url == node.api.url()
+
+
+async def test_a_cancelled_campaign_does_not_overwrite_a_later_proclamation(node):
+    await node.do(commands.lease_grant_with_id(60_000, 1))
+    call = await node.call("Campaign", name=b"e", lease=1, value=b"old")
+    await call.cancel()
+    await node.do(commands.put("e/1", "new", lease=1))
+    proclaimed = node.machine.store.records[b"e/1"]
+    await node.commit_forwarded()
+
+    assert (proclaimed, [], True) == (node.machine.store.records[b"e/1"], node.leader.proposals, call.is_ended)
+
+
+async def test_a_campaign_on_a_lagging_node_still_sets_its_value(node):
+    await node.do(commands.lease_grant_with_id(60_000, 1))
+    call = await node.call("Campaign", name=b"e", lease=1, value=b"new")
+    await node.do(commands.put("e/1", "old", lease=1))
+    while node.leader.proposals:
+        await node.commit_forwarded()
+    await node.barrier()
+    await until(lambda: call.responses)
+
+    assert b"new" in node.machine.store.records[b"e/1"]
+
+
+async def test_a_cancelled_grant_is_not_retried(node):
+    call = await node.call("LeaseGrant", ID=7, TTL=60)
+    await call.cancel()
+
+    assert node.leader.proposals[0][1].cancelled()
+
+
+async def test_a_cancelled_compaction_is_not_sent(node):
+    call = await node.call("Compact", revision=1)
+    await call.cancel()
+    await node.barrier()
+    await settle()
+
+    assert [] == node.leader.proposals
+
+
+async def test_writes_that_timed_out_do_not_block_their_connection_once_the_leader_responds(node):
+    peer = RecordedPeer(node.budgets)
+    calls = [await node.call("Put", peer=peer, key=b"a", value=bytes(100_000)) for _ in range(60)]
+    for call in calls:
+        await call.cancel()
+    await node.call("Put", peer=peer, key=b"fresh")
+    await node.barrier()
+    await asyncio.sleep(0.1)
+
+    assert b"fresh" in node.leader.proposals[-1][0][:20]

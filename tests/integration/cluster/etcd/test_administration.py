@@ -17,6 +17,7 @@ from quorate.cluster.backup.verification import verify
 from quorate.cluster.etcd import maintenance, status
 from quorate.cluster.etcd.messages import pb
 from quorate.cluster.etcd.status import Code
+from quorate.cluster.etcd.users import Users
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.security.tls.credentials import files_of
@@ -223,3 +224,23 @@ async def test_tls_1_2_is_allowed_only_on_the_etcd_port_and_a_session_does_not_o
         monkeypatch.setattr(cluster.node.security.tls, "_unix_s", (datetime.now(UTC) + timedelta(2)).timestamp)
         with pytest.raises(OSError):
             await asyncio.to_thread(connect_with_tls_1_2, cluster.endpoint(), context, session)
+
+
+async def test_a_change_that_is_cancelled_behind_another_is_not_applied(cluster, monkeypatch):
+    calls, is_released, apply = [], asyncio.Event(), Users._apply
+
+    async def apply_later(users, call, command):
+        calls.append(call)
+        await is_released.wait()
+        await apply(users, call, command)
+
+    monkeypatch.setattr(Users, "_apply", apply_later)
+    impatient = cluster.caller(certificate="ada")
+    adding = asyncio.gather(impatient("RoleAdd", name="cancelled"), return_exceptions=True)
+    await until(lambda: calls)
+    calls[0].abort(status.RpcError(Code.DEADLINE_EXCEEDED, "context deadline exceeded"))
+    await adding
+    is_released.set()
+    await cluster.ada("RoleAdd", name="wanted")
+
+    assert ["wanted"] == (await cluster.ada("RoleList")).roles
