@@ -5,6 +5,7 @@ being promoted and not to the leader. If no response arrives, the request raises
 before retrying.
 """
 
+from contextlib import suppress
 from dataclasses import replace
 
 from quorate.clock import sleep
@@ -12,8 +13,9 @@ from quorate.cluster.client.connection import Connection, ConnectionLost, Deadli
 from quorate.cluster.client.network import Endpoint, parse
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo, decode, decode_status
+from quorate.cluster.replicated_log import OWN_GROUP
 from quorate.cluster.wire.tcp import join_address
-from quorate.errors import BadRequest, ChangeRefused, Unavailable, Uncertain
+from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 from quorate.protocols.core.values import NUMBER_MAX
 
@@ -110,6 +112,16 @@ class Administration:
         member = await self._with_storage(member, deadline_ms)
         await self.reconfigure(AddLearner(member), deadline_ms)
         return member
+
+    async def remove(self, name: str, deadline_ms: int) -> None:
+        """Removes a member. In a service group, which follows the default group, it is no error if the member is gone already."""
+        try:
+            await self.reconfigure(RemoveMember(name), deadline_ms)
+        except (ChangeRefused, Uncertain):  # The connection to a leader that removes itself can close before the response.
+            with suppress(QuorateError):
+                if self._requests.group.startswith(OWN_GROUP) and all(each.name != name for each in await self.members(deadline_ms)):
+                    return
+            raise
 
     async def replace(self, name: str, storage: str, deadline_ms: int) -> Member:
         """Removes a member that has lost its disk, and adds the node again as a learner that is promoted automatically."""

@@ -1,12 +1,19 @@
 """The client's operations on the members of a group: status, membership changes, leadership transfers and snapshots."""
 
+from abc import abstractmethod
+
 from quorate.cluster.client.operations.base import Operations
 from quorate.cluster.client.status import MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo
-from quorate.protocols.core import Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
+from quorate.cluster.replicated_log import BUILT_IN_GROUPS, DEFAULT_GROUP, OWN_GROUP
+from quorate.protocols.core import Member, MembershipChange, MoveMember, PromoteLearner
 
 
 class MemberOperations(Operations):
     """The methods of `Client` that administer a replication group."""
+
+    @abstractmethod
+    def group(self, name: str) -> "MemberOperations":
+        """Returns the client for another replication group."""
 
     async def status(self, node: str | None = None, *, timeout: float | None = None) -> NodeStatus:
         """Returns the status of a node, including its view of the members.
@@ -82,6 +89,9 @@ class MemberOperations(Operations):
     async def remove_member(self, name: str, *, timeout: float | None = None) -> None:
         """Removes a member from the group.
 
+        A member that leaves the default group first loses its vote in the service groups. Call this method for each configured group
+        too before you stop the node.
+
         Args:
             name: The name of the member.
             timeout: The timeout in seconds. Defaults to the client's timeout.
@@ -90,7 +100,15 @@ class MemberOperations(Operations):
             ChangeRefused: The leader rejected the change.
             Uncertain: No response arrived. Check the member list before retrying.
         """
-        await self._administration.reconfigure(RemoveMember(name), self._deadline_ms(timeout))
+        administration, deadline_ms = self._administration, self._deadline_ms(timeout)
+        if self.group_name == DEFAULT_GROUP:
+            for group, status in (await administration.status(None, deadline_ms)).groups.items():
+                # A third-party group that cannot elect a leader must not block the removal.
+                if group in BUILT_IN_GROUPS or (group.startswith(OWN_GROUP) and status.leader):
+                    service = self.group(group)._administration
+                    if any(each.name == name and (each.voter or each.promote) for each in await service.members(deadline_ms)):
+                        await service.remove(name, deadline_ms)
+        await administration.remove(name, deadline_ms)
 
     async def move_member(self, name: str, *, peer_address: str = "", client_address: str = "", timeout: float | None = None) -> None:
         """Updates the addresses of a member. A change in the default group is propagated to all other groups.
