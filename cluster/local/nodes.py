@@ -68,10 +68,23 @@ class NodeProcesses:
         directory.mkdir(parents=True, exist_ok=True)
         config = self._directory.config_path(name)
         head = "# Generated from cluster.json on every start. Do not edit.\n"
-        config.write_text(head + tomli_w.dumps(node_settings(record, name, self._directory.data_path(name))), "utf-8", "backslashreplace")
+        settings = node_settings(record, name, self._directory.data_path(name))
+        if not record.nodes[name].pid:
+            # This is not a setting, because the node might run an earlier release, which would reject it.
+            environment = {**environment, "_QUORATE_FIRST_START": "1"}
+        elif self._has_only_later_disks(record):
+            settings = {**settings, "join": True}
+        config.write_text(head + tomli_w.dumps(settings), "utf-8", "backslashreplace")
         reap(self._children.pop(name, None))
         return spawn(
             self._command(config), log=self._directory.log_path(name), directory=directory, attached=self._attached, environment=environment
+        )
+
+    def _has_only_later_disks(self, record: ClusterRecord) -> bool:
+        """Returns True if the initial members have lost the cluster's data and a later node has not. They must not bootstrap again."""
+        data_path, nodes = self._directory.data_path, record.remaining
+        return any(node.join and (data_path(name) / "groups.json").exists() for name, node in nodes.items()) and not any(
+            (data_path(name) / file).exists() for name in nodes for file in ("bootstrap.json", "restored.backup")
         )
 
     def stop(self, names: Sequence[str], timeout_s: float) -> None:

@@ -76,6 +76,18 @@ class MemberAlignment(Service):
                     await _align(replica, default.applier.configuration)
 
 
+class FormerMemberRemoval(Service):
+    """Removes the nodes that have left the cluster from a newly configured group, which starts with the cluster's initial members."""
+
+    name = "removal of former members"
+
+    async def lead(self, replica: Replica) -> None:
+        if not replica.core.configuration.index:
+            default, initial = self.node.replica(DEFAULT_GROUP), replica.core.configuration
+            await default.barrier(timeout=BARRIER_S)
+            await _align(replica, Configuration(tuple(each for each in initial.members if default.applier.configuration.get(each.name))))
+
+
 def _lacks_new_member(replica: Replica, default: Replica, before: Configuration) -> bool:
     """Returns True if the default group has a new member or replacement disk that the replica's group does not have yet.
 

@@ -4,6 +4,7 @@ These dependencies are injected through `Environment`, so that a simulation can 
 """
 
 import gc
+import os
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -67,6 +68,8 @@ class Environment:
     """True if the timer skips the ticks in which an idle node has nothing to do."""
     has_ports: bool = True
     """True if the node listens on its peer, client and HTTP ports. Otherwise it serves only the sockets passed to `Ports.attach`."""
+    is_first_start: bool = field(default_factory=lambda: "_QUORATE_FIRST_START" in os.environ)
+    """True if the node is known never to have run, so it cannot have lost a disk. `LocalCluster` sets the variable."""
     records_activity: bool = True
     """True if the node measures its requests and keeps a history for the dashboard.
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from quorate.cluster.config.settings import UNSAFE, NodeConfig
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node import engines, repair
-from quorate.cluster.node.alignment import MemberAlignment
+from quorate.cluster.node.alignment import FormerMemberRemoval, MemberAlignment
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.leader_tasks import LeaderTask
 from quorate.cluster.node.monitoring import health, status
@@ -233,6 +233,8 @@ class Node(WiredNode):
                 LeaderTask(self, service, replica).begin()
         if replica.group in self.service_groups:
             LeaderTask(self, MemberAlignment(self, NoSettings()), replica).begin()
+        elif replica.group != DEFAULT_GROUP and self.opened.directory.incarnation > 1 and not replica.core.status.last:
+            LeaderTask(self, FormerMemberRemoval(self, NoSettings()), replica).begin()
 
     async def _initial_configuration(self, recovered: Recovered) -> Configuration:
         directory, identity = self.opened.directory, self.opened.network.identity
@@ -241,7 +243,7 @@ class Node(WiredNode):
         if recovered.snapshot is not None or recovered.entries or self.config.join or descent_of(directory.storage).generation:
             return Configuration()
         self._bootstrapper = Bootstrapper(self.config, identity, self.environment.resolve)
-        initial = await self._bootstrapper.run(has_ports=self.environment.has_ports)
+        initial = await self._bootstrapper.run(may_have_grown=self.environment.has_ports and not self.environment.is_first_start)
         if initial.members:
             directory.record_commands_version(self._bootstrapper.commands_version)
             directory.record_bootstrap(initial)

@@ -61,10 +61,10 @@ class Bootstrapper:
         """The newest command version that all of the cluster's initial members support."""
         self.detail = "checking whether the other members already belong to a cluster"
 
-    async def run(self, *, has_ports: bool = False) -> Configuration:
+    async def run(self, *, may_have_grown: bool = False) -> Configuration:
         """Returns the initial configuration. The configuration is empty if this node must wait to be added to the cluster."""
         config, identity, rounds = self._config, self._identity, 0
-        if has_ports and (len(config.members) or config.discover.expect) in (1, 2) and not _backup_of(identity.storage):
+        if may_have_grown and (len(config.members) or config.discover.expect) in (1, 2) and not _backup_of(identity.storage):
             await asyncio.sleep(LISTEN_S)
         while True:
             found, missing = await self._query_all()

@@ -50,14 +50,31 @@ def is_ignored(node: WiredNode, replica: Replica) -> bool:
 
     A third-party service group is ignored if it has stopped, or if it cannot elect a leader because too few nodes host it yet. If such
     groups were not ignored, a faulty service would make all nodes unready, and a rolling restart that installs a new service could not
-    continue. For the same reason, a restarted node ignores a configured group until that group's first election.
+    continue. For the same reason, a restarted initial member ignores a configured group until its first election, if one is possible.
     """
     if replica.group == DEFAULT_GROUP or replica.group in BUILT_IN_GROUPS:
         return False
     directory, is_new = node.opened.directory, replica.core.leader is None and not replica.core.status.last
     if replica.group in node.service_groups:
         return bool(replica.failure) or is_new
-    return is_new and directory.incarnation > 1 and not directory.repair_reason and not replica.failure
+    return is_new and directory.incarnation > 1 and not (directory.repair_reason or replica.failure or _new_group_problem(node, replica))
+
+
+def _new_group_problem(node: WiredNode, replica: Replica) -> str:
+    """Explains what the operator must do about a group that was configured after the members changed, or returns an empty string."""
+    initial, current = replica.core.configuration, node.replica(DEFAULT_GROUP).core.configuration
+    if initial.index or replica.group in node.service_groups or node.opened.directory.repair_reason:
+        return ""
+    kept = {(each.name, each.storage) for each in initial.members} & {(each.name, each.storage) for each in current.members}
+    if 2 * len(kept) > len(initial.members) or not node.opened.network.identity.member:
+        return ""
+    remedy = "remove the group from `groups`, or add it by restoring a backup"
+    if initial.members:
+        return f"a new group needs a majority of the initial members ({', '.join(initial.names)}) with their original disks: {remedy}"
+    return (
+        f"this node is not in the group: once the initial members host it, run `quorate member add {node.name}`, or `member replace` "
+        f"if the node's disk was replaced; if no majority of them is left, {remedy}"
+    )
 
 
 def unready_reason(node: WiredNode, group: str, replica: Replica) -> str:
@@ -65,6 +82,8 @@ def unready_reason(node: WiredNode, group: str, replica: Replica) -> str:
     status = replica.core.status
     if replica.failure:
         return f"{group}: stopped: {replica.failure}"
+    if problem := _new_group_problem(node, replica):
+        return f"{group}: {problem}"
     mine = status.configuration.get(node.config.node)
     if mine is None or mine.storage != node.opened.directory.storage:
         return f"{group}: {'waiting for its leader to add this node' if group in node.service_groups else node.waiting_reason}"

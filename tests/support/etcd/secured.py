@@ -63,7 +63,10 @@ class SecuredEtcd(Secured):
     def __init__(self, configs, directory, stack):
         self.skew_s, self.free_bytes = 0, 1 << 40
         environment = Environment(
-            unix_ms=lambda: unix_ms() + self.skew_s * 1000, free_bytes=lambda _: self.free_bytes, on_hosting=lambda: None
+            unix_ms=lambda: unix_ms() + self.skew_s * 1000,
+            free_bytes=lambda _: self.free_bytes,
+            on_hosting=lambda: None,
+            is_first_start=True,
         )
         self.nodes = [Node(config, environment) for config in configs]
         super().__init__(self.nodes[0], directory, stack)

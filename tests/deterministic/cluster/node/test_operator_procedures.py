@@ -122,3 +122,54 @@ def test_a_leader_does_not_read_from_a_lease_that_is_longer_than_its_peers_respe
         read = first.process.spawn(old.query(encode(get(b"x")), timeout=0.5, consistency=Consistency.LEADER))
         assert cluster.run_until(read.done, LIMIT)
         assert isinstance(read.exception(), Uncertain)
+
+
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+@pytest.mark.parametrize("leaving", first_in_gate([("n3", "n2"), ("n1", "n2"), ("n1", "n3")]))
+def test_a_node_can_be_stopped_as_soon_as_the_client_has_removed_it(engine: str, leaving: tuple[str, ...]) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine)) as cluster:
+        client, _ = cluster.client("c1")
+        assert become_ready(cluster)
+        for name in leaving:
+            do(cluster, client.remove_member(name, timeout=20))
+            cluster.hosts[name].crash(power_loss=True)
+        cluster.run_for(3 * SECOND)
+
+        (last,) = (host.node for host in cluster.hosts.values() if host.name not in leaving)
+        assert cluster.run_until(lambda: last.is_serving, LIMIT), last.ready()
+        do(cluster, client.group("_topics").remove_member(leaving[0]))
+
+
+def add_group(cluster: SimulatedCluster, *names: str) -> None:
+    for host in (cluster.hosts[name] for name in names):
+        host.crash(power_loss=False)
+        host.config = host.config.model_copy(update={"groups": {"orders": GroupConfig()}})
+        host.start()
+
+
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+def test_a_removed_node_does_not_stay_a_voter_of_a_new_group(engine: str) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine)) as cluster:
+        client, _ = cluster.client("c1")
+        assert become_ready(cluster)
+        do(cluster, client.remove_member("n3"))
+        cluster.hosts["n3"].crash(power_loss=False)
+        add_group(cluster, "n1", "n2")
+        do(cluster, client.group("orders").put("x", "1", timeout=20))
+
+        assert cluster.run_until(lambda: {("n1", "n2")} == {each.core.configuration.names for each in cluster.replicas("orders")}, LIMIT)
+
+
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+def test_a_node_is_not_ready_with_a_new_group_that_cannot_start_or_lacks_the_node(engine: str) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine, nodes=2, joining=1)) as cluster:
+        client, _ = cluster.client("c1")
+        do(cluster, client.add_member("n3", peer_address="n3:7000", client_address="n3:7001"))
+        assert become_ready(cluster)
+        do(cluster, client.remove_member("n2"))
+        add_group(cluster, "n1", "n3")
+        do(cluster, client.put("x", "1", timeout=20))
+
+        initial, later = cluster.hosts["n1"].node, cluster.hosts["n3"].node
+        assert cluster.run_until(lambda: "needs a majority of the initial members (n1, n2)" in initial.ready()[1], LIMIT)
+        assert cluster.run_until(lambda: "orders: this node is not in the group" in later.ready()[1], LIMIT)

@@ -38,7 +38,7 @@ class Running:
 
 @asynccontextmanager
 async def running(config: NodeConfig) -> AsyncIterator[Running]:
-    node = Node(config, Environment(on_hosting=lambda: None))
+    node = Node(config, Environment(on_hosting=lambda: None, is_first_start=True))
     life = asyncio.create_task(node.run())
     try:
         await until(lambda: life.done() or (node.groups and node.ready()[0]), "the node is ready")
