@@ -44,6 +44,11 @@ def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with
     backup, contents = BackupReader(read, name), BackupContents()
     if config.engine in UNSAFE:
         raise ConfigError(f"cannot restore a backup with engine = {config.engine!r}; choose another engine. {UNSAFE[config.engine]}")
+    if config.join:
+        raise ConfigError(
+            "cannot restore a backup with join = true, because a restore creates a new cluster; remove the setting and list the same "
+            "`members` on every node, or start this node empty and add it afterwards"
+        )
     with DataDirectory.prepare(config.data) as directory:
         partial = f"{directory.restored_path}.partial"
         try:

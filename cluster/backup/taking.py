@@ -55,8 +55,7 @@ async def take(
     report how many users and roles the backup contains.
     """
     status = await client.status(node or await _choose_source(client))
-    if status.unknown_groups:
-        missing = ", ".join(status.unknown_groups)
+    if missing := ", ".join(await _missing_groups(client, status)):
         raise Unavailable(f"{status.node} does not host some of the cluster's groups (missing: {missing}); choose another node with --node")
     if not status.groups:
         raise Unavailable(f"cannot take a backup, because {status.node} has no groups yet: {status.ready_detail}")
@@ -99,6 +98,19 @@ async def take(
     backup.finish()
     await flush()
     return contents
+
+
+async def _missing_groups(client: Client, source: NodeStatus) -> list[str]:
+    """Returns the groups that only other members host. The source itself knows of such a group only if the group sends it messages."""
+    groups = set(source.unknown_groups)
+
+    async def ask(member: str) -> None:
+        with suppress(QuorateError):
+            hosted = (await client.status(member, timeout=PROBE_TIMEOUT_S)).groups
+            groups.update(name for name, group in hosted.items() if group.last and name not in BUILT_IN_GROUPS)
+
+    await asyncio.gather(*(ask(each.name) for each in source.groups.get(DEFAULT_GROUP, GroupStatus()).members if each.name != source.node))
+    return sorted(groups - source.groups.keys())
 
 
 async def report_done(client: Client, node: str | None) -> None:

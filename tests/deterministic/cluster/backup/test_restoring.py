@@ -200,3 +200,10 @@ async def test_a_restore_is_repeated_after_a_crash_during_the_first_start(tmp_pa
 
     assert {"default": (NOW_MS * 1000, 1)} == first == await first_start(config(tmp_path), NOW_MS + 60_000)
     assert not (tmp_path / "restored.backup").exists()
+
+
+def test_a_node_that_would_wait_to_be_added_is_not_restored(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="join = true"):
+        restore(BytesIO(backup()).read, "b", config(tmp_path).model_copy(update={"join": True}))
+
+    assert [] == held(tmp_path)
