@@ -21,6 +21,8 @@ from quorate.protocols.core.values import NUMBER_MAX
 
 CONNECT_POLL_MS = 20
 """The interval for checking whether the connection to a specific node has been established."""
+ALIGNMENT_POLL_MS = 100
+"""The interval for checking whether a service group has gained a voter, which usually takes about half a second."""
 
 
 class Administration:
@@ -118,10 +120,22 @@ class Administration:
         try:
             await self.reconfigure(RemoveMember(name), deadline_ms)
         except (ChangeRefused, Uncertain):  # The connection to a leader that removes itself can close before the response.
-            with suppress(QuorateError):
-                if self._requests.group.startswith(OWN_GROUP) and all(each.name != name for each in await self.members(deadline_ms)):
-                    return
+            if self._requests.group.startswith(OWN_GROUP) and self._requests.timing.now_ms() < deadline_ms:
+                with suppress(QuorateError):
+                    if all(each.name != name for each in await self.members(deadline_ms)):
+                        return
             raise
+
+    async def remove_voter(self, name: str, default: GroupStatus, deadline_ms: int) -> None:
+        """Removes a present or future voter from a service group, after giving that group time to gain the default group's new voters."""
+        staying, until_ms = {each.name for each in default.members if each.voter} - {name}, self._halfway_ms(deadline_ms)
+        while True:
+            members = await self.members(deadline_ms)
+            if not any(each.name == name and (each.voter or each.promote) for each in members):
+                return None
+            if staying <= {each.name for each in members if each.voter} or self._requests.timing.now_ms() >= until_ms:
+                return await self.remove(name, deadline_ms)
+            await sleep(self._requests.timing, ALIGNMENT_POLL_MS)
 
     async def replace(self, name: str, storage: str, deadline_ms: int) -> Member:
         """Removes a member that has lost its disk, and adds the node again as a learner that is promoted automatically."""

@@ -59,6 +59,7 @@ class MemberAlignment(Service):
                 await asyncio.sleep(COMPARE_S / CHECKS_PER_COMPARISON)
                 if _lacks_new_member(replica, default, before):
                     break
+                before = default.applier.configuration  # A member that this group has had is not new if it is being removed again.
             try:
                 await default.barrier(timeout=BARRIER_S)
             except QuorateError:
@@ -89,12 +90,12 @@ class FormerMemberRemoval(Service):
 
 
 def _lacks_new_member(replica: Replica, default: Replica, before: Configuration) -> bool:
-    """Returns True if the default group has a new member or replacement disk that the replica's group does not have yet.
+    """Returns True if the default group has a new member, voter or replacement disk that the replica's group does not have yet.
 
     A member or disk is new if it is not in the default group's earlier configuration (`before`).
     """
-    known = {(member.name, member.storage) for member in (*before.members, *replica.core.configuration.members)}
-    return any((member.name, member.storage) not in known for member in default.applier.configuration.members)
+    known = {(each.name, each.storage, each.voter or each.promote) for each in (*before.members, *replica.core.configuration.members)}
+    return any((each.name, each.storage, each.voter or each.promote) not in known for each in default.applier.configuration.members)
 
 
 async def _align(replica: Replica, default: Configuration) -> None:

@@ -102,12 +102,11 @@ class MemberOperations(Operations):
         """
         administration, deadline_ms = self._administration, self._deadline_ms(timeout)
         if self.group_name == DEFAULT_GROUP:
-            for group, status in (await administration.status(None, deadline_ms)).groups.items():
+            groups = (await administration.status(None, deadline_ms)).groups
+            for group, status in groups.items():
                 # A third-party group that cannot elect a leader must not block the removal.
                 if group in BUILT_IN_GROUPS or (group.startswith(OWN_GROUP) and status.leader):
-                    service = self.group(group)._administration
-                    if any(each.name == name and (each.voter or each.promote) for each in await service.members(deadline_ms)):
-                        await service.remove(name, deadline_ms)
+                    await self.group(group)._administration.remove_voter(name, groups[DEFAULT_GROUP], deadline_ms)
         await administration.remove(name, deadline_ms)
 
     async def move_member(self, name: str, *, peer_address: str = "", client_address: str = "", timeout: float | None = None) -> None:

@@ -2,10 +2,11 @@
 
 import pytest
 
+from quorate.cluster.backup.taking import take
 from quorate.cluster.config.settings import GroupConfig, TimingConfig
 from quorate.cluster.kv_api.commands import encode, get
 from quorate.cluster.replicated_log import Consistency
-from quorate.errors import ChangeRefused, Uncertain
+from quorate.errors import ChangeRefused, Unavailable, Uncertain
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.disk import SimulatedDisk
@@ -39,7 +40,7 @@ def test_the_only_initial_member_of_a_grown_cluster_forms_no_second_cluster_on_a
 
 
 @pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
-@pytest.mark.parametrize("is_paused", [False, True])
+@pytest.mark.parametrize("is_paused", first_in_gate([False, True]))
 def test_a_member_that_the_quorum_needs_is_not_removed(engine: str, is_paused: bool) -> None:
     with quiet_cluster(1, RunSettings(engine=engine)) as cluster:
         client, _ = cluster.client("c1")
@@ -173,3 +174,41 @@ def test_a_node_is_not_ready_with_a_new_group_that_cannot_start_or_lacks_the_nod
         initial, later = cluster.hosts["n1"].node, cluster.hosts["n3"].node
         assert cluster.run_until(lambda: "needs a majority of the initial members (n1, n2)" in initial.ready()[1], LIMIT)
         assert cluster.run_until(lambda: "orders: this node is not in the group" in later.ready()[1], LIMIT)
+
+
+def test_a_node_that_has_never_heard_of_a_group_gives_no_backup() -> None:
+    async def discard(data: bytes) -> None:
+        pass
+
+    with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
+        client, _ = cluster.client("c1")
+        do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001"))
+        add_group(cluster, "n1")
+        do(cluster, client.group("orders").put("x", "1"))
+        assert become_ready(cluster)
+
+        with pytest.raises(Unavailable, match="missing: orders"):
+            do(cluster, take(client, discard, node="n2", taken_unix_ms=0, timeout=10))
+
+
+def test_a_member_that_is_removed_soon_after_it_joined_does_not_return_to_a_service_group() -> None:
+    with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
+        client, _ = cluster.client("c1")
+        do(cluster, client.group("_topics").start())
+        for group in ("_topics", "_transactions", "default"):
+            do(cluster, client.group(group).add_member("n2", peer_address="n2:7000", client_address="n2:7001"))
+        cluster.run_for(SECOND)
+        do(cluster, client.group("_topics").remove_member("n2"))
+
+        assert not cluster.run_until(lambda: "n2" in cluster.hosts["n1"].node.groups["_topics"].core.configuration.names, 2 * SECOND)
+
+
+def test_the_only_voter_can_be_removed_right_after_its_successor_is_promoted() -> None:
+    with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
+        client, _ = cluster.client("c1")
+        do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001", promote=False))
+        assert become_ready(cluster)
+        do(cluster, client.promote_member("n2"))
+        do(cluster, client.remove_member("n1"))
+
+        assert {("n2",)} == {replica.core.configuration.names for replica in cluster.hosts["n2"].node.replicas}

@@ -391,3 +391,16 @@ def test_only_one_up_holds_a_directory(cluster: LocalCluster) -> None:
     assert other.directory.is_up_lock_held()
     cluster.directory.release_up_lock()
     assert not other.directory.is_up_lock_held()
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_wiped_initial_member_of_a_grown_cluster_waits_to_be_added(tmp_path: Path, is_restored: bool) -> None:
+    with LocalCluster.create(tmp_path / "c", nodes=1, command=scripted()) as cluster:
+        cluster.start()
+        cluster.kill()
+        for name, file in ((cluster.add_node(), "groups.json"), ("n1", "restored.backup" if is_restored else "lock")):
+            cluster.data_path(name).mkdir(parents=True, exist_ok=True)
+            (cluster.data_path(name) / file).touch()
+        cluster.start("n1")
+
+        assert is_restored != tomllib.loads(cluster.directory.config_path("n1").read_text("utf-8"))["join"]
