@@ -4,7 +4,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Mapping
 
 from quorate.cluster.config.address_checks import destination_problems
-from quorate.cluster.config.settings import UNSAFE, checked_name
+from quorate.cluster.config.settings import UNSAFE, NodeConfig, checked_name
 from quorate.cluster.node.engines import ENVELOPED_BYTES_MAX
 from quorate.cluster.node.rpc.batches import BatchService
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
@@ -27,6 +27,8 @@ STORAGE_LENGTH_MAX = 128
 
 class ServingNode(HostingNode):
     """A node that also reports its identity and status to clients."""
+
+    config: NodeConfig
 
     def service_of(self, group: str) -> Service:
         """Returns the service that provides the group's state machine, or a base `Service` if no service provides it."""
