@@ -44,6 +44,13 @@ FINISHED = {
 }
 
 
+class _Uncommitted(int):
+    """The revision of a buffered write. It equals 0, but `compare_and_swap` distinguishes it from the 0 that denotes a missing key."""
+
+
+UNCOMMITTED = _Uncommitted()
+
+
 class GroupKeys(ResourceManager):
     """The resource manager for one key-value group of the cluster."""
 
@@ -169,7 +176,7 @@ class KeysWork(Work):
         """
         if key in self.writes:
             value, lease = self.writes[key]
-            return None if value is None else KeyValue(key, value, 0, 0, 0, lease)
+            return None if value is None else KeyValue(key, value, 0, UNCOMMITTED, 0, lease)
         for seen in self.ranges:
             if seen.has(key):
                 return seen.items.get(key)
@@ -194,7 +201,7 @@ class KeysWork(Work):
             if _is_within(key, low, high):
                 items.pop(key, None)
                 if value is not None:
-                    items[key] = KeyValue(key, value, 0, 0, 0, lease)
+                    items[key] = KeyValue(key, value, 0, UNCOMMITTED, 0, lease)
         ordered = sorted(items.values(), reverse=descending)
         wanted = ordered[:limit] if limit else ordered
         return RangeResult(seen.revision, len(ordered), len(wanted) < len(ordered), tuple(wanted))
@@ -372,7 +379,8 @@ class Keys:
 
         Args:
             key: The key, which must not be empty.
-            expected: The expected value, the expected mod revision as an int, or None if the key is expected not to exist.
+            expected: The expected value, the expected mod revision as an int, or None or 0 if the key is expected not to exist. For a
+                key that this transaction has written, pass the value or the unconverted `mod_revision` that `get` returned.
             value: The new value, or None to delete the key.
 
         Returns:
@@ -387,7 +395,8 @@ class Keys:
                     "expected should be a value, a revision or None; a bool counts as revision 1 or 0",
                     expected,
                 )
-                is_expected = expected == (0 if item is None else item.mod_revision)
+                revision = 0 if item is None else item.mod_revision
+                is_expected = expected == revision and isinstance(expected, _Uncommitted) == isinstance(revision, _Uncommitted)
             else:
                 is_expected = (None if item is None else item.value) == (None if expected is None else to_bytes(expected))
             if not is_expected:

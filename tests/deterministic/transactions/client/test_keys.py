@@ -247,3 +247,14 @@ def test_writes_that_exceed_the_size_of_a_command_roll_the_transaction_back(prog
                     await program.orders.put(f"large/{number}", bytes(1_000_000))
 
     program.run(work)
+
+
+def test_a_key_that_the_block_has_written_does_not_count_as_missing(program: Program) -> None:
+    async def work(program: Program) -> list[bool]:
+        async with program.tx.begin():
+            swaps = [await program.orders.compare_and_swap("seat", expected=0, value=name) for name in ("first", "second")]
+            item = await program.orders.get("seat")
+            assert item is not None and ("first", 0) == (item.text, item.mod_revision)
+            return [*swaps, await program.orders.compare_and_swap("seat", expected=item.mod_revision, value="third")]
+
+    assert [True, False, True] == program.run(work)
