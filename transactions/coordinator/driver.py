@@ -258,6 +258,16 @@ class Driver:
         """Returns True if the process that began the transaction has had enough time to connect to this leader."""
         return now_ms - self._began_ms >= HEARTBEAT_TIMEOUT_MS and abs(unix_ms - transaction.began_ms) >= HEARTBEAT_TIMEOUT_MS
 
+    def _awaits_reconnect(self, transaction: TransactionRecord, branch: Branch, now_ms: int) -> bool:
+        """Returns True if a saga step might still be running in a joined process that has not had enough time to reconnect.
+
+        No other process may compensate the step yet. Unlike the caller, a joined process does not compensate a step again when it ends.
+        """
+        if transaction.state == State.COMMITTED or branch.mode != Mode.ACTION or branch.resource or branch.worker == transaction.worker:
+            return False
+        worker = self.workers.get(branch.worker)
+        return now_ms - self._began_ms < HEARTBEAT_TIMEOUT_MS if worker is None else worker.lost_ms is not None
+
     def _carry_out(
         self, transaction: TransactionRecord, now_ms: int, due: DriverWork, candidates: dict[str, Candidates], *, spared: str
     ) -> None:
@@ -267,7 +277,7 @@ class Driver:
         that is still finishing its own branches. Those branches are skipped.
         """
         for branch in transaction.due_branches:
-            if spared and branch.worker == spared:
+            if (spared and branch.worker == spared) or self._awaits_reconnect(transaction, branch, now_ms):
                 continue
             needed = capability(branch)
             if (capable := candidates.get(needed)) is None:

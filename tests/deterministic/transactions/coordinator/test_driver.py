@@ -185,3 +185,22 @@ def test_a_worker_that_connects_ends_the_backoff_only_of_the_branches_that_it_ca
     world.connect("able", 2, "database:a")
 
     assert [3, 0] == [len(world.orders(2)) for _ in range(2)]
+
+
+@pytest.mark.parametrize("is_new_leader", [False, True])
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_a_compensation_waits_for_the_joined_process_that_might_still_run_the_step(is_new_leader: bool, reconnects: bool) -> None:
+    world = World(branch("book.1", "joined", mode=Mode.ACTION, action="book"), workers=("joined", "other"))
+    capabilities = world.driver.workers["joined"].capabilities
+    at_ms = HEARTBEAT_TIMEOUT_MS - 1
+    if is_new_leader:
+        del world.driver.workers["joined"]
+    else:
+        world.driver.workers["joined"].lost_ms = at_ms
+    world.driver.on_heartbeat("other", at_ms)
+    world.write(at_ms, Command.DECIDE, GID, False, [], [], "")
+
+    assert [] == world.orders(at_ms)
+    if reconnects:
+        world.connect("joined", at_ms, *capabilities)
+    assert [("joined" if reconnects else "other", "book.1", False)] == world.orders(at_ms + RECONNECT_TIMEOUT_MS)
