@@ -129,10 +129,10 @@ class Feed:
         """Updates the delivery state after a message has been acknowledged, has failed, or has become a dead letter."""
         if (holder := self.holders.pop(sequence, None)) is not None:
             holder.has.pop(sequence, None)
-        if (failed := self.group.failed.get(sequence)) is not None:
-            heappush(self._later, (failed.due_ms, sequence))  # Later messages with the same key remain blocked.
-        else:
+        if (failed := self.group.failed.get(sequence)) is None:
             self._free_key(sequence)
+        elif sequence in self._key_of or self._take_key(sequence, failed.message.key):  # An earlier feed might have delivered it.
+            heappush(self._later, (failed.due_ms, sequence))  # Later messages with the same key remain blocked.
 
     def requeue(self, consumer: Consumer) -> None:
         """Requeues a consumer's unacknowledged messages for other consumers."""

@@ -273,3 +273,21 @@ def test_each_scan_examines_a_bounded_number_of_held_messages_and_continues_the_
 
     assert [2, 4, 5] == counts
     assert [gid(number) for number in range(5)] == asked
+
+
+def test_a_failure_of_a_message_from_an_earlier_leader_blocks_its_key() -> None:
+    world = World(0)
+    world.log.write(Operation.SEND, [row("other"), row("first", key="k"), row("second", key="k")])
+    world.lead()
+    program = world.programs[0]
+    program.subscribe(window=1)
+    world.scan()
+
+    world.log.write(Operation.FAIL, TOPIC, GROUP, 0, [(2, 0, 1_000, "no")])
+    for _ in range(4):
+        if program.has:
+            program.answer(done=True)
+        world.scan()
+        world.log.now_ms += 1_000
+
+    assert {"k": ["first", "second"]} == world.order
