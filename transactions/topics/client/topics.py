@@ -7,7 +7,7 @@ import asyncio
 import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from itertools import count
 from typing import Any, cast
 
@@ -159,7 +159,7 @@ class ConsumerLoop:
         self.group = group
         self.number = number
         self.generation = 0
-        self._lease = lease
+        self.lease = lease
         self.span = tracing.NO_SPAN
         """The span of the message that the loop's body is handling."""
         self.unsettled: dict[int, tuple[TopicMessage, asyncio.TimerHandle]] = {}
@@ -167,11 +167,11 @@ class ConsumerLoop:
 
     def start_lease(self, message: TopicMessage) -> TopicMessage:
         def expire() -> None:
-            self.topics.spawn(message.nack(reason=f"not acknowledged within {self._lease:g} s"))
+            self.topics.spawn(message.nack(reason=f"not acknowledged within {self.lease:g} s"))
 
         if (earlier := self.unsettled.get(message.sequence)) is not None:  # The leader presumed this process dead in the meantime.
             self.forget(earlier[0])
-        self.unsettled[message.sequence] = message, asyncio.get_running_loop().call_later(self._lease, expire)
+        self.unsettled[message.sequence] = message, asyncio.get_running_loop().call_later(self.lease, expire)
         return message
 
     def forget(self, message: TopicMessage) -> None:
@@ -453,7 +453,25 @@ class Topics:
             end="topics_leave",
             timeout=CALL_TIMEOUT_S,
         )
-        async with subscription as deliveries:
+        loop, subscribed = asyncio.get_running_loop(), AsyncExitStack()
+        is_stalled = False
+
+        async def unsubscribe() -> None:
+            # Unsettled messages are redelivered when the subscription ends, so their results must be written first. Otherwise other
+            # consumers would handle them concurrently.
+            await consumer.leave()
+            if self._ack_writer is not None:
+                await asyncio.wait([self._ack_writer], timeout=LEAVE_TIMEOUT_S)
+            await subscribed.aclose()
+
+        def on_stalled() -> None:
+            """Gives up the prefetched messages, which have no lease yet, if the loop's body does not return."""
+            nonlocal is_stalled
+            is_stalled = True
+            self.spawn(unsubscribe())
+
+        async with subscribed:
+            deliveries = await subscribed.enter_async_context(subscription)
             try:
                 async for [packed] in deliveries:
                     assert isinstance(packed, bytes), packed
@@ -466,14 +484,16 @@ class Topics:
                             message = TopicMessage(consumer, row, failure_count)
                         except UndecodableBody as error:
                             await consumer.dead_letter(row[0], failure_count, f"the body cannot be decoded: {error}")
-                        else:
+                            continue
+                        timer = loop.call_later(consumer.lease + RETRY_DELAY_S, on_stalled)  # The message's own lease expires first.
+                        try:
                             yield consumer.start_lease(message)
+                        finally:
+                            timer.cancel()
+                        if is_stalled:
+                            return
             except (GeneratorExit, asyncio.CancelledError):
-                # Unsettled messages are redelivered when the subscription ends, so their results must be written first. Otherwise other
-                # consumers would handle them concurrently.
-                await consumer.leave()
-                if self._ack_writer is not None:
-                    await asyncio.wait([self._ack_writer], timeout=LEAVE_TIMEOUT_S)
+                await unsubscribe()
                 raise
 
     async def _keep_alive(self) -> None:
