@@ -19,6 +19,7 @@ from quorate.backoff import Backoff
 from quorate.errors import QuorateError
 from quorate.logs import application_logger
 from quorate.tasks import wait_until_set
+from quorate.transactions.client.context import error_text
 from quorate.transactions.outbox.evidence import Batch, Cause, FailureClassifier, is_network_error
 from quorate.transactions.outbox.publisher import Destination, is_outage
 from quorate.transactions.outbox.store import ClaimedMessage, ClaimOrder, OutboxStore, ReturnedMessage
@@ -269,7 +270,7 @@ class Relay:
     def _returned_after(self, claimed: ClaimedMessage, error: BaseException, *, is_blamed: bool) -> ReturnedMessage:
         return ReturnedMessage(
             claimed,
-            f"{type(error).__name__}: {error}",
+            f"{type(error).__name__}: {error_text(error)}",
             self._settings.backoff_s(claimed.attempts, self._rng),
             is_tried=is_blamed or self._settings.counts(claimed.attempts),
             is_dead=is_blamed and claimed.attempts >= self._settings.attempts,
@@ -343,7 +344,7 @@ class Relay:
         return True
 
     def _warn(self, what: str, error: BaseException, **details: str) -> None:
-        application_logger().warning(what, database=self._name, reason=f"{type(error).__name__}: {error}", **details)
+        application_logger().warning(what, database=self._name, reason=f"{type(error).__name__}: {error_text(error)}", **details)
 
 
 def _chains(claimed: Collection[ClaimedMessage]) -> Collection[list[ClaimedMessage]]:

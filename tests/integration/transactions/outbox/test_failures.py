@@ -124,3 +124,18 @@ async def test_stored_messages_that_cannot_be_decoded_are_set_aside(shop: Connec
         await until_empty(shop)
 
     assert ([3], 2) == (receiver.received, len(await dead_letters(shop)))
+
+
+async def test_an_error_without_a_printable_message_does_not_stop_the_relay(shop: Connections) -> None:
+    class Unprintable(Exception):
+        def __str__(self) -> str:
+            raise AttributeError("response")
+
+    async def fail_once(body: object) -> None:
+        if receiver.attempts[body] == 1:
+            raise Unprintable
+
+    receiver = Receiver(fail_once)
+    async with relaying(shop, receiver) as outbox:
+        await send(outbox, shop, 1)
+        await receiver.until_received(1)
