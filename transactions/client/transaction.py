@@ -106,6 +106,8 @@ class Transaction(TransactionContext):
         """
         self._is_announced = False
         """True if the transaction has been propagated to other services, so that they might have joined it."""
+        self._before_last_call: tuple[str, ...] = ()
+        """The ids of the branches that this process had registered when it last called another service."""
         self._results: dict[str, Branch] = {}
         """The branches that this process has tried to finish, with their resulting state and note.
 
@@ -311,7 +313,7 @@ class Transaction(TransactionContext):
 
         :meta private:
         """
-        self._is_announced = True
+        self._is_announced, self._before_last_call = True, tuple(self.branches)
         async with self._registering:  # The first log entry may be in flight.
             if not self._is_in_log:
                 await self.write_branches([])
@@ -526,12 +528,12 @@ class Transaction(TransactionContext):
         """Compensates the steps in turn, but leaves those that precede another service's saga step to the coordinator."""
         waiting: set[str] = set()
         if self._is_announced and steps[0].mode == Mode.ACTION:
-            try:
+            # The later steps must not wait for the log, because another process might have compensated one while it was still running.
+            waiting = set(self._before_last_call)
+            with suppress(QuorateError):
                 record = await self.log.show(self.gid)
-            except QuorateError:
-                return
-            logged = [each.id for each in record.open_branches if each.undo_group == steps[0].undo_group] if record else []
-            waiting = set(dropwhile(lambda id: id in self.branches, reversed(logged)))
+                logged = [each.id for each in record.open_branches if each.undo_group == steps[0].undo_group] if record else []
+                waiting = set(dropwhile(lambda id: id in self.branches, reversed(logged)))
         for step in steps:
             if step.id in waiting or not await self._finish_branch(step, commit=False):
                 return  # A later retry resumes from this step.

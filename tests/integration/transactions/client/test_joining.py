@@ -8,6 +8,7 @@ from secrets import token_hex
 import pytest
 
 from quorate.cluster.embedded import embedded
+from quorate.errors import Unavailable
 from quorate.transactions import Coordinator, Outcome, Refused
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.joining import invite, record_vote
@@ -119,3 +120,25 @@ async def test_the_next_operation_does_not_overtake_the_messages_and_keys_of_a_j
 
             assert await client.get("order/7") is not None
             assert "packed" == (await anext(messages)).body
+
+
+@pytest.mark.full
+async def test_the_steps_after_the_last_request_are_compensated_during_an_outage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def unavailable(*arguments: object, **options: object) -> None:
+        raise Unavailable("no leader")
+
+    compensated: list[str] = []
+    async with embedded(tmp_path) as client:
+        (shop, order), (airline, book) = (service_with_step(client, name, compensated) for name in ("shop", "airline"))
+        async with shop, airline:
+            with suppress(LookupError):
+                async with shop.begin() as tx:
+                    await order("first")
+                    async with request(tx, airline):
+                        await book("second")
+                    await order("third")
+                    for method in "decide", "look_up":
+                        monkeypatch.setattr(tx.log, method, unavailable)
+                    raise LookupError
+
+            assert (Outcome.ROLLING_BACK, ["third"]) == (tx.outcome, compensated)
