@@ -76,7 +76,7 @@ def _wake_some(queue: "deque[asyncio.Future[None]]", loop: asyncio.AbstractEvent
 
 
 class Waiters(Generic[T]):
-    """A bounded list of futures that are all resolved by the same event."""
+    """A bounded list of futures that wait for the same event, in order of arrival."""
 
     def __init__(self, what: str) -> None:
         self._what = what
@@ -94,8 +94,9 @@ class Waiters(Generic[T]):
         self._waiting.append((future, deadline_ms))
         return future
 
-    def resolve(self, value: T) -> None:
-        waiting, self._waiting = self._waiting, []
+    def resolve(self, value: T, count: int = WAITERS_MAX) -> None:
+        waiting = self._waiting[:count]
+        del self._waiting[:count]
         for future, _ in waiting:
             if not future.done():
                 future.set_result(value)

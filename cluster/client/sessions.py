@@ -8,14 +8,15 @@ cancellation. The low-water mark is the sequence number up to which all writes a
 
 A write with an unknown outcome can still take effect, but only until the nodes apply a later write whose low-water mark has reached the
 uncertain write's sequence number. After that, the nodes reject the uncertain write as stale. The low-water mark cannot advance past a write
-that is still in flight. As long as an earlier write is in flight, an uncertain write can therefore take effect even after a later write was
-acknowledged.
+that is still in flight. New writes therefore wait until the mark has reached the uncertain write. Otherwise, the deletion of an abandoned
+lock key could overtake its creation, and the key would block the lock for as long as its process lives.
 
 A snapshot of a virtual machine copies the session, and nothing notifies the copies. If they used the same sequence number, the nodes would
 answer one copy's write with the other's result. Each batch therefore starts after a random gap. The nodes reject the copy that falls behind
 as stale, and it opens a session of its own.
 """
 
+import asyncio
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
@@ -63,13 +64,21 @@ class Session:
         self._gaps: dict[int, int] = {}
         """The lengths of the gaps above the low-water mark, by the sequence number that precedes each gap."""
         self._skipped_count = 0
+        self.abandoned_sequence = 0
+        self.on_room: Callable[[], None] | None = None
+        """While writes are waiting for room, this is called whenever the low-water mark advances."""
 
     def __repr__(self) -> str:
         return f"<Session {self.id} sequence={self.sequence} low_water={self.low_water}>"
 
     @property
     def is_full(self) -> bool:
-        return self.sequence - self.low_water - self._skipped_count >= WINDOW
+        return self.on_room is not None or not self.room_count
+
+    @property
+    def room_count(self) -> int:
+        """The number of writes that can begin now."""
+        return 0 if self.low_water < self.abandoned_sequence else WINDOW - (self.sequence - self.low_water - self._skipped_count)
 
     @property
     def in_flight(self) -> int:
@@ -92,11 +101,13 @@ class Session:
     def envelope(self, sequence: int, command: bytes) -> bytes:
         return in_session(self.id, sequence, self.low_water, command)
 
-    def end(self, sequence: int) -> None:
+    def end(self, sequence: int, *, may_apply_later: bool = False) -> None:
         """Marks a write as complete, and advances the low-water mark over all consecutive completed writes."""
         completed = self._completed
         if sequence != self.low_water + 1:
             completed.add(sequence)
+            if may_apply_later:
+                self.abandoned_sequence = max(self.abandoned_sequence, sequence)
             return
         while True:
             if sequence in self._gaps:
@@ -108,6 +119,8 @@ class Session:
             sequence += 1
             completed.remove(sequence)
         self.low_water = sequence
+        if self.on_room is not None:
+            self.on_room()
 
 
 class NoSession:
@@ -128,7 +141,7 @@ class NoSession:
     def envelope(self, sequence: int, command: bytes) -> bytes:
         return plain(command)
 
-    def end(self, sequence: int) -> None:
+    def end(self, sequence: int, *, may_apply_later: bool = False) -> None:
         pass
 
 
@@ -156,6 +169,48 @@ class SessionKeeper:
         self._waiters: Waiters[None] = Waiters("a session")
         self._opening = False
         requests.network.on_sweep.append(lambda now_ms: self._waiters.sweep(now_ms, self._timeout_error))
+        self._queued: Waiters[None] = Waiters("earlier writes")
+        self._admission: asyncio.Handle | None = None
+        requests.network.on_sweep.append(self._sweep_queued)
+
+    async def wait_for_room(self, deadline_ms: int) -> Session | NoSession:
+        """Returns the current session once a write can begin in it."""
+        session, has_queued = await self.wait(deadline_ms), False
+        while isinstance(session, Session) and (not session.room_count if has_queued else session.is_full):
+            if self._network.is_closed:
+                raise self._network.closed()
+            session.on_room = self._admit_soon
+            self._network.begin_sweeping()
+            await self._queued.add(deadline_ms)
+            if self._requests.timing.now_ms() >= deadline_ms:  # A busy process sweeps late.
+                raise self._unsent_error()
+            session, has_queued = await self.wait(deadline_ms), True
+        return session
+
+    def _admit_soon(self) -> None:
+        if self._admission is None and (loop := self._network.loop) is not None and not loop.is_closed():
+            self._admission = loop.call_soon(self._admit)
+
+    def _admit(self) -> None:
+        """Wakes only the writes that fit, because thousands of futile wake-ups would leave no time for responses and lease renewals."""
+        self._admission, session = None, self.current
+        if self._network.is_closed or not isinstance(session, Session):
+            self._queued.resolve(None)
+        else:
+            self._queued.resolve(None, session.room_count)
+            session.on_room = self._admit_soon if self._queued else None
+
+    def _sweep_queued(self, now_ms: int) -> bool:
+        if self._queued:
+            self._admit_soon()  # An admitted write may have been cancelled before it began.
+        return self._queued.sweep(now_ms, self._unsent_error)
+
+    def _unsent_error(self) -> QuorateError:
+        if self._requests.leader.connection is None:
+            return self._requests.leader.no_leader_error()
+        if isinstance(self.current, Session) and self.current.low_water < self.current.abandoned_sequence:
+            return self._requests.timeout_error()
+        return Overloaded("timed out before the write could be sent: earlier writes from this client are still unfinished; retry later")
 
     async def wait(self, deadline_ms: int) -> Session | NoSession:
         """Returns the current session, opening one if necessary."""
@@ -184,6 +239,7 @@ class SessionKeeper:
             with suppress(QuorateError):
                 await self._propose(close(session.id), deadline_ms)
         self._waiters.fail(self._network.closed)
+        self._queued.fail(self._network.closed)
 
     async def _open(self, deadline_ms: int) -> None:
         deadline_ms = max(deadline_ms, self._requests.timing.now_ms() + OPEN_MS_MAX)

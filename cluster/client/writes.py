@@ -17,10 +17,6 @@ from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.errors import BadRequest, Overloaded, QuorateError, SessionExpired, Unavailable, Uncertain
 from quorate.protocols.shared.sessions import Status
 
-WINDOW_POLL_MS = 5
-"""The interval for checking whether a session that has reached its limit of outstanding writes can accept writes again. The limit is
-reached only when one write is stuck and thousands of later writes have completed.
-"""
 LOCKED_BACKOFF_MS = Backoff(2, 50)
 """The upper bounds of the delays between retries of a write to a locked key. Each delay is random, so that clients that write the same key
 do not retry at the same time.
@@ -68,7 +64,7 @@ class Writes:
             write.session, write.sequence = session, sequence
             return await write.resume(error, connection)
         except BaseException:
-            session.end(sequence)  # The caller was cancelled, so the write will not be retried.
+            session.end(sequence, may_apply_later=True)  # The caller was cancelled, so the write will not be retried.
             raise
         if type(reply) is bytes and reply and not reply[0]:
             session.end(sequence)
@@ -91,16 +87,7 @@ class Writes:
         return result
 
     async def session(self, deadline_ms: int) -> Session | NoSession:
-        session = await self._sessions.wait(deadline_ms)
-        while session.is_full:
-            if self._now_ms() >= deadline_ms:
-                raise Overloaded(
-                    "timed out before the write could be sent: an earlier write from this client is still unfinished, and too many "
-                    "writes have been sent since then; retry later"
-                )
-            await sleep(self._requests.timing, WINDOW_POLL_MS)
-            session = await self._sessions.wait(deadline_ms)
-        return session
+        return await self._sessions.wait_for_room(deadline_ms)
 
     def expired(self, session: Session | NoSession) -> None:
         self._sessions.expired(session)
@@ -168,10 +155,14 @@ class _Write:
                 reply = await self.requests.send(connection, "propose", (self.requests.group, envelope), self.deadline_ms)
                 if type(reply) is bytes and reply and not reply[0]:
                     self.session.result_bytes += len(reply)
+                    self.is_uncertain = False
                     return reply[1:]
                 raise self.refusal(reply)
             except QuorateError as error:
                 await self._recover(error, connection)
+            except BaseException:
+                self.is_uncertain |= connection is not None
+                raise
 
     async def _recover(self, error: QuorateError, connection: Connection | None) -> None:
         """Prepares for another attempt, or raises the error that the caller should see."""
@@ -208,5 +199,5 @@ class _Write:
 
     def _end(self) -> None:
         if self.session is not None:
-            self.session.end(self.sequence)
+            self.session.end(self.sequence, may_apply_later=self.is_uncertain)
             self.session = None

@@ -308,3 +308,37 @@ async def test_a_write_cancelled_without_a_leader_was_never_sent(cluster: FakeCl
     await client.put("x", "2")
 
     assert 2 == len(cluster.writes)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_deletion_is_not_undone_by_an_abandoned_write_that_followed_a_slow_one(cluster: FakeCluster, is_cancelled: bool) -> None:
+    client = await cluster.connected()
+    await client.put("x", "0")
+    n1 = cluster["n1"]
+    n1.holds.add("propose")
+    slow, abandoned = start(client.put("x", "1")), start(client.put("lock", "mine", timeout=0.1))
+    await until(lambda: n1.held_count == 2)
+    if is_cancelled:
+        abandoned.cancel()
+    await cluster.finish(asyncio.gather(abandoned, return_exceptions=True))
+    n1.holds.clear()
+    deletion = start(client.delete("lock"))
+    [error] = await cluster.finish(asyncio.gather(client.put("x", "2", timeout=0.1), return_exceptions=True))
+    n1.release()
+    await asyncio.gather(slow, deletion)
+
+    assert await client.get("lock") is None
+    assert isinstance(error, Unavailable)
+
+
+async def test_writes_beyond_the_session_window_wait_in_order_without_timers(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.cluster.client.sessions.WINDOW", 4)
+    client = await cluster.connected()
+    await client.put("x", "0")
+    cluster["n1"].holds.add("propose")
+    puts = [start(client.put("x", "v")) for _ in range(100)]
+
+    assert isinstance(await cluster.finish(failure(start(client.put("x", "v", timeout=0.1)))), Overloaded)
+    assert cluster.timing.timer_count < 10
+    cluster["n1"].release()
+    assert list(range(2, 102)) == [put.revision for put in await asyncio.gather(*puts)]
