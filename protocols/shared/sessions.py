@@ -43,6 +43,11 @@ SESSIONS_MAX = 10_000
 needs only one session.
 """
 
+CROWDED_COUNT, CROWDED_TTL_MS = SESSIONS_MAX * 9 // 10, 5_000
+"""Above this number of sessions, or half of it for one user, idle ones expire after this time, which is a client's default timeout.
+Processes that exit without closing their sessions would otherwise keep all new clients from writing.
+"""
+
 RESULTS_MAX = 4_096
 """The maximum number of results kept per session.
 
@@ -77,9 +82,7 @@ TTL_MS_MAX = 24 * 3_600_000
 """The maximum TTL of a session, which is one day. A client that has been inactive for longer must open a new session."""
 
 SCAN_INTERVAL_MS = 1_000
-"""The interval at which the leader checks all sessions for expiry. A session may therefore outlive its TTL slightly, but it never expires
-early.
-"""
+"""The interval at which the leader checks all sessions for expiry. A session may therefore outlive its TTL slightly."""
 
 RETRY_MS = 5_000
 """How long the leader waits for a session to end after proposing its expiry. After this time, the proposal is presumed lost or outdated,
@@ -290,7 +293,7 @@ class Sessions:
         return getattr(self.inner, "start_query", self.inner.query)(query)
 
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
-        yield from self._idleness.overdue(self._sessions, now_ms, term)
+        yield from self._idleness.overdue(self._sessions, self.prefix_counts, now_ms, term)
         for command in self.inner.due(now_ms, term):
             yield plain(command)
 
@@ -445,7 +448,7 @@ class _IdleTracker:
         self._since: dict[int, tuple[int, int]] = {}
         """Maps each session to a pair: the index of the session's last log entry, and the time at which a scan first saw that index."""
 
-    def overdue(self, sessions: dict[int, Session], now_ms: int, term: int) -> list[bytes]:
+    def overdue(self, sessions: dict[int, Session], prefix_counts: Counter[bytes], now_ms: int, term: int) -> list[bytes]:
         if term != self._term:
             self._term, self._scanned_ms, self._since = term, now_ms - SCAN_INTERVAL_MS, {}
         if now_ms - self._scanned_ms < SCAN_INTERVAL_MS:
@@ -454,10 +457,12 @@ class _IdleTracker:
         found: list[bytes] = []
         for session in sessions.values():
             last_index, since_ms = before.get(session.id, (-1, now_ms))
+            is_crowded = len(sessions) > CROWDED_COUNT or prefix_counts[session.nonce[:PREFIX_BYTES]] > CROWDED_COUNT // 2
+            ttl_ms = min(session.ttl_ms, CROWDED_TTL_MS) if is_crowded else session.ttl_ms
             if last_index != session.last_index:
                 since_ms = now_ms
-            elif now_ms - since_ms >= session.ttl_ms and len(found) < EXPIRIES_PER_CALL:
-                since_ms = now_ms - session.ttl_ms + RETRY_MS
+            elif now_ms - since_ms >= ttl_ms and len(found) < EXPIRIES_PER_CALL:
+                since_ms = now_ms - ttl_ms + RETRY_MS
                 found.append(expire(session.id, session.last_index))
             self._since[session.id] = (session.last_index, since_ms)
         if len(found) < EXPIRIES_PER_CALL:

@@ -467,3 +467,13 @@ def test_a_result_that_would_displace_too_many_sessions_is_not_kept(evicting: Ca
         world.command(id, 1, b"L" * (20_000 if id == ids[-1] else 5_000))
 
     assert [ids[0], ids[-1]] == [id for id in ids if world.command(id, 1)[0] == Status.EVICTED]
+
+
+@pytest.mark.parametrize(("count", "nonce_step"), [(SESSIONS_MAX, 1 << 64), (SESSIONS_MAX // 2, 1)], ids=["all users", "one user"])
+def test_abandoned_sessions_make_room_near_the_limit(world: World, count: int, nonce_step: int) -> None:
+    active, *_ = [world.open(number * nonce_step, TTL_MS_MAX) for number in range(count)]
+    for sequence, now_ms in enumerate(range(0, 12_000, 1_000), 1):
+        assert Status.DONE == world.command(active, sequence)[0]
+        world.expired(now_ms)
+
+    assert 0.8 * count < len(world.machine) <= 0.9 * count
