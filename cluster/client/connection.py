@@ -35,6 +35,12 @@ PING_MS_MAX = 750
 """How long the client waits for the response to a ping before it closes the connection. This timeout and SILENCE_MS_MAX add up to about one
 second, which is well within an operation's timeout.
 """
+BACKLOG_COUNT = 128
+"""The number of requests in flight from which a lease renewal uses a spare connection. A node stops reading at twice this number."""
+FUTILE_SWEEPS_MAX = 20
+"""For how many sweeps, a second or more, the node may answer only abandoned requests while others wait. The client then reconnects, which
+makes the node drop the backlog. Each new request would otherwise time out behind that backlog, and become part of it.
+"""
 IGNORED_ID = 0
 """The ID that is given to requests whose response is ignored. Pings use this ID, because the client needs only to receive some data to know
 that the node is alive. Other request IDs start at 1.
@@ -62,7 +68,8 @@ class Connection(Stream):
     when the connection closes.
     """
 
-    __slots__ = ("_pinged_ms", "_quiet_since_ms", "_silence_ms_max")  # Python accesses attributes more slowly if a dictionary holds 30.
+    # Python accesses attributes more slowly if a dictionary holds 30.
+    __slots__ = ("_futile_sweep_count", "_has_late_response", "_pinged_ms", "_quiet_since_ms", "_silence_ms_max")
 
     def __init__(
         self, *, on_notification: Callable[["Connection", str, list[object]], None], on_closed: Callable[["Connection", str], None]
@@ -88,6 +95,7 @@ class Connection(Stream):
         self.keep_open_until_ms = 0
         """The time until which the connection is kept open even if the node is silent."""
         self._pinged_ms = 0
+        self._futile_sweep_count, self._has_late_response = 0, False
         self.closing_error: QuorateError | None = None
         """The error that the node sent as its reason for closing the connection."""
         self.is_full = False
@@ -211,7 +219,11 @@ class Connection(Stream):
                     self._silence_ms_max = BUSY_SILENCE_MS_MAX
                 elif request_id in self._sent_batches:
                     self._on_batch_response(request_id, error, result)
-                return  # Otherwise this is a ping response, or the caller is no longer waiting.
+                    self._futile_sweep_count = 0
+                elif request_id != IGNORED_ID:
+                    self._has_late_response = True
+                return
+            self._futile_sweep_count = 0
             if error is None:
                 entry[0].set_result(result)
             else:
@@ -265,7 +277,11 @@ class Connection(Stream):
                 future.set_exception(NotSent("the request timed out before the node could accept it"))
         if self.is_full:
             self._admit_waiters()
-        if self._has_received or not self.is_reply_due:
+        self._futile_sweep_count = self._futile_sweep_count + self._has_late_response if self.in_flight else 0
+        self._has_late_response = False
+        if self._futile_sweep_count >= FUTILE_SWEEPS_MAX and now_ms >= self.keep_open_until_ms:
+            self.abort("the node is busy with requests that have timed out or were cancelled")
+        elif self._has_received or not self.is_reply_due:
             self._has_received = False
             self._quiet_since_ms, self._pinged_ms = now_ms, 0
         elif not self._pinged_ms:

@@ -174,7 +174,7 @@ async def renew(requests: Requests, id: int, deadline_ms: int, *ownership: int) 
     Raises LeaseNotFound if the lease has expired or was revoked.
     """
     try:
-        left_ms = await requests.to_leader("keep_alive", (requests.group, id, *ownership), deadline_ms)
+        left_ms = await requests.to_leader("keep_alive", (requests.group, id, *ownership), deadline_ms, is_urgent=True)
     except BadRequest:
         if not ownership:
             raise

@@ -10,7 +10,7 @@ from itertools import count
 from random import Random
 
 from quorate import isolation
-from quorate.clock import Cancellable, Timing
+from quorate.clock import Cancellable, Timing, sleep
 from quorate.cluster.client.connection import Connection, ConnectionLost
 from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.security.tls.connecting import CLOSED_AFTER_HANDSHAKE
@@ -72,6 +72,9 @@ class Endpoint:
     """A human-readable explanation of why the node is not connected or not responding."""
     refusal: QuorateError | None = None
     """The error with which the node last rejected this client."""
+    spare: "Endpoint | None" = None
+    """Holds a second connection to the node, on which lease renewals pass a backlog. It is closed with the first one."""
+    is_spare: bool = False
 
     @property
     def address(self) -> str:
@@ -156,6 +159,20 @@ class Network:
 
     def open_connections(self) -> list[Connection]:
         return [endpoint.connection for endpoint in self.endpoints if endpoint.connection is not None]
+
+    def _all_connections(self) -> list[Connection]:
+        return [each.connection for first in self.endpoints for each in (first, first.spare) if each and each.connection is not None]
+
+    async def spare_for(self, connection: Connection, deadline_ms: int) -> Connection | None:
+        """Returns a second connection to the same address, or None if it cannot be opened in time."""
+        for first in self.endpoints:
+            if first.connection is connection:
+                spare = first.spare = first.spare or Endpoint(first.host, first.port, given=False, name=first.name, is_spare=True)
+                self.open(spare)
+                while spare.connecting and connection.is_open and self.timing.now_ms() < deadline_ms:
+                    await sleep(self.timing, SWEEP_MS)
+                return spare.connection if connection.is_open else None
+        return None
 
     def any_connection(self) -> Connection | None:
         """Returns a connection to a responsive node, in round-robin order. A node that was passed to `avoid` is chosen only if no other
@@ -358,7 +375,7 @@ class Network:
         endpoint.connection = connection
         endpoint.problem = "accepts connections but has not responded yet"
         endpoint.failures = endpoint.retry_at_ms = 0
-        for call in self.on_open:
+        for call in () if endpoint.is_spare else self.on_open:
             call(endpoint)
 
     def _on_unreachable(self, endpoint: Endpoint, problem: str, refusal: QuorateError | None = None) -> None:
@@ -372,7 +389,9 @@ class Network:
             if isinstance(connection.closing_error, Forbidden):
                 self._on_unreachable(endpoint, reason, connection.closing_error)
             endpoint.connection, endpoint.is_responsive = None, False
-            for call in self.on_lost:
+            if endpoint.spare is not None and endpoint.spare.connection is not None:
+                endpoint.spare.connection.abort(reason)
+            for call in () if endpoint.is_spare else self.on_lost:
                 call(endpoint, connection)
 
     def _on_notification(self, connection: Connection, method: str, params: list[object]) -> None:
@@ -388,7 +407,7 @@ class Network:
         if not self.is_sweeping and not self.is_closed:
             self.is_sweeping = True
             now_ms = self.timing.now_ms()
-            for connection in self.open_connections():
+            for connection in self._all_connections():
                 connection.reset_silence_timer(now_ms)
             self._sweep_after(now_ms, SWEEP_MS)
 
@@ -399,12 +418,12 @@ class Network:
     def _sweep(self) -> None:
         now_ms = self.timing.now_ms()
         if now_ms - self._sweep_due_ms > LATE_SWEEP_MS:
-            for connection in self.open_connections():
+            for connection in self._all_connections():
                 connection.reset_silence_timer(now_ms)
             self._sweep_after(now_ms, 1)
             return
         busy = False
-        for connection in self.open_connections():
+        for connection in self._all_connections():
             connection.sweep(now_ms)
             busy = busy or connection.is_reply_due
             if connection.is_silent:
@@ -433,14 +452,14 @@ class Network:
         self.closed_because = (
             "this client was connected before fork(), and its connections belong to the parent process; reconnect in the child"
         )
-        for connection in self.open_connections():
+        for connection in self._all_connections():
             connection.leave_to_parent(self.closed_because)
 
     def close(self) -> None:
         self.is_closed = True
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
-        for connection in self.open_connections():
+        for connection in self._all_connections():
             connection.close("the client is closed")
 
 

@@ -3,11 +3,12 @@
 A request is retried only if another attempt could succeed, and never after its deadline. Retries back off if the node could be overloaded.
 """
 
+from contextlib import suppress
 from typing import cast
 
 from quorate import isolation
 from quorate.clock import sleep
-from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
+from quorate.cluster.client.connection import BACKLOG_COUNT, Connection, ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.leader import Leader
 from quorate.cluster.client.network import Network
 from quorate.cluster.client.scheduling import backoff_ms
@@ -61,13 +62,17 @@ class Requests:
         if self.timing.now_ms() >= deadline_ms or isolation.is_in_outage:
             raise error
 
-    async def to_leader(self, method: str, params: tuple[object, ...], deadline_ms: int) -> object:
-        """Sends an idempotent request to the current leader, and retries until the deadline."""
+    async def to_leader(self, method: str, params: tuple[object, ...], deadline_ms: int, *, is_urgent: bool = False) -> object:
+        """Sends an idempotent request to the current leader, and retries until the deadline. An urgent one passes the client's backlog."""
         attempt, is_uncertain = 0, False
         while True:
             connection: Connection | None = None
             try:
                 connection = self.leader.connection or await self.leader.wait(deadline_ms)
+                if is_urgent and (connection.is_full or connection.in_flight >= BACKLOG_COUNT):
+                    with suppress(QuorateError):  # Behind a load balancer, the spare connection can lead to another node.
+                        if spare := await self.network.spare_for(connection, (self.timing.now_ms() + deadline_ms) // 2):
+                            return await self.send(spare, method, params, deadline_ms)
                 return await self.send(connection, method, params, deadline_ms)
             except QuorateError as error:
                 is_uncertain = is_uncertain or not error.definite

@@ -247,3 +247,22 @@ async def test_a_message_that_arrives_with_a_busy_signal_restores_the_usual_ping
     assert n1.asked("ping")
     n1.release()
     await put
+
+
+@pytest.mark.parametrize("are_abandoned", [False, True])
+async def test_a_client_reconnects_only_if_its_backlog_consists_of_abandoned_requests(cluster: FakeCluster, are_abandoned: bool) -> None:
+    client = await cluster.connected()
+    backlog: list[int] = []
+    cluster["n1"].handlers["query"] = lambda connection, id, *_: backlog.append(id)
+    [served], connection = cluster["n1"].connections, client._leader.connection
+    assert connection is not None
+    *earlier, last = [start(client._requests.send(connection, "query", ("default", 0, b""), 60_000)) for _ in range(31)]
+    await until(lambda: len(backlog) == 31)
+    for request in earlier if are_abandoned else ():
+        request.cancel()
+    for id in backlog:
+        served.reply(id, b"")
+        await cluster.timing.run_ms(60)
+    await asyncio.gather(*earlier, last, return_exceptions=True)
+
+    assert are_abandoned != connection.is_open

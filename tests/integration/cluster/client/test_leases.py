@@ -133,3 +133,19 @@ async def test_closing_the_client_stops_renewing_leases(cluster: FakeCluster) ->
 
     assert 0 == len(cluster["n1"].asked("keep_alive"))
     assert 0 == cluster.timing.timer_count
+
+
+async def test_a_lease_is_renewed_past_the_backlog_of_its_client(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.cluster.client.connection.IN_FLIGHT_MAX", 10)
+    client = await cluster.connected(timeout=30)
+    lease = await client.lease(ttl=3)
+    n1 = cluster["n1"]
+    n1.holds.add("propose")
+    puts = asyncio.gather(*(client.put("k", "v") for _ in range(20)))
+    await cluster.timing.run_ms(4_000)
+    n1.release()
+    await puts
+
+    assert (False, 2) == (lease.lost.is_set(), len(n1.connections))
+    await client.close()
+    await until(lambda: not n1.connections)
