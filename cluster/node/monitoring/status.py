@@ -10,6 +10,7 @@ from quorate.cluster.node.monitoring.health import is_ignored, ready, unready_re
 from quorate.cluster.node.wiring import VERSION, WiredNode
 from quorate.cluster.peers.hello import PROTOCOL_VERSION
 from quorate.cluster.replica.replica import Replica
+from quorate.loops import running_loop
 
 
 def identity(node: WiredNode) -> dict[str, object]:
@@ -128,7 +129,8 @@ def _readings(node: WiredNode) -> Iterator[metrics.Reading]:
     for kind in AlarmKind:
         yield "alarm", {"kind": kind.label}, node.alarms.count(kind)
     yield "loop_longest_step_seconds", {}, node.steps.longest_s
-    yield "loop_tasks", {}, len(asyncio.all_tasks())
+    if running_loop() is not None:
+        yield "loop_tasks", {}, len(asyncio.all_tasks())
     yield "client_connections", {}, len(node.ports.connections)
     yield "connections_refused", {}, node.ports.limit.refused_count
     yield from metrics.request_readings(node.ports.meters)
