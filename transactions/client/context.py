@@ -117,6 +117,8 @@ class OpenBranch:
         self.id = id
         self._parent = parent
         self.status = OpenBranchStatus.WORKING
+        self.is_sealed = False
+        """True once `prepare` has had its turn. The work of a task that was still waiting for the branch would be lost."""
         self.used_by: asyncio.Task[object] | None = None
         self._released: asyncio.Event | None = None
         """The event that is set when the branch is released. It exists only while other tasks are waiting."""
@@ -150,6 +152,7 @@ class OpenBranch:
         session. A task can still hold the session in an abandoned generator, or while an HTTP response is being sent.
         """
         is_taken = (self.used_by is None or self.used_by is not ended_by) and await self.acquire(asyncio.current_task())
+        self.is_sealed = True
         try:
             if self.status is OpenBranchStatus.WORKING:
                 self.status = OpenBranchStatus.PREPARING
@@ -286,7 +289,8 @@ class TransactionContext(RenamedMembers, ABC):
     @asynccontextmanager
     async def work_on(self, resource: ResourceManager) -> AsyncIterator[Work]:
         """Yields this transaction's branch in a resource, and begins the branch on first use."""
-        open_branch = await self._open_branch(resource)
+        await self.idle_work(resource)
+        open_branch = self.open_branches[resource.name]
         is_taken = await open_branch.acquire(asyncio.current_task())
         try:
             yield open_branch.work
@@ -307,6 +311,8 @@ class TransactionContext(RenamedMembers, ABC):
         open_branch = await self._open_branch(resource)
         if open_branch.used_by is not None:
             await open_branch.wait_until_free(asyncio.current_task())
+        if open_branch.is_sealed or resource.name not in self.open_branches:
+            self.check_open()
         return open_branch.work
 
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:

@@ -14,7 +14,8 @@ from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_clust
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.client.context import current
-from quorate.transactions.errors import NoTransaction, Outcome, RolledBack
+from quorate.transactions.client.keys import GroupKeys
+from quorate.transactions.errors import Closed, NoTransaction, Outcome, RolledBack
 from quorate.transactions.records import GROUP
 
 T = TypeVar("T")
@@ -258,3 +259,21 @@ def test_a_key_that_the_block_has_written_does_not_count_as_missing(program: Pro
             return [*swaps, await program.orders.compare_and_swap("seat", expected=item.mod_revision, value="third")]
 
     assert [True, False, True] == program.run(work)
+
+
+def test_a_write_that_waits_for_its_branch_beyond_the_block_is_committed_or_refused(program: Program, monkeypatch) -> None:
+    begin = GroupKeys.begin
+
+    async def begin_slowly(*arguments, **options):
+        await asyncio.sleep(0.01)
+        return await begin(*arguments, **options)
+
+    async def work(program: Program) -> None:
+        async with program.tx.begin():
+            late = [asyncio.create_task(program.orders.put(f"late/{number}", "x")) for number in range(20)]
+            await program.orders.put("first", "x")
+        accepted = [each for each in await asyncio.gather(*late, return_exceptions=True) if not isinstance(each, Closed)]
+        assert len(accepted) == (await program.client.group("g1").range(prefix="late/")).total
+
+    monkeypatch.setattr(GroupKeys, "begin", begin_slowly)
+    program.run(work)
