@@ -80,6 +80,9 @@ class SessionPool(ABC, Generic[S]):
     async def _open(self, ttl: float) -> S:
         """Opens a session with the given TTL in seconds."""
 
+    def _on_awaited(self, session: S) -> None:
+        """Handles a new session just before a caller of `get` receives it. The session may have been lost while the caller waited."""
+
     @property
     def sessions(self) -> list[S]:
         return [slot.session for slot in self._slots.values() if slot.session is not None]
@@ -101,6 +104,7 @@ class SessionPool(ABC, Generic[S]):
         self._latest = slot
         await asyncio.wait([slot.opening])
         if slot.session is not None:
+            self._on_awaited(slot.session)
             return slot.session
         if slot.error is None:
             raise Unavailable("the connection was closed while a session was being opened")

@@ -226,9 +226,16 @@ class LeaseSessionPool(SessionPool[LeaseSession]):
         return sorted(self._opened, key=lambda session: session.lease.id) + (self._overflow.drain() if self._overflow else [])
 
     async def _open(self, ttl: float) -> LeaseSession:
-        session = LeaseSession(self._store, await self._store.lease(ttl=ttl))
+        lease = await self._store.lease(ttl=ttl)
+        if not lease.left_ms:  # The TTL counts from the request, which has waited for the end of an outage.
+            lease = await self._store.lease(ttl=ttl)
+        session = LeaseSession(self._store, lease)
         self._opened.add(session)
         return session
+
+    def _on_awaited(self, session: LeaseSession) -> None:
+        if session._watching.done():  # The caller is about to become a dependent, and has missed the report.
+            session._loop.call_soon(session._report_loss)
 
     async def close(self) -> None:
         """Revokes the leases, so that their keys are deleted immediately instead of when the leases expire."""

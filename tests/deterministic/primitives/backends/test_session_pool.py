@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from quorate import InMemoryBackend, Lock, ManualClock, Unavailable
+from quorate import InMemoryBackend, Lock, LockLost, ManualClock, Registration, Unavailable
 from quorate.primitives.backends.session_pool import EXACT_COUNT_MAX, STEPS, SWEEP_MS, round_down
+from tests.support.clocks import spin
 
 
 def live_ttls(memory: InMemoryBackend) -> list[float]:
@@ -76,3 +77,36 @@ async def test_a_lease_that_has_expired_under_blocking_code_is_not_used_for_the_
     monkeypatch.setattr(memory.store.timing, "now_ms", lambda: now_ms() + 11_000)
 
     assert (await Lock("job", on=memory).acquire()).hold.is_valid
+
+
+def backend_with_late_grants(count: int) -> InMemoryBackend:
+    """Returns a backend whose first leases exist in the store but arrive after their TTL, as they do after an outage."""
+    memory = InMemoryBackend(clock=ManualClock())
+    grant = memory.store.lease
+
+    async def grant_late(*, ttl: float):
+        lease = await grant(ttl=ttl)
+        if len(memory.store.leases) <= count:
+            lease.lost.set()
+        return lease
+
+    memory.store.lease = grant_late
+    return memory
+
+
+async def test_a_lease_that_arrives_after_its_ttl_is_replaced():
+    async with Lock("job", on=backend_with_late_grants(1)) as grant:
+        assert grant.token
+
+
+async def test_a_block_does_not_run_on_a_lease_that_was_lost_before_it_arrived():
+    with pytest.raises(LockLost):
+        async with Lock("job", on=backend_with_late_grants(2)):
+            pytest.fail("the block ran without the lock")
+
+
+async def test_a_registration_leaves_a_lease_that_was_lost_before_it_arrived():
+    memory = backend_with_late_grants(2)
+    async with Registration("billing", address="127.0.0.1:1", on=memory):
+        await spin()
+        assert [10] == live_ttls(memory)
