@@ -264,7 +264,7 @@ class RedisEntry:
         self._keys = backend._keys_of(wanted.kind, wanted.name)
         self._priority = Priority.NEWCOMER
         self._joining: Request | None = None
-        """The pending request to join the queue. It is kept until its reply arrives."""
+        """The request to join the queue, while it may be in flight. After a retry, the first attempt can arrive even after the reply."""
         self._valid_until_ms = 0
         self._expiry: Cancellable | None = None
 
@@ -289,7 +289,9 @@ class RedisEntry:
             self.failure = str(error)
             raise
         status = EntryStatus(text(found[0]), *found[1:])
-        self._joining, self.failure = None, ""
+        self.failure = ""
+        if request is self._joining and request.run_count == 1:
+            self._joining = None
         if status.state in ("in", "waits"):
             assert request.sent_ms is not None, request
             self._priority = Priority.HOLDER if status.state == "in" else Priority.WAITER

@@ -6,7 +6,8 @@ import logging
 from contextlib import AsyncExitStack, suppress
 
 import pytest
-from redis.asyncio import BlockingConnectionPool, ConnectionPool, Redis
+from redis import exceptions
+from redis.asyncio import BlockingConnectionPool, Connection, ConnectionPool, Redis
 
 from quorate import Busy, Forbidden, Lock, LockLost, RedisBackend, Refused, Unavailable
 from quorate.primitives.backends.interface import Backend, LockRequest
@@ -247,3 +248,26 @@ async def test_a_full_server_and_a_replica_say_why_they_refuse(entered: AsyncExi
     command(own_redis, "REPLICAOF", "127.0.0.1", reserved_port())
     with pytest.raises(Refused, match="read-only replica"):
         await backend.acquire(lock(name))
+
+
+@pytest.mark.usefixtures("never_idle")
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_a_late_first_attempt_of_a_retried_request_does_not_take_the_lock(
+    world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch, is_busy: bool
+) -> None:
+    backend, delayed, pack = await world.backend(), [], Connection.pack_commands
+    other = await backend.acquire(lock(name if is_busy else f"{name}/other"))
+
+    def delay_once(connection: Connection, commands: list[tuple[object, ...]]) -> object:
+        if delayed:
+            return pack(connection, commands)
+        delayed.extend(commands)
+        raise exceptions.ConnectionError
+
+    monkeypatch.setattr(Connection, "pack_commands", delay_once)
+    with suppress(Busy):
+        await (await backend.acquire(lock(name, timeout=0))).release()
+    await other.release()
+    command(world.server, *delayed[0])
+
+    assert [] == await backend.contenders("lock", name)
