@@ -1,8 +1,8 @@
 """Runs a command only while a lock is held.
 
-Invariant: all of the command's processes have exited before another client can acquire the lock. The command gets SIGTERM shortly before
-the lock's lease would expire, and SIGKILL when the lease expires. A separate guard process (command_guard.py) sends the signals, because
-this process might be killed or paused.
+Invariant: all of the command's processes have exited before another client can acquire the lock, except those that it leaves in the
+background when it ends by itself. The command gets SIGTERM shortly before the lock's lease would expire, and SIGKILL when the lease
+expires. A separate guard process (command_guard.py) sends the signals, because this process might be killed or paused.
 """
 
 import asyncio
@@ -28,6 +28,8 @@ have failed.
 """
 CHECK_SHARE = 1 / 20
 """The interval between two checks of the lease's remaining time, as a fraction of the TTL."""
+POLL_S = 0.02
+"""The interval at which an interrupted command's remaining processes are polled. Only their parent could wait for them."""
 NEVER_MS = 1 << 62
 """A deadline that is never reached, in milliseconds since boot."""
 PR_SET_PDEATHSIG = 1
@@ -49,6 +51,8 @@ class SignalForwarder:
 
     def __init__(self) -> None:
         self.group = 0
+        self.is_stopping = False
+        """True once a signal that asks the command to exit has been forwarded."""
         self.received = 0
         """The number of the signal that cancelled the task, or 0."""
 
@@ -67,6 +71,7 @@ class SignalForwarder:
 
     def _on_signal(self, number: int) -> None:
         if self.group:
+            self.is_stopping |= number in (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)
             _signal(self.group, number)
         elif self._task is not None:
             self.received = number
@@ -103,7 +108,7 @@ async def run_held(
         assert guard.stdin is not None
         command = _start(words, environment, guard.stdin.fileno(), deadlines.now(), takes_terminal=has_terminal)
         signals.group = command.pid
-        ending = asyncio.ensure_future(asyncio.to_thread(command.wait))
+        ending = asyncio.ensure_future(_wait_for_group(command, hold, ttl, signals))
         try:
             while not ending.done():
                 await asyncio.wait([ending], timeout=ttl * CHECK_SHARE)
@@ -123,6 +128,19 @@ async def run_held(
         _signal(command.pid, signal.SIGKILL)  # Kill any child processes that the command has left behind.
     code = ending.result()
     return CommandResult(code if code >= 0 else 128 - code, is_lost=bool(sent_signals) or not is_valid)
+
+
+async def _wait_for_group(command: "subprocess.Popen[bytes]", hold: KeyHandle, ttl: float, signals: SignalForwarder) -> int:
+    """Returns the command's exit status. An interrupted shell exits before its children, which get one TTL to exit and are then killed."""
+    code = await asyncio.to_thread(command.wait)
+    if signals.is_stopping or code < 0 or code - 128 in (signal.SIGINT, signal.SIGTERM):
+        with suppress(ProcessLookupError, PermissionError, TimeoutError):
+            async with asyncio.timeout(ttl):
+                while hold.is_valid:
+                    os.killpg(command.pid, 0)
+                    await asyncio.sleep(POLL_S)
+        _signal(command.pid, signal.SIGKILL)
+    return code
 
 
 async def run_bound(words: Sequence[str], *, environment: Mapping[str, str], signals: SignalForwarder) -> int:

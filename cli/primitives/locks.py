@@ -330,7 +330,7 @@ def _run(
         with SignalForwarder() as signals:
             try:
                 while (code := await attempt(backend, lambda grant: _run_with_grant(grant, command, ttl, backend.id, signals))) is None:
-                    if not repeats:
+                    if not repeats or signals.is_stopping:
                         return CommandExit.NO_LOCK
                 return code
             except asyncio.CancelledError:

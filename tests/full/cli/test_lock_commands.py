@@ -158,3 +158,13 @@ def test_the_command_of_a_holder_paused_past_its_ttl_ends_before_the_next_holder
     code, output = holder.end()
     assert 125 == code
     assert f"token {holder.fence} is no longer valid" in output
+
+
+def test_a_leader_that_loses_its_lock_while_it_stops_does_not_campaign_again(shell: Terminal) -> None:
+    leader = Holder(shell, "elect", "stops", script="trap 'trap - TERM; echo 1' TERM; echo in 1; while :; do sleep 0.05; done")
+    assert leader.fence
+    leader.process.terminate()
+    assert leader.child
+    assert 0 == shell("locks", "--break", "stops").code
+
+    assert 125 == leader.end()[0]

@@ -96,3 +96,13 @@ async def test_a_signal_while_no_command_runs_cancels_the_wait_for_it() -> None:
             await asyncio.Event().wait()
 
     assert signal.SIGTERM == signals.received
+
+
+@pytest.mark.parametrize("ending", ["kill $$", "trap 'exit 1' TERM; kill $PPID; wait"])
+async def test_the_children_of_an_interrupted_command_do_not_outlive_the_lock(tmp_path: Path, ending: str) -> None:
+    words = ["sh", "-c", f"cd {tmp_path}; {STARTS_DEAF_CHILD}; trap - TERM; {ending}"]
+    with SignalForwarder() as signals:
+        ended = await run_held(words, FakeLease(tmp_path), ttl=0.05, environment=os.environ, signals=signals)
+
+    assert not ended.is_lost
+    await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead")
