@@ -229,7 +229,9 @@ def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]
             async with asyncio.timeout(CHECK_TIMEOUT_S):
                 result = check()
                 result = await result if isawaitable(result) else result
-        except Exception as error:
+        except (Exception, asyncio.CancelledError) as error:
+            if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
+                raise  # Otherwise the check has only awaited something that was cancelled, and the checks must continue.
             application_logger().debug("health check failed", reason=repr(error))
             return False
         with suppress(TypeError, ValueError):  # Some results, such as arrays, have no truth value.

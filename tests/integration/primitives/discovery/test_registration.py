@@ -119,3 +119,16 @@ async def test_instances_stay_cached_during_a_cluster_outage_and_new_ones_are_fo
 
     assert [Instance("10.0.0.1:80")] == before == away
     assert [Instance("10.0.0.1:80"), Instance("10.0.0.2:80")] == found
+
+
+async def test_a_check_that_awaits_a_cancelled_future_counts_as_failed() -> None:
+    memory = InMemoryBackend(clock=(clock := ManualClock()))
+    billing, cancelled = ServiceClient("billing", on=memory), asyncio.Future[None]()
+    cancelled.cancel()
+    results, counts = iter([True, cancelled, cancelled, True]), []
+    async with Registration("billing", address="127.0.0.1:1", check=lambda: next(results), check_every=1, on=memory):
+        for _ in range(4):
+            counts.append(len(await addresses(billing)))
+            clock.advance(1)
+
+    assert [1, 1, 0, 1] == counts
