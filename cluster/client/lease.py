@@ -28,6 +28,7 @@ much earlier than its TTL implies.
 """
 KEEP_ALIVES_PER_TTL = 3
 """The number of keep-alives per TTL. With three, the lease survives lost keep-alives or a failover that takes a third of the TTL."""
+IN_USE = "this lease is already in use by another block, whose end revokes it; call `client.lease()` once for each block"
 
 
 class Lease:
@@ -54,6 +55,7 @@ class Lease:
         self._renewal_task: asyncio.Task[None] | None = None
         self._expiry: Cancellable | None = None
         self._granted_on = requests.leader.connection
+        self._is_entered = False
         self._renewed_count = 0
         self._nonce = 0
         """The nonce of the renewal that has not been confirmed yet, or 0. It is drawn late, so that a snapshot does not contain it."""
@@ -76,7 +78,13 @@ class Lease:
         return self._requests.leader.connection not in (self._granted_on, None)
 
     async def __aenter__(self) -> "Lease":
+        self._enter()
         return self
+
+    def _enter(self) -> None:
+        if self._is_entered and not self.lost.is_set():
+            raise BadRequest(IN_USE)
+        self._is_entered = True
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         try:
@@ -199,16 +207,25 @@ class LeaseRequest:
         self._writes = writes
         self._timeout_ms = timeout_ms
         self._lease: Lease | None = None
+        self._is_entered = False
 
     def __await__(self) -> Generator[object, None, Lease]:
         return self._grant().__await__()
 
     async def __aenter__(self) -> Lease:
-        self._lease = await self._grant()
-        return self._lease
+        if self._is_entered:
+            raise BadRequest(IN_USE)
+        self._is_entered = True
+        try:
+            self._lease = await self._grant()
+        except BaseException:
+            self._is_entered = False
+            raise
+        return await self._lease.__aenter__()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         assert self._lease is not None
+        self._is_entered = False
         await self._lease.__aexit__(kind, error, trace)
 
     async def _grant(self) -> Lease:

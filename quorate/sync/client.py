@@ -16,6 +16,7 @@ from quorate.cluster.kv_api.commands import Comparison, Operation, Text
 from quorate.cluster.kv_api.results import KeyValue, PutResult, SwapResult, WatchEvent
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.cluster.security.tls.credentials import Credentials
+from quorate.errors import BadRequest
 from quorate.sync.bridge.calls import clean_up, run, run_on_loop
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.bridge.statements import HeldBlock
@@ -67,7 +68,10 @@ class Lease(HeldBlock, _Resource[aio.Lease]):
 
     def __enter__(self) -> Self:
         try:
+            self._object._enter()
             self._on_missed_exit(partial(clean_up, self._runtime, self._leave))
+        except BadRequest:
+            raise
         except BaseException:
             clean_up(self._runtime, self._leave)
             raise

@@ -46,9 +46,10 @@ class Job(Handle[aio.Job], HeldBlock):
         try:
             if atomic_transactions():
                 warn_once("a job ends before the enclosing atomic block commits, so a rollback loses it; put `atomic()` inside `with job:`")
-            self._block = Block()
-            self._on_missed_exit(partial(self._block.abandon, InterruptedError("a signal or a time limit interrupted the job")))
-            self._block.enter(self._inner)
+            block = Block()
+            self._on_missed_exit(partial(block.abandon, InterruptedError("a signal or a time limit interrupted the job")))
+            block.enter(self._inner)
+            self._block = block  # A second entry is refused, and must not disturb the first.
         except JobLost:
             raise
         except BaseException:

@@ -95,6 +95,8 @@ class Job(RenamedMembers):
             raise JobLost(
                 f"queue {self._queue.name}: cannot process a job that has already failed or been requeued; another worker may have taken it"
             )
+        if self._cancellation is not None:
+            raise JobLost(f"queue {self._queue.name}: cannot process a job that is already running or has finished; enter each job once")
         _ = self.token  # Raises JobLost if the lease has expired.
         self._cancellation = BlockCancellation()
         return self

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate import txn
-from quorate.errors import LeaseNotFound
+from quorate.errors import BadRequest, LeaseNotFound
 from tests.support.clocks import spin
 from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import until
@@ -149,3 +149,14 @@ async def test_a_lease_is_renewed_past_the_backlog_of_its_client(cluster: FakeCl
     assert (False, 2) == (lease.lost.is_set(), len(n1.connections))
     await client.close()
     await until(lambda: not n1.connections)
+
+
+async def test_a_lease_and_its_request_serve_one_block_at_a_time(cluster: FakeCluster) -> None:
+    request = (await cluster.connected()).lease(ttl=10)
+    for _ in range(2):
+        async with request as lease:
+            for manager in request, lease:
+                with pytest.raises(BadRequest, match="already in use"):
+                    await manager.__aenter__()
+            assert not lease.lost.is_set()
+        assert lease.lost.is_set()
