@@ -5,23 +5,39 @@ thread's shared channel would then stay open, and the thread's later transaction
 be renewed forever. This happens whenever the signal arrives during a final operator that runs in C, as in `return a @ b`.
 
 Invariant: a `with` statement looks up `__exit__` before it calls `__enter__`, and holds the only reference to the result until it ends.
+Other code can also look the method up and discard it, so a block is left only if the method has been called (but see `MAY_SKIP_EXIT`).
 """
 
+import sys
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextvars import ContextVar
-from functools import partial
+from functools import lru_cache, partial
 from operator import methodcaller
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from quorate.errors import QuorateError
 from quorate.sync.bridge.calls import Block
 
 F = TypeVar("F", bound=Callable[..., None])
 
 _latest_exit: ContextVar["weakref.ref[partial[None]] | None"] = ContextVar("quorate_latest_exit", default=None)
 """The `guarded` method that this thread looked up last, which belongs to the `with` statement that is being entered."""
+
+MAY_SKIP_EXIT = sys.version_info[:2] in ((3, 13), (3, 14))
+"""These versions do not call `__exit__` at all if a signal handler raises at the end of certain loops, so no call can be required."""
+
+_counted = lru_cache(maxsize=0)
+"""A decorator that caches nothing, but counts calls in C, before a signal handler can run."""
+
+
+def _after_last_call(bound: "partial[None]", clean_up: Callable[[], object]) -> object:
+    """Returns a weak reference that calls `clean_up` when a `_counted` method is discarded, if it was called in the meantime."""
+    counts = cast(Any, bound.func).cache_info
+    before = counts()
+    return weakref.ref(bound, lambda _: (MAY_SKIP_EXIT or counts() != before) and clean_up())
 
 
 class GuardedBlock(ABC):
@@ -41,7 +57,7 @@ class GuardedBlock(ABC):
         if self._block is not None:
             self._block.abandon()
 
-    def _end_statement(self, _: object = None) -> None:
+    def _end_statement(self) -> None:
         self._clean_up()
         self._statement = None  # This comes last, so that an interruption of the cleanup causes another attempt.
 
@@ -62,9 +78,9 @@ class _WatchedExit:
     def __get__(self, manager: GuardedBlock | None, owner: Any = None) -> Callable[..., None]:
         if manager is None:
             return self._method
-        bound = partial(self._method, manager)  # CPython would release a bound method before calling it.
+        bound = partial(_counted(self._method), manager)  # CPython would release a bound method before calling it.
         if manager._block is None:
-            manager._statement = weakref.ref(bound, manager._end_statement)
+            manager._statement = _after_last_call(bound, manager._end_statement)
         return bound
 
 
@@ -79,12 +95,16 @@ class _SharedExit(_WatchedExit):
         if manager is None:
             _latest_exit.set(None)  # An exit stack looks the method up in the class.
             return self._method
-        bound = partial(self.__exit__, manager, [])
+        bound = partial(_counted(self.__exit__), manager, [])
         _latest_exit.set(weakref.ref(bound))
         return bound
 
     def __exit__(self, manager: object, finalizers: list[object], *outcome: object, **named: object) -> None:
-        self._method(manager, *outcome, **named)  # `Blocks` skips this method because of its name.
+        try:
+            self._method(manager, *outcome, **named)  # `Blocks` skips this method because of its name.
+        except QuorateError:
+            finalizers.clear()  # The method has left a block. If the method was stored for later, the finalizer belongs to another one.
+            raise
         finalizers.clear()
 
 
@@ -97,7 +117,7 @@ def on_missed_exit(manager: object, clean_up: Callable[[], object]) -> None:
     """Calls an idempotent function at the end of the `with` statement that is being entered, unless `__exit__` has returned."""
     if (latest := _latest_exit.get()) and (bound := latest()) and bound.args[0] is manager and not bound.args[1]:
         # Only the statement refers to the finalizer, so the garbage collector does not call it before closing a generator.
-        bound.args[1].append(weakref.ref(bound, lambda _: clean_up()))
+        bound.args[1].append(_after_last_call(bound, clean_up))
 
 
 class _PreparedExit(property):
@@ -112,7 +132,7 @@ class HeldBlock(ABC):
 
     def _prepare_exit(self) -> None:
         """Creates the method that the first lookup of `__exit__` takes over. The constructor must call this method."""
-        first = partial(_SharedExit(type(self)._exit).__exit__, self, [])
+        first = partial(_counted(_SharedExit(type(self)._exit).__exit__), self, [])
         self._first_exit, self._untaken = weakref.ref(first), {"exit": first}
         self._take_exit = partial(self._untaken.pop, "exit", self._exit)
 

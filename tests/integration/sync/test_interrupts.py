@@ -5,6 +5,7 @@ so these tests raise the exception at each of them in turn. tests/full/sync/test
 """
 
 import gc
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -14,6 +15,7 @@ from unittest.mock import patch
 
 import pytest
 
+from quorate import BadRequest, JobLost, LockLost
 from quorate.sync import Barrier, Client, Election, InMemoryBackend, Lock, Queue, Semaphore, ServiceClient
 from quorate.sync.bridge.calls import run_on_loop
 from quorate.sync.bridge.runtime import current_runtime
@@ -185,3 +187,71 @@ def test_an_interrupted_call_of_a_service_frees_its_slot_and_is_not_retried() ->
         assert service.call(str)
 
     assert 1 == len(calls)
+
+
+def test_an_exit_method_that_was_never_called_releases_nothing(client: Client, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Since Python 3.15, `ExitStack.pop_all` discards the method in the same way."""
+    monkeypatch.setattr("quorate.sync.bridge.statements.MAY_SKIP_EXIT", False)
+    queue = Queue(name, on=InMemoryBackend(), ttl=LONG_S)
+    queue.put("job")
+    for manager, is_held in (
+        (Lock(name, on=client, ttl=LONG_S), lambda grant: not grant.is_released),
+        (queue.get(), lambda _: queue.stats().running),
+        (client.lease(ttl=LONG_S), lambda lease: not lease.lost),
+    ):
+        method = manager.__exit__
+        held = manager.__enter__()
+        del method
+        assert is_held(held)
+        manager.__exit__(None, None, None)
+        assert not is_held(held)
+
+
+def test_a_stored_exit_method_that_reports_a_loss_does_not_release_the_next_block() -> None:
+    lock = Lock("name", on=(backend := InMemoryBackend()), ttl=LONG_S)
+    first, method = lock.__enter__(), lock.__exit__
+    backend.expire_leases()
+    first.lost.wait()
+    second = (lambda: lock.__enter__())()  # A block belongs to the function that has entered it.
+    with pytest.raises(LockLost):
+        method(None, None, None)
+    del method
+
+    assert not second.is_released
+    lock.__exit__(None, None, None)
+
+
+def test_a_second_entry_of_a_job_is_refused_without_disturbing_the_first() -> None:
+    queue = Queue("name", on=InMemoryBackend(), ttl=LONG_S)
+    queue.put("job")
+    with queue.get() as job:
+        with pytest.raises(JobLost, match="already running"), job:
+            pass
+        assert 1 == queue.stats().running
+    with pytest.raises(JobLost, match="has finished"), job:
+        pass
+
+
+def test_a_second_entry_of_a_lease_is_refused_without_revoking_it(client: Client) -> None:
+    with client.lease(ttl=LONG_S) as lease:
+        with pytest.raises(BadRequest, match="already in use"), lease:
+            pass
+        assert not lease.lost
+
+
+def test_a_signal_at_the_end_of_a_loop_leaves_the_lock_free(request: pytest.FixtureRequest) -> None:
+    """Python 3.13 and 3.14 do not call `__exit__` here."""
+    previous = signal.signal(signal.SIGVTALRM, signal.default_int_handler)
+    request.addfinalizer(lambda: signal.signal(signal.SIGVTALRM, previous))
+    backend = InMemoryBackend()
+
+    def work() -> None:
+        with Lock("name", on=backend, ttl=LONG_S):
+            signal.setitimer(signal.ITIMER_VIRTUAL, 0.01)
+            for number in count():
+                if number < 0:
+                    work()
+
+    with suppress(KeyboardInterrupt):
+        work()
+    wait_until(lambda: not contenders(backend, "name"))
