@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from weakref import WeakSet
 
 from sqlalchemy import event
@@ -11,7 +11,7 @@ from sqlalchemy.engine import URL, Dialect, Engine
 from sqlalchemy.exc import DBAPIError, DisconnectionError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
-from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, StaticPool
+from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePool, StaticPool
 
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
 from quorate.logs import application_logger
@@ -30,6 +30,8 @@ CONTROL_TIMEOUT_S = 30.0
 
 Without the timeout, a paused database would block the connection forever.
 """
+POOL_WAIT_S = 1.0
+"""How long Quorate's own statements wait for a busy pool before they use a connection outside it."""
 RELEASE_WAIT_S = 1.0
 """How long a cancelled task waits for its connection to return to the pool. SQLAlchemy logs an error if that is interrupted."""
 OWNER = "quorate_owner"
@@ -69,21 +71,24 @@ class Connections:
         """The engines that lead to this database by declaration."""
         self.location: Location | None = None
         """Where the latest control connection led. It identifies the application's other engines for this database."""
+        self._extra_lock = asyncio.Lock()
+        """Limits the connections outside the pool to one."""
         install(self.engine)
         self.dialect.install(self.engine)
 
     async def close(self) -> None:
+        self._extra_lock = asyncio.Lock()  # The database can be opened again on another event loop.
         if self._is_own_engine:
             await self.engine.dispose()
         if self.on_close is not None:
             await self.on_close()
 
-    async def connect(self, *, timeout: float, sessions: Sessions | None = None) -> AsyncConnection:
+    async def connect(self, *, timeout: float, sessions: Sessions | None = None, engine: AsyncEngine | None = None) -> AsyncConnection:
         """Returns a connection, or raises Unavailable with the reason. With `sessions`, the connection suits that factory's sessions."""
         try:
             async with asyncio.timeout(timeout):
                 if sessions is None:
-                    connection = await self.connection_class(self.engine)
+                    connection = await self.connection_class(engine or self.engine)
                 else:
                     connection = await sessions.connect(self.engine, self.connection_class)
                 if self.check_first is not None:
@@ -140,26 +145,45 @@ class Connections:
         finally:
             await _release(connection)
 
+    async def _connect_for_control(self, cleanup: AsyncExitStack) -> AsyncConnection:
+        """Bypasses an exhausted pool, because all of its connections may be waiting for the locks of the branch that is to be finished."""
+        pool = self.engine.pool
+        if self.engine.name == "sqlite" or not isinstance(pool, QueuePool) or not 0 < pool.size() <= pool.checkedout():
+            return await self.connect(timeout=CONNECT_TIMEOUT_S)
+        with suppress(Unavailable):
+            return await self.connect(timeout=POOL_WAIT_S)
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                await cleanup.enter_async_context(self._extra_lock)
+        except TimeoutError as error:
+            raise self.explained(error) from None
+        extra = AsyncEngine(Engine(pool.recreate(), self.engine.dialect, self.engine.url))
+        extra.update_execution_options(**self.engine.get_execution_options())
+        cleanup.push_async_callback(extra.dispose)
+        self.dialect.install(extra)
+        return await self.connect(timeout=CONNECT_TIMEOUT_S, engine=extra)
+
     @asynccontextmanager
     async def control(self) -> AsyncIterator[AsyncConnection]:
         """Yields a connection for statements outside any application transaction, and translates errors into QuorateErrors."""
-        connection = await self.connect(timeout=CONNECT_TIMEOUT_S)
-        try:
-            async with asyncio.timeout(CONTROL_TIMEOUT_S):
-                await connection.execution_options(**self.dialect.control_options, **{CONTROL_OPTION: True})
-                with suppress(DBAPIError):  # If the server has restarted, this makes SQLAlchemy notice and reconnect.
-                    self.location = await connection.run_sync(locate)
-                await connection.rollback()
-                if self.check_each is not None:
-                    await self.check_each(connection)
-                yield connection
-                await connection.commit()
-        except BaseException as error:
-            await discard(connection)
-            if isinstance(error, Exception):
-                raise self.explained(error) from None
-            raise
-        await _release(connection)
+        async with AsyncExitStack() as cleanup:
+            connection = await self._connect_for_control(cleanup)
+            try:
+                async with asyncio.timeout(CONTROL_TIMEOUT_S):
+                    await connection.execution_options(**self.dialect.control_options, **{CONTROL_OPTION: True})
+                    with suppress(DBAPIError):  # If the server has restarted, this makes SQLAlchemy notice and reconnect.
+                        self.location = await connection.run_sync(locate)
+                    await connection.rollback()
+                    if self.check_each is not None:
+                        await self.check_each(connection)
+                    yield connection
+                    await connection.commit()
+            except BaseException as error:
+                await discard(connection)
+                if isinstance(error, Exception):
+                    raise self.explained(error) from None
+                raise
+            await _release(connection)
 
     async def check_durability(self, connection: AsyncConnection) -> None:
         """Raises BadRequest if a crash of the database process can lose commits, and logs the remedy if only a power failure can."""
