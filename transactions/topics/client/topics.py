@@ -20,7 +20,7 @@ from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.logs import application_logger
 from quorate.protocols.shared.sessions import Status
-from quorate.tasks import BackgroundTasks, wait_until_done
+from quorate.tasks import BackgroundTasks, cancel_all, wait_until_done
 from quorate.transactions.arguments import advise, check_number, check_text, require
 from quorate.transactions.encoding import R, Request, Unknown
 from quorate.transactions.records import State, pack
@@ -51,6 +51,8 @@ WINDOW = 100
 """The default number of unacknowledged messages that a consumer may hold. Most of them are prefetched and wait in memory."""
 PENDING_ACKS_MAX = 10_000
 """The maximum number of acknowledgements and failures that are not in the log yet. At this limit, the consumer waits."""
+REPORTS_MAX = 500
+"""The maximum number of acknowledgements or failures in one operation. This many of the longest reasons fit into `COMMAND_BYTES`."""
 LEASE_S = 60.0
 LEAVE_TIMEOUT_S = 1.0
 """How long a consumer waits for its acknowledgements to be written after it has left its `async for` loop.
@@ -378,12 +380,13 @@ class Topics:
         try:
             while self._pending_acks:
                 answers, self._pending_acks, self._pending_ack_count = self._pending_acks, {}, 0
-                works = [self.write(_report(topic, group, generation, rows)) for (topic, group, generation, _), rows in answers.items()]
+                parts = [(key, rows[at : at + REPORTS_MAX]) for key, rows in answers.items() for at in range(0, len(rows), REPORTS_MAX)]
+                works = [self.write(_report(topic, group, generation, rows)) for (topic, group, generation, _), rows in parts]
                 results = await asyncio.gather(*works, return_exceptions=True)
-                left = {key: rows for (key, rows), result in zip(answers.items(), results) if _is_retryable(result)}
+                left = [part for part, result in zip(parts, results) if _is_retryable(result)]
                 if left and self.is_closed:
                     return  # These messages will be redelivered to another process.
-                for key, rows in left.items():
+                for key, rows in left:
                     self._pending_acks.setdefault(key, []).extend(rows)
                     self._pending_ack_count += len(rows)
                 if left:
@@ -472,14 +475,16 @@ class Topics:
 
         async with subscribed:
             deliveries = await subscribed.enter_async_context(subscription)
+            batches: asyncio.Queue[list[Any]] = asyncio.Queue()  # The window bounds this queue.
+            receiving = asyncio.create_task(_receive(deliveries, batches))
+            subscribed.push_async_callback(cancel_all, receiving)
             try:
-                async for [packed] in deliveries:
-                    assert isinstance(packed, bytes), packed
-                    generation, rows = unpackb(packed)
-                    if generation == GONE:
-                        return
+                while batch := await batches.get():
+                    generation, rows = batch
                     consumer.switch_generation(generation)
                     for row, failure_count in rows:
+                        if receiving.done():  # Another consumer may already have handled this message and later ones with its key.
+                            break
                         try:
                             message = TopicMessage(consumer, row, failure_count)
                         except UndecodableBody as error:
@@ -492,6 +497,7 @@ class Topics:
                             timer.cancel()
                         if is_stalled:
                             return
+                await receiving
             except (GeneratorExit, asyncio.CancelledError):
                 await unsubscribe()
                 raise
@@ -520,6 +526,19 @@ class Topics:
             await asyncio.wait([self._alive])
         await self._tasks.wait()
         await self._flush()
+
+
+async def _receive(deliveries: Subscription, batches: asyncio.Queue[list[Any]]) -> None:
+    """Reads ahead of a consumer, so that prefetched messages do not hide the end of its subscription. An empty list marks that end."""
+    try:
+        async for [packed] in deliveries:
+            assert isinstance(packed, bytes), packed
+            generation, _ = batch = unpackb(packed)
+            if generation == GONE:
+                return
+            batches.put_nowait(batch)
+    finally:
+        batches.put_nowait([])
 
 
 def _report(topic: str, group: str, generation: int, answers: list[int | Failure]) -> Acknowledge | Fail:

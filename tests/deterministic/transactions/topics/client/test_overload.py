@@ -1,0 +1,55 @@
+"""Consumers that hold many messages. Real nodes in virtual time."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import aclosing
+from random import Random
+
+import pytest
+
+from quorate.cluster.client import Client
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import quiet_cluster
+from quorate.testkit.node_simulator.settings import RunSettings
+from quorate.transactions.api.coordinator_client import Coordinator
+
+
+def simulate(work: Callable[[Coordinator, Client], Coroutine[None, None, object]]) -> object:
+    with quiet_cluster(1, RunSettings(groups=2)) as cluster:
+        client, process = cluster.client("consumer")
+        rng = Random(0)
+        task = process.spawn(work(Coordinator(client, make_id=lambda size: rng.randbytes(size).hex()), client))
+        assert cluster.run_until(task.done, 20 * SECOND), "the consumer receives no more messages"
+        return task.result()
+
+
+@pytest.mark.full
+def test_messages_are_redelivered_although_their_failures_exceed_one_request() -> None:
+    async def work(coordinator: Coordinator, _: Client) -> set[int]:
+        numbers = range(1_200)
+        async with coordinator, aclosing(coordinator.messages("t", group="g", window=len(numbers))) as messages:
+            await asyncio.gather(*(coordinator.send("t", number) for number in numbers))
+            for message in [await anext(messages) for _ in numbers]:
+                await message.nack(delay=0, reason="\N{COLLISION SYMBOL}" * 500)
+            return {(await anext(messages)).attempt for _ in numbers}
+
+    assert {2} == simulate(work)
+
+
+def test_a_disconnected_consumer_drops_the_prefetched_messages_that_another_has_handled() -> None:
+    async def work(coordinator: Coordinator, client: Client) -> str:
+        async with coordinator, aclosing(coordinator.messages("t", group="g")) as slow:
+            for key, body in ("a", "first"), ("b", "old"), ("b", "new"):
+                await coordinator.send("t", body, key=key)
+            await (await anext(slow)).ack()
+            for connection in client._network.open_connections():
+                connection.abort("the network failed")
+            async with aclosing(coordinator.messages("t", group="g")) as other:
+                async for message in other:
+                    await message.ack()
+                    if message.body == "new":
+                        break
+            await coordinator.send("t", "newest", key="b")
+            return (await anext(slow)).body
+
+    assert "newest" == simulate(work)
