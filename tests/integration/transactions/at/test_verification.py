@@ -166,3 +166,10 @@ async def test_a_triggers_timestamp_is_compared_with_the_clock_of_the_database(s
         deal = await shop.rolled_back("UPDATE note SET n = 1, changed = '2021-01-01'")
 
     assert (Outcome.ROLLED_BACK, [(0,)]) == (deal.outcome, await shop.rows("SELECT n FROM note"))
+
+
+@pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
+async def test_a_hidden_write_that_does_not_advance_the_command_counter_is_refused(shop: Shop) -> None:
+    await shop.execute("CREATE TABLE file (id int PRIMARY KEY, body oid)", "INSERT INTO file VALUES (1, lo_from_bytea(0, 'text'))")
+    async with shop.tx:
+        await shop.assert_refused("pg_largeobject", "DELETE FROM file RETURNING lo_unlink(body)")
