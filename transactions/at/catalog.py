@@ -85,9 +85,9 @@ class Table:
     key_index: str = ""
     """The index that a locking read by key must use, on databases where a table scan would also lock other rows."""
     unique: tuple[tuple[str, ...], ...] = ()
-    """The columns of each unique index. This field is not filled in on PostgreSQL.
+    """The columns of each unique index.
 
-    An empty column name stands for an expression, a column prefix or a partial index.
+    An empty column name stands for an expression, a column prefix, a partial index or an exclusion constraint.
     """
     indexed: frozenset[str] = frozenset()
     foreign: frozenset[str] = frozenset()

@@ -16,6 +16,7 @@ from quorate.transactions.at.capturing.capture import CaptureContext, WrittenRow
 from quorate.transactions.at.capturing.inserts import insert
 from quorate.transactions.at.capturing.locking_reads import WaitForRows, read_locking
 from quorate.transactions.at.capturing.modifications import modify
+from quorate.transactions.at.capturing.skipped_rows import wait_for_skipped
 from quorate.transactions.at.catalog import Settings, Table
 from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.at.record import Change, Step, TableChanges, check_record_size
@@ -137,6 +138,7 @@ class Recorder:
             result, written = insert(capture, statement) if isinstance(statement, Insert) else modify(capture, statement)
             if checks_each:
                 self._check_audit()
+            wait_for_skipped(capture, statement, written, self._check_free)
             if written := [each for each in written if each.changes]:
                 settings = {name: value for each in written for name, value in capture.catalog.settings(each.table).items()}
                 self.recorded.append(RecordedStatement(settings, written))

@@ -50,7 +50,7 @@ def read_locking(capture: CaptureContext, statement: LockingRead, check_free: Wa
 def _read(capture: CaptureContext, statement: LockingRead, condition: str) -> tuple[Result, list[LockedRow]]:
     rows = capture.rows
     tables = [(capture.catalog.table(source[:2], is_written=False), source.qualifier) for source in statement.sources]
-    columns = [expression for table, qualifier in tables for expression in rows.expressions(table, _identifying(table), qualifier)]
+    columns = [expression for table, qualifier in tables for expression in rows.expressions(table, identifying(table), qualifier)]
     result = capture.sql.execute(
         statement.text(columns=labelled(columns), condition=condition) + "".join(table.comment for table, _ in tables)
     )
@@ -60,14 +60,14 @@ def _read(capture: CaptureContext, statement: LockingRead, condition: str) -> tu
     for values in result.rows:
         values = values[-len(columns) :]
         for table, qualifier in tables:
-            names = _identifying(table)
+            names = identifying(table)
             row, values = rows.decoded(table, names, values), values[len(names) :]
             if any(image is not None for image in row.values()):  # An outer join may have found no row.
                 locked.append(LockedRow(table, identity(table, row), qualifier))
     return result.without_last(len(columns)), list(dict.fromkeys(locked))
 
 
-def _identifying(table: Table) -> tuple[str, ...]:
+def identifying(table: Table) -> tuple[str, ...]:
     return table.key if table.key and not any(table.columns[name].is_nullable for name in table.key) else table.stored
 
 

@@ -19,7 +19,8 @@ CANDIDATES_MAX = 100_000
 """The maximum number of existing rows that are read before an INSERT, so that the new rows can be identified afterwards."""
 
 _VALUE = rf"{MARKER.pattern}|[-+]?\d[\w.]*|\w*\s*'(?:[^'\\]|''|\\.)*'|NULL|TRUE|FALSE"
-_CONSTANT = re.compile(rf"(?:{_VALUE})|(?:UUID_TO_BIN|UNHEX)\s*\(\s*(?:{_VALUE})\s*(?:,\s*\w+\s*)?\)", re.IGNORECASE)
+_CAST = r'\s*::\s*[\w."]+(?:\([\d, ]+\))?(?: WITH(?:OUT)? TIME ZONE)?'
+CONSTANT = re.compile(rf"(?:{_VALUE})(?:{_CAST})?|(?:UUID_TO_BIN|UNHEX)\s*\(\s*(?:{_VALUE})\s*(?:,\s*\w+\s*)?\)", re.IGNORECASE)
 
 
 def constant_rows(capture: CaptureContext, statement: Insert, table: Table) -> list[dict[str, str]]:
@@ -29,7 +30,7 @@ def constant_rows(capture: CaptureContext, statement: Insert, table: Table) -> l
         {
             name: value
             for name, value in zip(names, map(str.strip, row))
-            if _CONSTANT.fullmatch(value) and not (table.columns[name].is_auto_increment and _is_generated(capture, value))
+            if CONSTANT.fullmatch(value) and not (table.columns[name].is_auto_increment and _is_generated(capture, value))
         }
         for row in statement.values
     ]

@@ -79,8 +79,9 @@ def _names(table: str, numbers: str) -> str:
 
 
 UNIQUE_KEYS = f"""
-SELECT {_names("indrelid", "(indkey::int2[])[0:indnkeyatts - 1]")} FROM pg_index
-WHERE indrelid = CAST({{0}} AS bigint) AND indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+SELECT CASE WHEN indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+    THEN {_names("indrelid", "(indkey::int2[])[0:indnkeyatts - 1]")} ELSE ARRAY[''] END
+FROM pg_index WHERE indrelid = CAST({{0}} AS bigint) AND (indisunique OR indisexclusion)
 ORDER BY indisprimary DESC, indexrelid
 """
 # A foreign key of a partitioned table is repeated for each partition. If the database user lacks the privileges to lock the referencing
@@ -209,7 +210,8 @@ class PostgreSQLImageDialect(ImageDialect):
             column: Column(column, type, is_nullable, is_computed, is_auto_increment=is_identity)
             for column, type, is_nullable, is_computed, is_identity, *_ in rows
         }
-        key = choose_key((tuple(names) for (names,) in sql.rows(UNIQUE_KEYS, oid)), columns)
+        unique = tuple(tuple(names) for (names,) in sql.rows(UNIQUE_KEYS, oid))
+        key = choose_key(unique, columns)
         return Table(
             name=root_name if root_schema == "public" else f"{root_schema}.{root_name}",
             qualified_name=(schema, name),
@@ -217,6 +219,7 @@ class PostgreSQLImageDialect(ImageDialect):
             sql=self.quoted(schema, name),
             columns={name: column._replace(is_in_key=name in key) for name, column in columns.items()},
             key=key,
+            unique=unique,
             indexed=frozenset(column for column, *_, is_indexed, is_foreign, _ in rows if is_indexed or is_foreign),
             foreign=frozenset(column for column, *_, is_foreign, _ in rows if is_foreign),
             referenced=frozenset(column for column, *_, is_referenced in rows if is_referenced),

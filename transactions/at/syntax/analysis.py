@@ -1,5 +1,6 @@
 """Splits a statement into its clauses. An unrecognized statement is refused with a reason before it runs."""
 
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import lru_cache
 from string import ascii_lowercase, ascii_uppercase
@@ -264,9 +265,21 @@ class Analyzer:
             targets=tuple(targets),
             is_joined=is_joined,
             is_repeatable=not _calls_function(where) and not any(level.has(*_UNREPEATABLE) for level in (where, *where.groups())),
+            equalities=() if is_joined else tuple(self._equalities(where)),
             search=f"{search} WHERE {self._with_locking_subqueries(where)}" if where else search,
             order=order.text if order.has("LIMIT") else f"{order.text} LIMIT {UNLIMITED}",
         )
+
+    def _equalities(self, condition: Tokens) -> Iterator[tuple[str, tuple[str, ...]]]:
+        for term in () if condition.has("OR", "XOR", "CASE", "SELECT") else condition.split("AND"):
+            while term.word(1) == ".":
+                term = term.part(2)
+            if len(term) == 1 and (group := _group_at(term, 0)):
+                yield from self._equalities(group)
+            elif term.word(1) == "=":
+                yield self._name(term[0]), (term.part(2).text.strip(),)
+            elif term.word(1) == "IN" and (group := _group_at(term, 2)):
+                yield self._name(term[0]), tuple(each.text.strip() for each in group.split(","))
 
     def _with_shared_locks(self, tables: Tokens, written: set[str], with_clause: Tokens) -> Tokens:
         """Rewrites the joined tables that are read but not written, turning each into a derived table.

@@ -144,6 +144,8 @@ class Modification(Write):
 
     This requires that the condition has no function call or subquery and does not read the current time.
     """
+    equalities: tuple[tuple[str, tuple[str, ...]], ...]
+    """Each column that the condition restricts with `=` or IN, and the expressions that it may equal. It is empty for a join."""
     search: str
     """The FROM and WHERE clauses of a SELECT that finds the rows affected by this statement."""
     order: str
