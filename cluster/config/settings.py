@@ -372,7 +372,7 @@ class NodeConfig(BaseSettings):
         default=-1,
         ge=-1,
         le=1000,
-        description="the election priority; higher values are preferred, a node with 0 is never elected, and -1 disables priorities",
+        description="the election priority; higher values are preferred, 0 marks a last resort, and -1 disables priorities",
     )
     target_priority: int = Field(
         default=-1, ge=-1, le=1000, description="the highest priority of any node in the cluster; set it to the same value on all nodes"

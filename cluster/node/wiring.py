@@ -148,6 +148,7 @@ class WiredNode(ServingNode):
         identity.tls = self.security.tls
         identity.quota_bytes = self.quota.own.size_bytes
         identity.lease_ms = config.timing.lease_ms
+        identity.priority = config.priority
         identity.record_cluster_id = directory.record_cluster_id
         describe_cluster(identity, directory)
         if environment.has_ports and announces_addresses(config, directory):
@@ -201,7 +202,7 @@ class WiredNode(ServingNode):
         Raises `BadRequest` if two methods have the same name, or if a method does not declare its required permissions in `needs`.
         """
         backups = BackupService(self, lambda group: self.config.for_group(group).machine, self._record_backup)
-        methods = ClientService(self, self.opened.network.is_up).methods() | backups.methods() | self.replica_checks.methods()
+        methods = ClientService(self, self.opened.network).methods() | backups.methods() | self.replica_checks.methods()
         methods |= self.security.methods() | self.opened.upgrade.methods() | self.activity.methods()
         methods |= faults
         for service in self.services:

@@ -44,6 +44,7 @@ class PeerIdentity:
         is behind a proxy.
         """
         self.quota_bytes = self.lease_ms = 0
+        self.priority = -1
         self.commands_version = FIRST_COMMANDS_VERSION
         """The command version that the cluster has reached. It is below `COMMANDS_VERSION` until the upgrade is finished."""
         self.cluster_id = ""
@@ -76,6 +77,7 @@ class PeerIdentity:
             client_address=self.client_address,
             quota_bytes=self.quota_bytes,
             lease_ms=self.lease_ms,
+            priority=self.priority,
         )
 
     def _claim(self, configuration: Configuration) -> list[int]:

@@ -74,6 +74,8 @@ class Hello:
     """The encoded history of the sender's log (witness.py). It is empty in a query, which is not followed by messages."""
     lease_ms: int = 0
     """The sender's `timing.lease_ms`, or 0 if its release does not send this field."""
+    priority: int = -1
+    """The sender's top-level election `priority`, or -1 if its release does not send this field."""
 
     @property
     def protocols(self) -> range:

@@ -1,7 +1,7 @@
 """The core RPC methods of a node's client port. Parameter types are checked before a handler runs."""
 
 from abc import abstractmethod
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Coroutine, Mapping
 
 from quorate.cluster.config.address_checks import destination_problems
 from quorate.cluster.config.settings import UNSAFE, NodeConfig, checked_name
@@ -10,6 +10,7 @@ from quorate.cluster.node.rpc.batches import BatchService
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.rpc.status_polls import StatusPolls
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
+from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.request_handling import CHANGE_RETRY_S
 from quorate.cluster.replica.state_hash import hash_in_steps
@@ -47,9 +48,9 @@ class ServingNode(HostingNode):
 class ClientService:
     """Serves replicated commands, reads, membership changes and status over msgpack-RPC."""
 
-    def __init__(self, node: ServingNode, is_connected: Callable[[str], bool] = lambda peer: True) -> None:
+    def __init__(self, node: ServingNode, network: PeerNetwork | None = None) -> None:
         self._node = node
-        self._is_connected = is_connected
+        self._network = network
         self._log_permissions = LogPermissions(node, node.service_of)
 
     def methods(self) -> dict[str, Method]:
@@ -92,16 +93,26 @@ class ClientService:
         replica.reconfigure_for(connection, id, decoded)
 
     def _check_quorum(self, replica: Replica, change: RemoveMember | PromoteLearner) -> None:
-        """Refuses a change after which no majority of the voters would respond. The group could neither commit it nor undo it."""
-        status = replica.core.status
+        """Refuses a change after which no majority of the voters would respond, or none could lead. The group could not undo it."""
+        status, network, config = replica.core.status, self._network, self._node.config
+        if network is None:
+            return
         before = status.configuration.voters
         voters = before - {change.name} if isinstance(change, RemoveMember) else before | {change.name}
-        silent = {name for name, peer in status.progress.items() if not (peer.recently_active and self._is_connected(name))}
+        # A new leader presumes that every peer is active, but knows a peer's match index only from a response.
+        silent = {name for name, peer in status.progress.items() if not (peer.recently_active and peer.match and network.is_up(name))}
         silent &= voters - {replica.node}
         if silent and 2 * len(silent) >= len(voters):
             raise ChangeRefused(
                 f"the change would leave group {replica.group} without a quorum, because there is no response from "
                 f"{', '.join(sorted(silent))}; start or remove each unresponsive member first",
+                retry_after=CHANGE_RETRY_S,
+            )
+        unelectable = {name for name, hello in network.hellos().items() if hello.priority == 0}
+        if voters and voters - silent <= unelectable and config.for_group(replica.group).priority == config.priority:
+            raise ChangeRefused(
+                f"the change would leave group {replica.group} without a leader, because the responding voters "
+                f"({', '.join(sorted(voters - silent))}) have priority 0; restart one of them with a higher `priority` first",
                 retry_after=CHANGE_RETRY_S,
             )
 

@@ -7,6 +7,7 @@ from quorate.cluster.config.settings import GroupConfig, TimingConfig
 from quorate.cluster.kv_api.commands import encode, get
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import ChangeRefused, Unavailable, Uncertain
+from quorate.protocols.core import RemoveMember
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.disk import SimulatedDisk
@@ -212,3 +213,35 @@ def test_the_only_voter_can_be_removed_right_after_its_successor_is_promoted() -
         do(cluster, client.remove_member("n1"))
 
         assert {("n2",)} == {replica.core.configuration.names for replica in cluster.hosts["n2"].node.replicas}
+
+
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+def test_a_new_leader_does_not_count_on_its_paused_predecessor_for_a_removal(engine: str) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine)) as cluster:
+        assert become_ready(cluster)
+        paused = cluster.leader()
+        others = [replica for replica in cluster.replicas() if replica.node != paused]
+        client, _ = cluster.client("c1")
+        do(cluster, client.put("x", "0"))
+        cluster.hosts[paused].pause()
+        assert cluster.run_until(lambda: any(replica.is_leader for replica in others), LIMIT)
+        do(cluster, client.put("x", "1"))
+
+        with pytest.raises(ChangeRefused, match=f"no response from {paused}"):
+            do(cluster, client.reconfigure(RemoveMember(others[0].node), timeout=2))
+        do(cluster, client.remove_member(paused))
+        do(cluster, client.put("x", "2"))
+
+
+@pytest.mark.parametrize("engine", first_in_gate(("raft", "kraft")))
+def test_the_last_voter_that_can_be_elected_is_not_removed(engine: str) -> None:
+    with SimulatedCluster(1, RunSettings(engine=engine)) as cluster:
+        for host in (cluster.hosts["n2"], cluster.hosts["n3"]):
+            host.config = host.config.model_copy(update={"priority": 0})
+        cluster.start()
+        client, _ = cluster.client("c1")
+        assert become_ready(cluster)
+
+        with pytest.raises(ChangeRefused, match="priority 0"):
+            do(cluster, client.remove_member("n1", timeout=2))
+        do(cluster, client.remove_member("n2"))
