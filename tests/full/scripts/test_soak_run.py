@@ -6,7 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.databases import postgresql
 from tests.support.paths import ROOT
+
+__all__ = ["postgresql"]
 
 
 @pytest.mark.timeout(600)
