@@ -113,7 +113,7 @@ async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tm
         cluster.start(name, environment=release)
         await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), f"{name} takes part", blocking=True)
         await until(lambda: cluster.leader() == name or not quorate("leader", "transfer", name).code, f"{name} leads", blocking=True)
-        await client.put("leader", name)  # so that this client knows the leader
+        await client.put("leader", name)
         await load.progress(50)
 
     with LocalCluster.create(tmp_path, engine=engine, settings={"log": {"segment_mib": 1}}) as cluster:
@@ -129,7 +129,7 @@ async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tm
             assert ["may go back", "older release", "older release"] == await asyncio.to_thread(states, quorate)
             await restart("n2")
             with pytest.raises(ChangeRefused, match="n3 runs the older release"):
-                await client.call("finish_upgrade")
+                await asyncio.to_thread(cluster.call, "n2", "finish_upgrade", timeout_s=PATIENCE_S)
             await restart("n3")
             for name in cluster.names:
                 await restart(name, older)
