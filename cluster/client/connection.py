@@ -36,7 +36,7 @@ PING_MS_MAX = 750
 second, which is well within an operation's timeout.
 """
 BACKLOG_COUNT = 128
-"""The number of requests in flight from which a lease renewal uses a spare connection. A node stops reading at twice this number."""
+"""The number of requests in flight from which an urgent request uses a spare connection. A node stops reading at twice this number."""
 FUTILE_SWEEPS_MAX = 20
 """For how many sweeps, a second or more, the node may answer only abandoned requests while others wait. The client then reconnects, which
 makes the node drop the backlog. Each new request would otherwise time out behind that backlog, and become part of it.

@@ -9,6 +9,9 @@ from quorate.cluster.replicated_log import Consistency, Leadership
 from quorate.cluster.wire.request_limits import check_size
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 
+HEARTBEATS = ("transactions_heartbeat", "transactions_alive", "topics_alive")
+"""The methods that pass the client's backlog, because the leader presumes a process dead if they are late."""
+
 
 class ServiceOperations(Operations):
     """The methods of `Client` that reach a custom service or its state machine."""
@@ -32,7 +35,7 @@ class ServiceOperations(Operations):
         check_size(params, "the request", CLIENT_FRAME_MAX)
         self._reopen_if_loop_closed()
         if repeatable:
-            return await self._requests.to_leader(method, params, self._deadline_ms(timeout))
+            return await self._requests.to_leader(method, params, self._deadline_ms(timeout), is_urgent=method in HEARTBEATS)
         return await self._requests.to_leader_once(method, params, self._deadline_ms(timeout), advice="check whether it took effect")
 
     def notify(self, method: str, *params: object) -> None:
