@@ -13,6 +13,7 @@ from msgpack import packb, unpackb
 from quorate.clock import TIMEOUT_S_MAX
 from quorate.cluster.client import Client
 from quorate.cluster.client.subscription import Subscription
+from quorate.cluster.wire.paced import CLIENT_ELEMENTS_MAX
 from quorate.errors import BadRequest, QuorateError
 from quorate.isolation import track
 from quorate.protocols.shared.sessions import Status
@@ -332,9 +333,12 @@ class CoordinatorLog:
 
     def work(self, capabilities: Iterable[str]) -> Subscription:
         """Subscribes to the leader's commit and rollback orders. Each notification is [gid, commit, branch]."""
-        return self._client.subscribe(
-            "transactions_work", self.worker, sorted(capabilities), end="transactions_leave", timeout=CALL_TIMEOUT_S
-        )
+        # The names that exceed a request's limit share its last element. An older leader ignores that element, so the databases and the
+        # names that older releases register come first.
+        names = sorted(capabilities, key=lambda each: (each.startswith("action:"), "@" in each, each))
+        if rest := names[CLIENT_ELEMENTS_MAX - 1 :]:
+            names[-len(rest) :] = ["\0".join(rest)]
+        return self._client.subscribe("transactions_work", self.worker, names, end="transactions_leave", timeout=CALL_TIMEOUT_S)
 
     async def alive(self) -> bool:
         """Sends a heartbeat to the leader, and learns its time. Returns False if this process must subscribe again."""

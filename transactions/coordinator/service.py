@@ -48,6 +48,8 @@ They cover all transactions, because any process can finish the branches of anot
 WAITING_MAX = 10_000
 """The maximum number of requests that wait for decisions. Further requests get an immediate response, and their clients retry."""
 WAIT_MS_MAX = 60_000
+CAPABILITIES_MAX = 50_000
+"""The maximum number of capabilities of one process. It allows for a few thousand actions."""
 
 
 class TransactionsService(Service):
@@ -149,11 +151,14 @@ class TransactionsService(Service):
     def _work(self, connection: ServerConnection, id: int, number: int, worker_id: str, capabilities: list[str]) -> None:
         """Registers a process as a worker. The process then receives commit and rollback orders as notifications."""
         driver = self._leading()
+        names = "\0".join(map(str, capabilities)).split("\0", CAPABILITIES_MAX)  # See `CoordinatorLog.work`.
+        if len(names) > CAPABILITIES_MAX:
+            raise BadRequest(f"a process can offer at most {CAPABILITIES_MAX} kinds of branches; declare fewer actions")
 
         def send(order: BranchOrder) -> None:
             connection.notify("transactions_work", [number, order.transaction.gid, order.commit, packb(order.branch)])
 
-        worker = ConnectedWorker(worker_id, frozenset(map(str, capabilities)), send, self.node.clock.now_ms())
+        worker = ConnectedWorker(worker_id, frozenset(filter(None, names)), send, self.node.clock.now_ms())
         driver.on_worker(worker)
 
         def on_lost() -> None:

@@ -9,6 +9,7 @@ import pytest
 from quorate.cluster.kv_api import commands
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.wire.paced import CLIENT_ELEMENTS_MAX
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.transactions.api.coordinator_client import Coordinator
@@ -17,6 +18,7 @@ from quorate.transactions.coordinator import groups
 from quorate.transactions.log import REPORT_DELAY_S, CoordinatorLog
 from quorate.transactions.records import GROUP, Branch, Mode, began_ms, pack
 from quorate.transactions.resources import BranchId, name_of_group
+from quorate.transactions.topics.client.topics import Topics
 
 KEYS = name_of_group(DEFAULT_GROUP)
 BRANCH = Branch(KEYS, Mode.XA, KEYS, details=pack({"group": DEFAULT_GROUP}))
@@ -110,3 +112,45 @@ def test_a_worker_has_few_tasks_for_many_orders_and_ignores_repeated_orders_unti
             return counts
 
     assert [100, 100, 200] == cluster.run(process.spawn(work()))
+
+
+def test_a_process_with_more_actions_than_a_request_has_elements_receives_orders(cluster: SimulatedCluster) -> None:
+    client, process = cluster.client("worker")
+    tx, is_compensated = Coordinator(client, service="shop", make_id=lambda size: Random(1).randbytes(size).hex()), asyncio.Event()
+    failures = [OSError()]
+
+    async def cancel() -> None:
+        if failures:
+            raise failures.pop()
+        is_compensated.set()
+
+    for number in range(CLIENT_ELEMENTS_MAX):
+
+        async def book() -> None: ...
+
+        book.__name__ = f"book_{number}"
+        action = tx.action(book)
+        action.cancel(cancel)
+
+    async def work() -> None:
+        async with tx, asyncio.timeout(10):
+            with pytest.raises(LookupError):
+                async with tx.begin():
+                    await action()
+                    raise LookupError
+            await is_compensated.wait()
+
+    cluster.run(process.spawn(work()))
+
+
+def test_heartbeats_pass_the_backlog_of_their_client(cluster: SimulatedCluster) -> None:
+    client, process = cluster.client("worker")
+
+    async def work() -> None:
+        log, topics = CoordinatorLog(client, lambda size: "00" * size), Topics(client, "w", str)
+        async with log.work([]), topics.status_checks([]):
+            for connection in client._network.open_connections():
+                connection.pause_writing()
+            assert (True, True) == (await log.alive(), await topics.is_known())
+
+    cluster.run(process.spawn(work()))
