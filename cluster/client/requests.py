@@ -26,6 +26,8 @@ ATTEMPT_MS_MAX = 2_000
 
 RETRYABLE = (Unavailable, Uncertain, NotLeader, Superseded, Overloaded)
 """The errors after which a retry might succeed, either on another node or on the same node at a later time."""
+WRITES = ("topics_write",)
+"""The idempotent methods whose errors tell the application whether its data was written."""
 
 
 class Requests:
@@ -78,10 +80,10 @@ class Requests:
                 is_uncertain = is_uncertain or not error.definite
                 try:
                     await self.prepare_retry(error, connection, attempt, deadline_ms)
-                # These errors describe only the latest attempt. An earlier attempt might have succeeded before the permission was revoked
-                # or the storage filled up.
-                except (Forbidden, Overloaded):
-                    if is_uncertain:
+                # These errors describe only the latest attempt. An earlier attempt might have succeeded before the permission was revoked,
+                # the storage filled up or the leader was lost.
+                except (Forbidden, Overloaded, Unavailable, NotLeader, Superseded):
+                    if is_uncertain and (method in WRITES or isinstance(error, Forbidden | Overloaded)):
                         raise Uncertain(f"{method} may have been executed before this error occurred: {error.message}") from None
                     raise
             attempt += 1

@@ -402,6 +402,7 @@ class Coordinator:
 
         Raises:
             BadRequest: If the body is too large or cannot be encoded, or the topics have reached their memory limit.
+            Uncertain: If the message may have been published. A retry is safe if both calls pass the same `id`.
         """
         context = current.get()
         if context is not None and context.log is self._opened() and not context.is_closed:

@@ -1,4 +1,4 @@
-"""Consumers that hold many messages. Real nodes in virtual time."""
+"""Consumers that hold many messages, and unresponsive nodes. Real nodes in virtual time."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -8,10 +8,12 @@ from random import Random
 import pytest
 
 from quorate.cluster.client import Client
+from quorate.errors import Uncertain
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.api.coordinator_client import Coordinator
+from quorate.transactions.topics.client.topics import Topics
 
 
 def simulate(work: Callable[[Coordinator, Client], Coroutine[None, None, object]]) -> object:
@@ -53,3 +55,17 @@ def test_a_disconnected_consumer_drops_the_prefetched_messages_that_another_has_
             return (await anext(slow)).body
 
     assert "newest" == simulate(work)
+
+
+def test_a_message_that_was_sent_before_an_outage_is_reported_as_uncertain() -> None:
+    with quiet_cluster(1) as cluster:
+        client, process = cluster.client("sender")
+
+        async def work() -> None:
+            topics = Topics(client, "w", str)
+            await topics.send("t", 1, "", "first")
+            cluster.cut(cluster.links())
+            with pytest.raises(Uncertain):
+                await topics.send("t", 2, "", "second")
+
+        cluster.run(process.spawn(work()))
