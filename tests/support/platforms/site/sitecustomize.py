@@ -157,7 +157,9 @@ def imitate_proactor_loop() -> None:
 
     def refusing(method):
         def call(loop, *arguments, **options):
-            if is_called_by_quorate():
+            # An explicit subclass is a selector loop on Windows too, and can watch sockets.
+            is_supported = type(loop) is not SelectorEventLoop and method.__name__ == "add_reader" and hasattr(arguments[0], "recv")
+            if is_called_by_quorate() and not is_supported:
                 raise NotImplementedError
             return method(loop, *arguments, **options)
 
