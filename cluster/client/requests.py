@@ -26,8 +26,6 @@ ATTEMPT_MS_MAX = 2_000
 
 RETRYABLE = (Unavailable, Uncertain, NotLeader, Superseded, Overloaded)
 """The errors after which a retry might succeed, either on another node or on the same node at a later time."""
-WRITES = ("topics_write",)
-"""The idempotent methods whose errors tell the application whether its data was written."""
 
 
 class Requests:
@@ -64,8 +62,13 @@ class Requests:
         if self.timing.now_ms() >= deadline_ms or isolation.is_in_outage:
             raise error
 
-    async def to_leader(self, method: str, params: tuple[object, ...], deadline_ms: int, *, is_urgent: bool = False) -> object:
-        """Sends an idempotent request to the current leader, and retries until the deadline. An urgent one passes the client's backlog."""
+    async def to_leader(
+        self, method: str, params: tuple[object, ...], deadline_ms: int, *, is_urgent: bool = False, may_write: bool = False
+    ) -> object:
+        """Sends an idempotent request to the current leader, and retries until the deadline. An urgent one passes the client's backlog.
+
+        With `may_write`, an outage is reported as Uncertain if any attempt might have been executed.
+        """
         attempt, is_uncertain = 0, False
         while True:
             connection: Connection | None = None
@@ -83,7 +86,7 @@ class Requests:
                 # These errors describe only the latest attempt. An earlier attempt might have succeeded before the permission was revoked,
                 # the storage filled up or the leader was lost.
                 except (Forbidden, Overloaded, Unavailable, NotLeader, Superseded):
-                    if is_uncertain and (method in WRITES or isinstance(error, Forbidden | Overloaded)):
+                    if is_uncertain and (may_write or isinstance(error, Forbidden | Overloaded)):
                         raise Uncertain(f"{method} may have been executed before this error occurred: {error.message}") from None
                     raise
             attempt += 1

@@ -34,9 +34,10 @@ class ServiceOperations(Operations):
         """
         check_size(params, "the request", CLIENT_FRAME_MAX)
         self._reopen_if_loop_closed()
+        deadline_ms = self._deadline_ms(timeout)
         if repeatable:
-            return await self._requests.to_leader(method, params, self._deadline_ms(timeout), is_urgent=method in HEARTBEATS)
-        return await self._requests.to_leader_once(method, params, self._deadline_ms(timeout), advice="check whether it took effect")
+            return await self._requests.to_leader(method, params, deadline_ms, is_urgent=method in HEARTBEATS, may_write=True)
+        return await self._requests.to_leader_once(method, params, deadline_ms, advice="check whether it took effect")
 
     def notify(self, method: str, *params: object) -> None:
         """Calls an RPC method of a service on the leader of this group without waiting for a response.

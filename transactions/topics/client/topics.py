@@ -272,9 +272,16 @@ class Topics:
                 packed.append(operation)
                 waiters.append(done)
                 size += len(operation)
+        newest = self._waiting[-1] if self._waiting else None
         try:
             answers = await self._send_allowed(packed) if packed else []
         except BaseException as error:
+            # The operations that were queued throughout the failed call would otherwise wait for one timeout per batch ahead of them.
+            if isinstance(error, Unavailable | Uncertain) and newest is not None and newest in self._waiting:
+                for _ in range(self._waiting.index(newest) + 1):
+                    _, queued = self._waiting.popleft()
+                    if not queued.done():
+                        queued.set_exception(Unavailable("the request was not sent, because the cluster did not answer earlier ones"))
             for done in waiters:
                 if not done.done():
                     done.set_exception(error if isinstance(error, QuorateError) else Uncertain(f"the request was interrupted: {error!r}"))

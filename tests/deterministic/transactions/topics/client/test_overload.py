@@ -8,12 +8,12 @@ from random import Random
 import pytest
 
 from quorate.cluster.client import Client
-from quorate.errors import Uncertain
+from quorate.errors import Unavailable, Uncertain
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.topics.client.topics import Topics
+from quorate.transactions.topics.client.topics import CALL_TIMEOUT_S, Topics
 
 
 def simulate(work: Callable[[Coordinator, Client], Coroutine[None, None, object]]) -> object:
@@ -69,3 +69,35 @@ def test_a_message_that_was_sent_before_an_outage_is_reported_as_uncertain() -> 
                 await topics.send("t", 2, "", "second")
 
         cluster.run(process.spawn(work()))
+
+
+def test_any_repeatable_call_that_was_sent_before_an_outage_is_reported_as_uncertain() -> None:
+    with quiet_cluster(1) as cluster:
+        client, process = cluster.client("caller")
+
+        async def work() -> None:
+            await client.call("finish_upgrade", repeatable=True)
+            for host in cluster.hosts.values():
+                host.pause()
+            for expected in Uncertain, Unavailable:  # The second call finds no connection.
+                with pytest.raises(expected):
+                    await client.call("finish_upgrade", timeout=CALL_TIMEOUT_S, repeatable=True)
+
+        cluster.run(process.spawn(work()))
+
+
+def test_a_backlog_of_messages_fails_together_during_an_outage() -> None:
+    with quiet_cluster(1) as cluster:
+        client, process = cluster.client("sender")
+
+        async def work() -> list[object]:
+            topics = Topics(client, "w", str)
+            await topics.send("t", 1, "", "first")
+            cluster.cut(cluster.links())
+            async with asyncio.timeout(2 * CALL_TIMEOUT_S):
+                return await asyncio.gather(*(topics.send("t", bytes(250_000), "", str(n)) for n in range(60)), return_exceptions=True)
+
+        errors = cluster.run(process.spawn(work()))
+
+    assert isinstance(errors[0], Uncertain)
+    assert all(isinstance(error, Unavailable) for error in errors[16:])
