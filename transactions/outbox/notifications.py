@@ -10,7 +10,7 @@ relay therefore polls for new messages instead.
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Protocol, cast
 
 from sqlalchemy import func, select
@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import QuorateError
 from quorate.transactions.outbox.tables import OUTBOX
-from quorate.transactions.sql.connections import CONNECT_TIMEOUT_S, Connections
+from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.open_transaction import discard
 from quorate.transactions.sql.postgresql import PostgreSQL
 
@@ -50,15 +50,14 @@ async def notify(connections: Connections, has_sent: asyncio.Event) -> None:
 
 
 async def listen(connections: Connections, wake: Callable[[], None]) -> None:
-    """Calls `wake` for each notification. Runs until it is cancelled, and occupies one pooled connection for that time."""
+    """Calls `wake` for each notification. Runs until it is cancelled, on its own connection, because the pool might have only one."""
     while True:
         with suppress(Exception):  # Drivers raise many different errors for a lost connection.
-            connection = await connections.connect(timeout=CONNECT_TIMEOUT_S)
-            try:
+            async with AsyncExitStack() as cleanup:
+                connection = await connections.connect_outside_pool(cleanup)
+                cleanup.push_async_callback(discard, connection)
                 await connection.execution_options(**connections.dialect.control_options)
                 await _listen(connections.engine.dialect.driver, connection, wake)
-            finally:
-                await discard(connection)  # Otherwise the pool would hand the application a connection that is still listening.
         await asyncio.sleep(RECONNECT_DELAY_S)
 
 

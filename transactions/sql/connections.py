@@ -157,7 +157,11 @@ class Connections:
                 await cleanup.enter_async_context(self._extra_lock)
         except TimeoutError as error:
             raise self.explained(error) from None
-        extra = AsyncEngine(Engine(pool.recreate(), self.engine.dialect, self.engine.url))
+        return await self.connect_outside_pool(cleanup)
+
+    async def connect_outside_pool(self, cleanup: AsyncExitStack) -> AsyncConnection:
+        """Returns a connection that does not count against the application's pool. Close it before `cleanup` exits."""
+        extra = AsyncEngine(Engine(self.engine.pool.recreate(), self.engine.dialect, self.engine.url))
         extra.update_execution_options(**self.engine.get_execution_options())
         cleanup.push_async_callback(extra.dispose)
         self.dialect.install(extra)

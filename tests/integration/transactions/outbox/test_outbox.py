@@ -55,6 +55,7 @@ async def test_a_commit_wakes_the_relays_of_other_processes(server_shop: Connect
     listening = asyncio.create_task(listen(server_shop, woken.set))
     async with asyncio.timeout(PATIENCE_S):
         await woken.wait()  # the relay is listening now
+        assert 0 == server_shop.engine.pool.checkedout(), "the listener would exhaust a pool of one connection"
         woken.clear()
         outbox = await sender(server_shop, closing)
         async with AsyncSession(server_shop.engine) as session, session.begin():
