@@ -66,15 +66,15 @@ async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: 
         if name in found and name not in members:
             # An earlier attempt removed the member and was then interrupted.
             known = found[name]
-            return await group.add_member(name, peer_address=known.peer_address, client_address=known.client_address)
+            return await group.add_member(
+                name, peer_address=known.peer_address, client_address=known.client_address, promote=known.voter or known.promote
+            )
         try:
             return await group.replace_member(name)
         except QuorateError as error:
             if name not in members:
                 raise
-            raise await _replacement_error(
-                group, name, members[name].client_address, error, min(PROGRESS_CHECK_TIMEOUT_S, timeout_s)
-            ) from None
+            raise await _replacement_error(group, members[name], error, min(PROGRESS_CHECK_TIMEOUT_S, timeout_s)) from None
 
     async def is_done(group: "Client") -> bool:
         member = next((member for member in await group.members() if member.name == name), None)
@@ -86,9 +86,10 @@ async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: 
     return await in_every_group(client, only, change, is_done)
 
 
-async def _replacement_error(client: "Client", name: str, address: str, error: QuorateError, check_timeout_s: float) -> Exception:
+async def _replacement_error(client: "Client", old: "MemberStatus", error: QuorateError, check_timeout_s: float) -> Exception:
     """Returns the error to report for a failed replacement, after checking whether the member has already been removed."""
-    add = f"`quorate member add {name} --client {address}`"
+    name = old.name
+    add = f"`quorate member add {name} --client {old.client_address}{'' if old.voter or old.promote else ' --learner'}`"
     reason = error.message.rstrip(".")
     try:
         is_member = any(member.name == name for member in await client.members(timeout=check_timeout_s))

@@ -138,7 +138,7 @@ class Administration:
             await sleep(self._requests.timing, ALIGNMENT_POLL_MS)
 
     async def replace(self, name: str, storage: str, deadline_ms: int) -> Member:
-        """Removes a member that has lost its disk, and adds the node again as a learner that is promoted automatically."""
+        """Removes a member that has lost its disk, and adds the node again as a learner. A former voter is promoted automatically."""
         group = await self._group(deadline_ms)
         old = next((member for member in group.members if member.name == name), None)
         if old is None:
@@ -150,7 +150,7 @@ class Administration:
             old.name,
             _free_number(group),
             storage,
-            promote=True,
+            promote=old.voter or old.promote,
             voter=False,
             peer_address=old.peer_address,
             client_address=old.client_address,

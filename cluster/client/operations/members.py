@@ -125,7 +125,7 @@ class MemberOperations(Operations):
         await self._administration.reconfigure(MoveMember(name, peer_address, client_address), self._deadline_ms(timeout))
 
     async def replace_member(self, name: str, *, storage: str = "", timeout: float | None = None) -> Member:
-        """Replaces a member that has lost its disk. The node is removed, added again as a learner, and promoted once it has caught up.
+        """Replaces a member that has lost its disk. The node is added again as a learner, and a former voter votes once it has caught up.
 
         Args:
             name: The name of the member.

@@ -40,6 +40,23 @@ def test_the_only_initial_member_of_a_grown_cluster_forms_no_second_cluster_on_a
         assert become_ready(cluster)
 
 
+def test_a_learner_whose_disk_is_replaced_does_not_become_a_voter() -> None:
+    with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
+        client, _ = cluster.client("c1")
+        do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001", promote=False))
+        assert become_ready(cluster)
+        learner = cluster.hosts["n2"]
+        learner.crash(power_loss=False)
+        learner.disk = SimulatedDisk(learner.rng, lambda: None)
+        learner.start()
+        cluster.run_for(3 * SECOND)
+        do(cluster, client.replace_member("n2"))
+        assert become_ready(cluster)
+        cluster.run_for(2 * SECOND)
+
+        assert {"n1": True, "n2": False} == {member.name: member.voter for member in do(cluster, client.members())}
+
+
 @pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
 @pytest.mark.parametrize("is_paused", first_in_gate([False, True]))
 def test_a_member_that_the_quorum_needs_is_not_removed(engine: str, is_paused: bool) -> None:
