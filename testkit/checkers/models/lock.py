@@ -12,6 +12,7 @@ acquisition can succeed while another owner appears to hold the lock, and a rele
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from math import inf
 from typing import NamedTuple
 
 from quorate.testkit.checkers.histories.history import Operation, Outcome
@@ -24,6 +25,25 @@ class LockState(NamedTuple):
     owner: object
     token: int
     expires: bool
+
+
+def owner_of(operation: Operation) -> object:
+    return operation.process if operation.argument is None else operation.argument
+
+
+def with_owners(operations: Sequence[Operation]) -> list[Operation]:
+    """Fills in the owners, except for indeterminate acquisitions that no release by their owner can follow.
+
+    The owner of such an acquisition affects no result. Without it, the search treats them as identical instead of trying every subset.
+    """
+    released: dict[object, float] = {}
+    for each in operations:
+        if each.function == "release":
+            released[owner_of(each)] = max(inf if each.returned is None else each.returned, released.get(owner_of(each), -inf))
+    return [
+        each if each.returned is None and released.get(owner_of(each), -inf) < each.called else replace(each, argument=owner_of(each))
+        for each in operations
+    ]
 
 
 class Lock(Model):
@@ -50,7 +70,7 @@ class Lock(Model):
 
     def partition(self, operations: Sequence[Operation]) -> Iterable[tuple[Key, Sequence[Operation]]]:
         """Partitions the operations by lock. If an operation names no owner, its process is used as the owner."""
-        return super().partition([replace(each, argument=each.process) if each.argument is None else each for each in operations])
+        return super().partition(with_owners(operations))
 
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
         expires = facts.get("expires", False)
@@ -71,7 +91,7 @@ class Lock(Model):
         return is_mine, free if is_mine else state
 
     def _acquire(self, state: LockState, operation: Operation) -> Step:
-        owner, token, result = operation.argument, state.token, operation.result
+        owner, token, result = owner_of(operation), state.token, operation.result
         is_free = state.owner is None or state.expires
         if operation.outcome is not Outcome.OK:
             return True, LockState(owner, token + 1, state.expires) if is_free else state

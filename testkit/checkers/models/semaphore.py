@@ -14,10 +14,10 @@ release with an unknown outcome.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import NamedTuple
 
 from quorate.testkit.checkers.histories.history import Operation, Outcome
+from quorate.testkit.checkers.models.lock import owner_of, with_owners
 from quorate.testkit.checkers.models.model import Hint, Key, Model, Step, with_outcome
 
 
@@ -52,7 +52,7 @@ class Semaphore(Model):
 
     def partition(self, operations: Sequence[Operation]) -> Iterable[tuple[Key, Sequence[Operation]]]:
         """Partitions the operations by semaphore. If an operation names no owner, its process is used as the owner."""
-        return super().partition([replace(each, argument=each.process) if each.argument is None else each for each in operations])
+        return super().partition(with_owners(operations))
 
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
         permits = facts.get("permits")
@@ -62,7 +62,7 @@ class Semaphore(Model):
 
     def step(self, state: Hashable, operation: Operation) -> Step:
         assert isinstance(state, SemaphoreState), state
-        owner, is_known = operation.argument, operation.outcome is Outcome.OK
+        owner, is_known = owner_of(operation), operation.outcome is Outcome.OK
         is_in, is_full = owner in state.owners, len(state.owners) >= state.permits
         if is_known and operation.result is False:
             return is_full if operation.function == "acquire" else not is_in, state

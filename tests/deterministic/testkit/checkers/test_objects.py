@@ -10,7 +10,7 @@ from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation
 from quorate.testkit.checkers.linearizability import check_linearizable
 from quorate.testkit.checkers.models import MODELS
-from quorate.testkit.checkers.verdict import Validity
+from quorate.testkit.checkers.verdict import Budget, Validity
 from tests.deterministic.testkit.checkers.operations import at, did, failed, line
 from tests.deterministic.testkit.checkers.oracle import Asked, explained, generate, spoil
 
@@ -206,6 +206,17 @@ def test_a_release_without_an_answer_may_have_freed_the_lock() -> None:
     unknown = at(did(1, "release", "l", None), 2, None)
 
     assert Validity.VALID is check(History((at(ACQUIRED, 0, 1), unknown, at(ALSO, 3, 4))), "lock").answer
+
+
+@pytest.mark.parametrize("model", ["lock", "semaphore"])
+def test_many_acquisitions_without_an_answer_do_not_exhaust_the_budget(model: str) -> None:
+    unknown = [at(did(process, "acquire", "l", None), process, None) for process in range(40)]
+
+    def answer_if_released_for(owner: int) -> Validity:
+        history = History((*unknown, at(did(50, "release", "l", owner), 50, 51)), {"expires": True, "permits": 5})
+        return check_linearizable(history, MODELS[model], Budget(60, 1_000)).answer
+
+    assert (Validity.VALID, Validity.INVALID) == (answer_if_released_for(39), answer_if_released_for(40))
 
 
 def test_a_lost_increment_is_detected() -> None:
