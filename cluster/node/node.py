@@ -148,30 +148,32 @@ class Node(WiredNode):
         self.opened.network.on_disqualified = lambda reason: None
         self._tasks.create_task(fail())
 
+    async def _listen(self) -> None:
+        self.is_restarting = self.opened.directory.incarnation > 1
+        await self.ports.listen(self.opened.network, self.health, self.ready, self.samples)
+        self.is_restarting &= bool(self.ports.http_address or self.ports.service_addresses)
+        if self.is_restarting:
+            self.start(self._end_restart())
+        if self.environment.records_activity:
+            self.ports.meters.measure(self.ports.methods)
+            self.start(self.activity.keep_recording())
+
     async def _listen_and_host(self) -> None:
         self.ports.methods = self.method_table(self._fault_methods)
-        if self.environment.has_ports:
-            self.is_restarting = self.opened.directory.incarnation > 1
-            await self.ports.listen(self.opened.network, self.health, self.ready, self.samples)
-            self.is_restarting &= bool(self.ports.http_address or self.ports.service_addresses)
-            if self.is_restarting:
-                self.start(self._end_restart())
-            if self.environment.records_activity:
-                self.ports.meters.measure(self.ports.methods)
-                self.start(self.activity.keep_recording())
-        serving = asyncio.create_task(self._host())
-        stopping = asyncio.create_task(self.stopping.wait())
+        tasks: list[asyncio.Task[object]] = []
         try:
-            await asyncio.wait([serving, stopping], return_when=asyncio.FIRST_COMPLETED)
+            if self.environment.has_ports:
+                await self._listen()  # A peer can disqualify the node as soon as the peer port is open.
+            serving, stopping = asyncio.create_task(self._host()), asyncio.create_task(self.stopping.wait())
+            tasks += serving, stopping
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if serving.done():
                 serving.result()
             await stopping
             await self._drain()
             self._log.info("stopped")
         finally:
-            serving.cancel()
-            stopping.cancel()
-            for task in self._started:
+            for task in (*tasks, *self._started):
                 task.cancel()
             for replica in self.groups.values():
                 replica.stop()  # This also runs after an error or cancellation, so that nothing is left behind in the event loop.

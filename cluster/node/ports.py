@@ -143,7 +143,8 @@ class Ports:
             logs.logger().warning(UNFINISHED, ports="client", waited_s=timeout_s)
 
     async def close(self, network: PeerNetwork) -> None:
-        """Closes all ports, which fails the requests that are still unfinished."""
+        """Closes all ports, which fails the requests that are still unfinished. A node that repairs itself opens them again."""
+        self.limit.is_closed = True
         if self._clients is not None:
             self._clients.close()
         for listener in self._service_listeners:

@@ -8,6 +8,7 @@ connections.
 from asyncio import get_running_loop
 from contextlib import suppress
 
+from quorate.cluster.wire.draining import STOPPING
 from quorate.logs import logger
 
 with suppress(ImportError):  # Windows lacks this module. It runs no node, but programs there may import `quorate.embedded`.
@@ -41,7 +42,7 @@ def raise_limit() -> None:
 
 
 class ConnectionLimit:
-    """Refuses connections when too few file descriptors are left."""
+    """Refuses connections when too few file descriptors are left, or when the ports have been closed."""
 
     def __init__(self, group_count: int) -> None:
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -55,9 +56,13 @@ class ConnectionLimit:
         """
         self._warned_at = -WARNING_INTERVAL_S
         self.refused_count = 0
+        self.is_closed = False
+        """True once the ports are closed. The event loop can still deliver a connection that it accepted just before."""
 
     def refusal(self, port: str, descriptor: int) -> str:
         """Returns the reason for refusing the connection with this descriptor on this port, or an empty string to accept it."""
+        if self.is_closed:
+            return STOPPING
         if descriptor < self._files_max - self._reserved * RESERVED_PARTS[port]:
             return ""
         return self.refuse(f"this process is limited to {self._files_max} open files, and the remaining ones are reserved for its log")

@@ -141,9 +141,12 @@ class TlsListener:
             self._tasks.start(self._serve(accepted, host))
 
     def close(self) -> None:
-        """Stops listening. Established connections stay open."""
+        """Stops listening, and frees the address at once. Established connections stay open."""
         for task in self._tasks.running:
             task.cancel()
+        for listening in self.sockets:
+            self._unwatch(listening)
+            listening.close()
 
     async def _accept(self, listening: socket.socket) -> None:
         with listening:
@@ -190,6 +193,10 @@ class TlsListener:
         try:
             await is_readable.wait()
         finally:
+            self._unwatch(watched)
+
+    def _unwatch(self, watched: socket.socket) -> None:
+        if watched.fileno() >= 0:
             self._loop.remove_reader(watched.fileno())
 
     async def _handshake(self, accepted: socket.socket) -> None:

@@ -106,6 +106,19 @@ async def test_a_leader_replaces_a_snapshot_that_a_chaos_fault_damages(cluster: 
     assert "file_damaged" in alarms(cluster, name)
 
 
+async def test_a_node_with_tls_opens_its_ports_again_to_be_rebuilt(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "cluster", settings=FAULTY, etcd=True) as cluster:
+        for step in cluster.secure, cluster.start, cluster.wait_ready:
+            await asyncio.to_thread(step)
+        async with FaultInjector(cluster) as injector:
+            await injector.begin(parse("roll-back-disk n2"))
+        await asyncio.to_thread(cluster.wait_ready)
+
+        log = cluster.log_path("n2").read_text()
+        assert "log_incomplete" in log
+        assert "cannot run" not in log
+
+
 @pytest.mark.parametrize("how", ["deleted", "copied", "overwritten"])
 async def test_a_node_stops_when_its_directory_is_displaced(tmp_path: Path, how: str) -> None:
     with running_cluster(tmp_path, nodes=1) as cluster:

@@ -107,3 +107,26 @@ async def test_requests_wait_while_a_restarted_node_loads_its_data(tmp_path: Pat
         http.close()
         node.stop()
         await life
+
+
+async def test_a_connection_that_was_accepted_just_before_the_ports_closed_is_not_kept(tmp_path: Path, monkeypatch) -> None:
+    loop, factories = asyncio.get_running_loop(), []
+    create_server = loop.create_server
+    monkeypatch.setattr(loop, "create_server", lambda make, *at, **options: factories.append(make) or create_server(make, *at, **options))
+    async with running(alone(tmp_path, services={"etcd": {"listen": "127.0.0.1:0"}})):
+        assert 4 == len(factories)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        for make_protocol in factories:
+            with socket.create_connection(listener.getsockname()):
+                transport, _ = await loop.connect_accepted_socket(make_protocol, listener.accept()[0])
+                assert transport.is_closing()
+
+
+async def test_a_node_that_fails_while_it_opens_its_ports_closes_the_open_ones(tmp_path: Path) -> None:
+    config = alone(tmp_path)
+    with socket.create_server(split_address(config.client.listen)), pytest.raises(ExceptionGroup):
+        await Node(config, Environment(on_hosting=lambda: None, is_first_start=True)).run()
+
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(split_address(config.peer.listen)).close()
