@@ -312,6 +312,7 @@ class WiredNode(ServingNode):
         task = self._tasks.create_task(self._guarded(work))
         self._started.add(task)
         task.add_done_callback(self._started.discard)
+        task.add_done_callback(lambda _: work.close())  # A task that is cancelled before its first step never awaits `work`.
         return task
 
     async def _guarded(self, work: Coroutine[object, object, None]) -> None:

@@ -117,6 +117,7 @@ async def test_a_node_with_tls_opens_its_ports_again_to_be_rebuilt(tmp_path: Pat
         log = cluster.log_path("n2").read_text()
         assert "log_incomplete" in log
         assert "cannot run" not in log
+        assert "never awaited" not in log
 
 
 @pytest.mark.parametrize("how", ["deleted", "copied", "overwritten"])
