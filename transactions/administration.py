@@ -69,7 +69,7 @@ class Administration(CoordinatorLog):
 
     async def status(self, *, gid: str = "", limit: int, timeout: float = CALL_TIMEOUT_S) -> StatusReport:
         """Returns the leader's report on one transaction, or on the most urgent transactions if `gid` is empty."""
-        reply = await self._client.call("transactions_unfinished", gid, limit, timeout=timeout, repeatable=True)
+        reply = await self._client.call("transactions_unfinished", gid, limit, timeout=timeout, read_only=True)
         try:
             report = StatusReport.from_row(reply)
         except (TypeError, ValueError) as error:

@@ -80,7 +80,7 @@ class AccessAdministration:
     @staticmethod
     async def begin(client: Client, *, timeout: float) -> "AccessAdministration":
         """Creates an instance. Raises BadRequest if access control is disabled."""
-        security = SecurityStatus.decode(await client.call("security", repeatable=True))
+        security = SecurityStatus.decode(await client.call("security", read_only=True))
         if security.access == "open":
             raise BadRequest(
                 'access control is disabled in this cluster: set access.mode to "observe" or "required" on every node '

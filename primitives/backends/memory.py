@@ -154,7 +154,7 @@ class MemoryStore:
         self.leases.append(lease)
         return lease
 
-    async def call(self, method: str, *params: object, repeatable: bool = False) -> object:
+    async def call(self, method: str, *params: object, read_only: bool = False) -> object:
         _, prefix, key = params
         assert method == DESCRIBE and isinstance(prefix, bytes) and isinstance(key, bytes), (method, params)
         return run_at_once(self._tracker.describe(prefix, key))

@@ -64,7 +64,7 @@ async def describe(store: KeyStore, prefix: bytes, key: bytes = b"") -> QueueSta
     found = await store.range(prefix=prefix, limit=SAMPLE_COUNT)
     if found.more:
         with suppress(BadRequest):  # The node runs an older release.
-            reply = await store.call(DESCRIBE, store.group_name, prefix, key, repeatable=True)
+            reply = await store.call(DESCRIBE, store.group_name, prefix, key, read_only=True)
             assert isinstance(reply, list | tuple), reply
             if (state := QueueState(*reply)).revision >= found.revision:
                 return state

@@ -11,7 +11,7 @@ from tests.support.documentation.tours import steps
 from tests.support.waiting import until
 
 PAGE = "docs/reference/transactions-http-api.md"
-ID = re.compile(r"\b([0-9a-f]{32}|[0-9a-f]{8})\b")
+ID = re.compile(r"\b([0-9a-f]{32}|[0-9a-f]{12})\b")
 
 
 async def test_the_requests_of_the_page_are_answered_as_it_says(world: World, stock: WebService) -> None:

@@ -40,7 +40,7 @@ class TopicsAdministration(Topics):
 
     async def status(self, *, limit: int = LISTED_MAX) -> TopicsStatus:
         found = await self._ask(operations.GetOverview(limit))
-        databases = await self._client.call("topics_databases", timeout=CALL_TIMEOUT_S, repeatable=True)
+        databases = await self._client.call("topics_databases", timeout=CALL_TIMEOUT_S, read_only=True)
         assert isinstance(databases, list), databases
         return TopicsStatus(found.topics, found.held_count, found.held, found.size, databases)
 

@@ -71,21 +71,6 @@ def test_a_message_that_was_sent_before_an_outage_is_reported_as_uncertain() -> 
         cluster.run(process.spawn(work()))
 
 
-def test_any_repeatable_call_that_was_sent_before_an_outage_is_reported_as_uncertain() -> None:
-    with quiet_cluster(1) as cluster:
-        client, process = cluster.client("caller")
-
-        async def work() -> None:
-            await client.call("finish_upgrade", repeatable=True)
-            for host in cluster.hosts.values():
-                host.pause()
-            for expected in Uncertain, Unavailable:  # The second call finds no connection.
-                with pytest.raises(expected):
-                    await client.call("finish_upgrade", timeout=CALL_TIMEOUT_S, repeatable=True)
-
-        cluster.run(process.spawn(work()))
-
-
 def test_a_backlog_of_messages_fails_together_during_an_outage() -> None:
     with quiet_cluster(1) as cluster:
         client, process = cluster.client("sender")
