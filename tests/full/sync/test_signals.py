@@ -152,6 +152,11 @@ def test_an_interrupt_that_races_with_the_grant_leaves_the_lock_free(site: Site,
             # No Python code can handle an exception that is raised before the first statement of `__exit__`.
             if (frame.f_code.co_name, frame.f_lineno) != ("__exit__", frame.f_code.co_firstlineno):
                 raise KeyboardInterrupt
+        def on_unraisable(lost):
+            # Python drops an exception in a weak reference's callback, which a garbage collection can run in any thread.
+            if (lost.exc_type, getattr(lost.object, "__module__", "")) != (KeyboardInterrupt, "_weakrefset"):
+                sys.__unraisablehook__(lost)
+        sys.unraisablehook = on_unraisable
         signal.signal(signal.SIGALRM, on_alarm)
         lock.acquire().release()
         for _ in range(1_500):
