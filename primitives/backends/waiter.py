@@ -124,7 +124,8 @@ class Waiter(ABC):
     def _log_wait(self) -> None:
         if self.wanted.kind == "election" or self.wanted.is_idle:
             return  # Long waits are normal for these contenders.
-        application_logger().warning("still waiting for a lock", reason=str(self.failure_error()))
+        reason = str(self.failure_error()) if self._first or self._ahead_count else f"{self.wanted}: there has been no response yet"
+        application_logger().warning("still waiting for a lock", reason=reason)
 
     def description(self) -> str:
         """Returns the JSON description that other processes see. `contender_of` decodes it."""

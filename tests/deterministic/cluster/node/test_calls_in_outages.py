@@ -1,8 +1,8 @@
-"""The errors of service calls that are in flight when an outage begins, on complete nodes in virtual time."""
+"""The errors of calls that are in flight when an outage begins, on complete nodes in virtual time."""
 
 import pytest
 
-from quorate.errors import Unavailable, Uncertain
+from quorate import Busy, Lock, Unavailable, Uncertain
 from quorate.primitives.backends.keys.wait_queue import SAMPLE_COUNT, describe
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from tests.deterministic.cluster.node.steps import do
@@ -46,3 +46,13 @@ def test_a_read_only_call_is_never_uncertain(cluster, client, timeout: float) ->
 def test_reading_a_long_wait_queue_raises_the_error_that_an_observer_retries(cluster, client) -> None:
     with pytest.raises(Unavailable):
         do(cluster, describe(client, b"queue/"))
+
+
+def test_a_long_wait_for_a_lock_is_not_logged_as_a_timeout(cluster, client, monkeypatch, caplog) -> None:
+    monkeypatch.setattr("quorate.primitives.backends.waiter.LONG_WAIT_MS", 100)
+    for host in cluster.hosts.values():
+        host.pause()
+    with pytest.raises(Busy):
+        do(cluster, Lock("a", on=client, timeout=0.5).acquire())
+
+    assert "lock a: there has been no response yet" in caplog.text
