@@ -107,7 +107,7 @@ class EtcdApi:
         """Ends the calls that would wait indefinitely, which clients resume on another node, and waits for all others."""
 
         def is_busy() -> bool:
-            waiting = [call for call in self._streams if call.is_open and call.on_cancel is not None]
+            waiting = [call for call in self._streams if call.is_open and call.on_cancel is not None and not _ends_by_itself(call)]
             for call in waiting:
                 abort(call, RpcError(Code.UNAVAILABLE, STOPPING))
             # A contender for a lock withdraws its key after its call has ended.
@@ -310,6 +310,10 @@ class EtcdApi:
                 self._has_streams.clear()
                 await self._has_streams.wait()
                 led_ms = clock.now_ms()
+
+
+def _ends_by_itself(call: Call) -> bool:
+    return call.method.name == "LeaseKeepAlive" and call.has_client_ended
 
 
 def _is_wildcard(host: str) -> bool:

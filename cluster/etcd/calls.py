@@ -86,6 +86,11 @@ class Call(ABC):
         self.on_cancel: Callable[[], object] | None = None
         """Called once if the client cancels the call, its deadline passes, a request is invalid, or the connection closes."""
 
+    @property
+    def has_client_ended(self) -> bool:
+        """True if the client is known to send no further request."""
+        return False
+
     @abstractmethod
     async def receive(self) -> list[Message]:
         """Waits for requests of a method that streams them, and returns a bounded number. Returns an empty list once the client has ended

@@ -228,6 +228,10 @@ class TransportCall(Call):
         backlog_count = len(self._buffer) // KEEP_ALIVE_BYTES if self.method.name == "LeaseKeepAlive" else 0
         return min(1 + backlog_count // MESSAGES_PER_RECEIVE_MAX, KEEP_ALIVE_SHARES_MAX)
 
+    @property
+    def has_client_ended(self) -> bool:
+        return self._has_client_ended
+
     async def receive(self) -> list[Message]:
         try:
             while self.is_open:

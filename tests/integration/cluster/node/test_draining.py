@@ -53,6 +53,24 @@ async def test_requests_that_began_before_the_stop_succeed_and_watches_end(tmp_p
         grpc.close()
 
 
+async def test_a_single_keep_alive_is_answered_although_open_streams_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.cluster.node.ports.GRACE_S", 0)
+    monkeypatch.setattr("quorate.cluster.node.node.DRAIN_SERVICES_S", PATIENCE_S)
+    may_end = asyncio.Event()
+    monkeypatch.setattr("quorate.cluster.etcd.leases.room", lambda _: may_end.wait())
+    async with running(alone(tmp_path, services={"etcd": {"listen": "127.0.0.1:0"}})) as one:
+        grpc = await RawGrpc.connect(one.node.ports.service_addresses["etcd"])
+        single, stream = grpc.open("LeaseKeepAlive"), grpc.open("LeaseKeepAlive")
+        grpc.send(DataFrame(single, framed(pb.LeaseKeepAliveRequest(ID=1)), flags=["END_STREAM"]))
+        await grpc.sync()
+
+        one.node.stop()
+        assert Code.UNAVAILABLE == (await grpc.end_of(stream)).status[0]
+        may_end.set()
+        assert (0, "") == (await grpc.end_of(single)).status
+        grpc.close()
+
+
 async def test_a_connection_in_the_backlog_of_the_listener_is_served() -> None:
     server = AdminServer(lambda: (True, ""), lambda: (True, ""), tuple)
     await server.listen("127.0.0.1:0")
