@@ -11,14 +11,18 @@ Exit code: 0 if everything passed, 1 after a violation or a leak, 2 if a round c
 """
 
 import argparse
+import asyncio
 import json
 import shutil
 import sys
 import time
 from collections import Counter
 from pathlib import Path
+from secrets import token_hex
 
-from quorate import connect
+from quorate import Client, connect
+from quorate.cluster.kv.locks import ENDED_MAX
+from quorate.cluster.kv_api import commands
 from quorate.cluster.local import LocalCluster
 from quorate.protocols.engines import ENGINES
 from quorate.testkit import demo
@@ -29,8 +33,9 @@ from quorate.testkit.chaos.report.page import write_report
 from quorate.testkit.chaos.run import INTERRUPTED, RECORD, REPORT, ChaosRun, RunOptions
 from quorate.testkit.chaos.scenario import Scenario
 from quorate.testkit.databases.servers import PostgreSQL, running
+from quorate.transactions.topics.client.administration import TopicsAdministration
 from soaking import resources
-from soaking.ledgers import SECOND_GROUP
+from soaking.ledgers import SECOND_GROUP, TOPIC
 from soaking.rounds import BUDGET, ApplicationProcess, mixed_workload, scenario_of
 
 SETTINGS = {**FAULTS_ON, "groups": [SECOND_GROUP], "log": {"snapshot_mib": 1, "keep_mib": 1, "segment_mib": 2}}
@@ -39,6 +44,8 @@ ROUND_S_MIN = 15.0
 """The shortest fault phase in which a rolling restart fits."""
 SPARED_FROM = 0.25
 """The fraction of the run after which one node is no longer restarted, because a restart would hide a leak."""
+NUMBERS_AT_ONCE, NUMBERS_OVER_TIME = 30, 180
+"""The member numbers that faults may use from the start, and gradually during the run. A group has only 255 in its lifetime."""
 
 
 async def soak(cluster: LocalCluster, application: ApplicationProcess, options: argparse.Namespace) -> int:
@@ -46,7 +53,10 @@ async def soak(cluster: LocalCluster, application: ApplicationProcess, options: 
     minutes = 0.0
     while minutes < options.minutes:
         number = len(samples) + 1
-        scenario = scenario_of(number, spares_a_node=minutes >= SPARED_FROM * options.minutes)
+        async with connect(cluster.endpoints, timeout=60) as client:
+            used_count = max(member.number for member in await client.members())
+        may_rejoin = used_count < NUMBERS_AT_ONCE + NUMBERS_OVER_TIME * minutes / options.minutes
+        scenario = scenario_of(number, spares_a_node=minutes >= SPARED_FROM * options.minutes, may_rejoin=may_rejoin)
         folder = options.out / f"round-{number}"
         folder.mkdir()
         run, operations = await run_round(cluster, application, scenario, folder, options.seed * 10_000 + number, options.round_seconds)
@@ -100,6 +110,20 @@ async def delete_keys_of_round(cluster: LocalCluster) -> None:
             await group.compact((await group.stats()).revision)
 
 
+async def reach_retention_limits(client: Client) -> None:
+    """Lowers or fills the retention limits that the load would take many hours to reach, so that only a leak makes a node grow."""
+    topics = TopicsAdministration(client, "", token_hex)
+    await topics.keep(TOPIC, ms=600_000, count=500, size=1 << 20)
+
+    async def finish_branches(group: Client, count: int) -> None:
+        for _ in range(count):
+            id = token_hex(35)  # The ID of a real branch has this length.
+            for command in commands.prepare(id, 1, [], [], [(id.encode(), b"", 0)]), commands.finish(id, 1, commit=False):
+                await group.propose(commands.encode(command), timeout=60)
+
+    await asyncio.gather(*(finish_branches(group, ENDED_MAX // 100) for group in (client, client.group(SECOND_GROUP)) for _ in range(100)))
+
+
 async def start_and_soak(options: argparse.Namespace) -> int:
     with (
         running(PostgreSQL) as server,
@@ -110,6 +134,8 @@ async def start_and_soak(options: argparse.Namespace) -> int:
         cluster.wait_ready()
         urls = [server.url(await server.new_database(), server.drivers[0]) for _ in range(2)]
         async with ApplicationProcess.running(options.out / "application.log", cluster.endpoints, *urls) as application:
+            async with connect(cluster.endpoints, timeout=60) as client:
+                await reach_retention_limits(client)
             return await soak(cluster, application, options)
 
 

@@ -1,7 +1,7 @@
 """Measures the resources of the nodes and of the application, and decides whether they have levelled off.
 
-The median of the last quarter of the run is compared with the highest value of the third quarter. Usage that rises and falls, such as the
-size of a log, therefore passes, and steady growth does not. The first half is left out, because outcomes are retained for an hour.
+Usage is growing if both its median and its minimum rise from the third quarter of the run to the last. Usage that rises and falls, such as
+the size of a log, therefore passes, and a peak cannot hide growth. The first half is left out, because outcomes are retained for an hour.
 """
 
 import asyncio
@@ -64,7 +64,7 @@ def report(samples: Sequence[Sample]) -> bool:
     for process, usage in samples[-1].usage.items():
         for resource in sorted(usage.keys() & NOISE):
             values = [[sample.usage[process][resource] for sample in quarter] for quarter in quarters]
-            is_growing = is_judged and median(values[3]) > max(values[2]) + NOISE[resource]
+            is_growing = is_judged and min(median(values[3]) - median(values[2]), min(values[3]) - min(values[2])) > NOISE[resource]
             has_leak |= is_growing
             rows.append((process, resource, *(f"{median(each):.0f}" if each else "-" for each in values), "GROWING" * is_growing))
     demo.table(("PROCESS", "RESOURCE", "QUARTER 1", "2", "3", "4", ""), *rows)

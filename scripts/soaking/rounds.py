@@ -43,20 +43,22 @@ RESTARTED = ("n2", "n3")
 RESTARTING_FAULT = re.compile(
     r"(kill|stop|restart|full-disk|fail-disk|flip-bit|shorten-log|roll-back-disk|clone|wipe-disk|remove|learner|corrupt-state) \S+"
 )
+REJOINING_FAULT = re.compile(r"\b(flip-bit|shorten-log|roll-back-disk|clone|wipe-disk|remove|learner) ")
+"""The faults after which a node can take a new member number."""
 
 
-def scenario_of(number: int, *, spares_a_node: bool) -> Scenario:
+def scenario_of(number: int, *, spares_a_node: bool, may_rejoin: bool = True) -> Scenario:
     """Returns the scenario of a round. Of every six rounds, one has rolling restarts and one has membership changes."""
     everything = replace(scenario_files.named("everything"), name="random faults", load=LOADS[KEYS])
     nodes = RESTARTED if spares_a_node else ("n1", *RESTARTED)
-    if number % 3 == 2:
+    if number % 6 == 2 or (number % 6 == 5 and may_rejoin):
         name, verbs = ("rolling restarts", ["stop"] * 3) if number % 6 == 2 else ("membership changes", ["remove", "learner", "wipe-disk"])
         steps = tuple(Step(parse(f"{verb} {node}"), f"{verb} {node}", for_s=1, after_s=3) for verb, node in zip(verbs, nodes))
         return replace(everything, name=name, schedule=steps, random=None)
-    if not spares_a_node:
-        return everything
     assert everything.random is not None
-    texts = [RESTARTING_FAULT.sub(rf"\1 {node}", text) for text, _ in everything.random.faults for node in nodes]
+    texts = [text for text, _ in everything.random.faults if may_rejoin or not REJOINING_FAULT.search(text)]
+    if spares_a_node:
+        texts = [RESTARTING_FAULT.sub(rf"\1 {node}", text) for text in texts for node in nodes]
     return replace(everything, random=replace(everything.random, faults=tuple((text, parse(text)) for text in texts)))
 
 

@@ -16,8 +16,13 @@ ledgers, resources, rounds = (importlib.import_module(f"soaking.{name}") for nam
 @pytest.mark.parametrize("resource", ["memory_mib", "disk_mib", "files", "tasks"])
 @pytest.mark.parametrize(
     ("usage_at", "is_leak"),
-    [(lambda minute: 100 + minute / 5, True), (lambda minute: min(minute, 70), False), (lambda minute: 3 * (minute % 17), False)],
-    ids=["steady growth", "growth that ends", "sawtooth"],
+    [
+        (lambda minute: 100 + minute / 5, True),
+        (lambda minute: minute / 5 + 20 * (minute == 80), True),
+        (lambda minute: min(minute, 70), False),
+        (lambda minute: 3 * (minute % 17), False),
+    ],
+    ids=["steady growth", "growth below a peak", "growth that ends", "sawtooth"],
 )
 def test_only_growth_that_continues_is_a_leak(resource, usage_at, is_leak):
     samples = [resources.Sample(minute, {"n1": {"pid": 1, resource: usage_at(minute)}}) for minute in range(121)]
@@ -50,3 +55,10 @@ def test_the_spared_node_is_partitioned_but_never_killed():
 
     assert "isolate leader" in faults
     assert {"n2", "n3"} == {text.split()[1] for text in faults if text.startswith(("kill", "stop", "restart", "wipe"))}
+
+
+@pytest.mark.parametrize("number", [1, 5])
+def test_no_member_is_added_again_while_member_numbers_are_scarce(number):
+    verbs = {text.split()[0] for text, _ in rounds.scenario_of(number, spares_a_node=False, may_rejoin=False).random.faults}
+
+    assert {"kill"} == verbs & {"kill", "remove", "learner", "wipe-disk", "roll-back-disk"}
