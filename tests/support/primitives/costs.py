@@ -8,6 +8,7 @@ from unittest.mock import patch
 import msgpack
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv_api.codes import LEASE_CHECKPOINT
 from quorate.cluster.wire.rpc import RESPONSE, ServerConnection
 from quorate.primitives.backends.memory import MemoryStore, MemoryWatch
 
@@ -89,8 +90,9 @@ def counting_on_nodes() -> Iterator[Cost]:
         if kind != RESPONSE or (id(connection), number) not in heartbeats:
             total.bytes += len(data)
 
-    def on_apply(*_: object) -> None:
-        total.entries += 1
+    def on_apply(_: KeyValueMachine, entry) -> None:
+        if entry.data[1] != LEASE_CHECKPOINT:  # Like heartbeats, checkpoints follow the clock.
+            total.entries += 1
 
     with (
         _observing(ServerConnection, "_on_frame", on_request),
