@@ -117,7 +117,7 @@ async def reach_retention_limits(client: Client) -> None:
 
     async def finish_branches(group: Client, count: int) -> None:
         for _ in range(count):
-            id = token_hex(35)  # The ID of a real branch has this length.
+            id = token_hex(35)  # The ID of a real branch has about this length.
             for command in commands.prepare(id, 1, [], [], [(id.encode(), b"", 0)]), commands.finish(id, 1, commit=False):
                 await group.propose(commands.encode(command), timeout=60)
 
