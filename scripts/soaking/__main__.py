@@ -34,8 +34,9 @@ from quorate.testkit.chaos.run import INTERRUPTED, RECORD, REPORT, ChaosRun, Run
 from quorate.testkit.chaos.scenario import Scenario
 from quorate.testkit.databases.servers import PostgreSQL, running
 from quorate.transactions.topics.client.administration import TopicsAdministration
+from quorate.transactions.topics.operations import Join
 from soaking import resources
-from soaking.ledgers import SECOND_GROUP, TOPIC
+from soaking.ledgers import CONSUMER_GROUP, SECOND_GROUP, TOPIC
 from soaking.rounds import BUDGET, ApplicationProcess, mixed_workload, scenario_of
 
 SETTINGS = {**FAULTS_ON, "groups": [SECOND_GROUP], "log": {"snapshot_mib": 1, "keep_mib": 1, "segment_mib": 2}}
@@ -113,6 +114,7 @@ async def delete_keys_of_round(cluster: LocalCluster) -> None:
 async def reach_retention_limits(client: Client) -> None:
     """Lowers or fills the retention limits that the load would take many hours to reach, so that only a leak makes a node grow."""
     topics = TopicsAdministration(client, "", token_hex)
+    await topics.write(Join(TOPIC, CONSUMER_GROUP))  # This creates the topic, unless the application's consumer already has.
     await topics.keep(TOPIC, ms=600_000, count=500, size=1 << 20)
 
     async def finish_branches(group: Client, count: int) -> None:

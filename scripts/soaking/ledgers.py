@@ -18,7 +18,7 @@ from quorate.transactions import Coordinator, Outcome, RolledBack
 from quorate.transactions.actions.actions import TccAction
 
 SECOND_GROUP = "orders"
-PREFIX, TOPIC = "ledger/", "ledger"
+PREFIX, TOPIC, CONSUMER_GROUP = "ledger/", "ledger", "soak"
 ABANDON_EVERY = 5
 ENTRIES = {Outcome.COMMITTED: [[1, 1]], Outcome.ROLLED_BACK: [[0, 0]], Outcome.UNKNOWN: [[0, 0], [1, 1]]}
 """How often the two ledgers may contain the number of a transaction with each final outcome."""
@@ -137,9 +137,9 @@ class Ledgers:
 
     async def consume(self) -> None:
         """Enters the number of each message in the second ledger."""
-        async for message in self._coordinator.messages(TOPIC, group="soak"):
+        async for message in self._coordinator.messages(TOPIC, group=CONSUMER_GROUP):
             async with self._sessions[1].begin() as session:
-                if await self._databases["local"][1].is_first_delivery(session, "soak", message.id):
+                if await self._databases["local"][1].is_first_delivery(session, CONSUMER_GROUP, message.id):
                     await enter(session, message.body)
             await message.ack()
 
