@@ -96,6 +96,12 @@ current: ContextVar["TransactionContext | None"] = ContextVar("quorate_transacti
 """The transaction of the enclosing `async with` block."""
 
 
+def open_transaction() -> "TransactionContext | None":
+    """Returns the current transaction, or None if there is none or its block has ended."""
+    context = current.get()
+    return None if context is None or context.is_closed else context
+
+
 def current_context(log: CoordinatorLog | None = None) -> "TransactionContext":
     """Returns the current transaction. Raises NoTransaction if there is none, or if it belongs to another coordinator."""
     context = current.get()
@@ -177,6 +183,11 @@ class TransactionContext(RenamedMembers, ABC):
     """
     is_preparing = False
     """True while the block has ended but the application's code can still run, for example in a session's `before_commit` listener.
+
+    :meta private:
+    """
+    after_commit: list[Callable[[], Awaitable[None]]] | None = None
+    """The functions to call once the transaction has committed, or None if this process does not learn the outcome.
 
     :meta private:
     """

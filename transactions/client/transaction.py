@@ -84,6 +84,7 @@ class Transaction(TransactionContext):
         self, log: CoordinatorLog, participants: Participants, *, timeout: float, phases: int, label: str = "", idempotency_key: str = ""
     ) -> None:
         super().__init__(log, participants, "")
+        self.after_commit = []
         self._label = label
         self._idempotency_key = idempotency_key
         self._opening_data: Opening | None = None
@@ -235,6 +236,8 @@ class Transaction(TransactionContext):
             self._end_span(raised)
             raise
         self._end_span(error)
+        while self.after_commit and self.outcome is Outcome.COMMITTED:
+            await self.after_commit.pop()()
 
     def _end_span(self, error: BaseException | None) -> None:
         self._span.set("quorate.transaction.outcome", self.outcome.value)

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, aclosing, suppress
 from itertools import count
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from msgpack import Packer, packb, unpackb
 
@@ -83,6 +83,12 @@ def checked_id(id: str) -> str:
     return id
 
 
+class OpenTransaction(Protocol):
+    """The transaction in whose block a consumer runs."""
+
+    after_commit: list[Callable[[], Awaitable[None]]] | None
+
+
 class TopicMessage(RenamedMembers):
     """One delivery of a message from a topic, as yielded by `Coordinator.messages`.
 
@@ -104,6 +110,7 @@ class TopicMessage(RenamedMembers):
         self._failure_count = failure_count
         self._consumer = consuming
         self._generation = consuming.generation
+        self._received_in = consuming.topics.open_transaction()
         self._span = tracing.message_span("process", consuming.topic, self.id, split_trace(body)[0], group=consuming.group)
 
     def __repr__(self) -> str:
@@ -119,7 +126,16 @@ class TopicMessage(RenamedMembers):
 
         Acknowledgements are written in batches in the background. If the process is killed right after this call, the message may be
         redelivered.
+
+        In a transaction that this process began after receiving the message, the acknowledgement takes effect only if that transaction
+        commits.
         """
+        if (transaction := self._consumer.topics.open_transaction()) is not None:
+            # A transaction that receives messages could wait forever for the next one, which this acknowledgement releases.
+            if transaction is not self._received_in and transaction.after_commit is not None:
+                transaction.after_commit.append(self.ack)
+                return
+            advise(False, "a rollback will not undo this ack(); begin the transaction after the message has been received", self)
         self._span.end()
         await self._settle(self.sequence)
 
@@ -214,13 +230,21 @@ class ConsumerLoop:
 class Topics:
     """The message broker's client in one process. `worker` is the id of that process."""
 
-    def __init__(self, client: Client, worker: str, make_id: Callable[[int], str], is_upgraded: Callable[[], bool] = lambda: False) -> None:
+    def __init__(
+        self,
+        client: Client,
+        worker: str,
+        make_id: Callable[[int], str],
+        is_upgraded: Callable[[], bool] = lambda: False,
+        open_transaction: Callable[[], OpenTransaction | None] = lambda: None,
+    ) -> None:
         self._tasks = BackgroundTasks()
         self.spawn = self._tasks.spawn
         self._client = client.group(TOPICS)
         self.worker = worker
         self._make_id = make_id
         self._is_upgraded = is_upgraded
+        self.open_transaction = open_transaction
         self._waiting: deque[tuple[bytes, asyncio.Future[list[Any]]]] = deque()
         self._writing_count = 0
         """The number of writer tasks. A writer exits as soon as the queue is empty."""

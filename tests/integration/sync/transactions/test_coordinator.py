@@ -94,6 +94,26 @@ def test_background_work_inherits_nothing_from_the_request_that_started_the_coor
 
 
 @pytest.mark.full
+def test_a_rollback_discards_the_acknowledgement_of_a_message(coordinator: Coordinator) -> None:
+    for body in "first", "second":
+        coordinator.send("orders", body, key="eva")
+    received = []
+    for message in coordinator.messages("orders", group="billing"):
+        received.append(message.body)
+        try:
+            with coordinator.begin():
+                message.ack()
+                if len(received) == 1:
+                    raise Stop
+        except Stop:
+            message.nack(delay=0)
+        if message.body == "second":
+            break
+
+    assert ["first", "first", "second"] == received
+
+
+@pytest.mark.full
 def test_closing_the_coordinator_ends_a_consumer_in_another_thread(coordinator: Coordinator) -> None:
     coordinator.send("orders", 1)
     messages = coordinator.messages("orders", group="billing")

@@ -1,28 +1,16 @@
 """Consumers that hold many messages, and unresponsive nodes. Real nodes in virtual time."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
 from contextlib import aclosing
-from random import Random
 
 import pytest
 
 from quorate.cluster.client import Client
 from quorate.errors import Unavailable, Uncertain
-from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
-from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.topics.client.topics import CALL_TIMEOUT_S, Topics
-
-
-def simulate(work: Callable[[Coordinator, Client], Coroutine[None, None, object]]) -> object:
-    with quiet_cluster(1, RunSettings(groups=2)) as cluster:
-        client, process = cluster.client("consumer")
-        rng = Random(0)
-        task = process.spawn(work(Coordinator(client, make_id=lambda size: rng.randbytes(size).hex()), client))
-        assert cluster.run_until(task.done, 20 * SECOND), "the consumer receives no more messages"
-        return task.result()
+from tests.support.transactions.simulated_consumer import simulate
 
 
 @pytest.mark.full
