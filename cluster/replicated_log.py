@@ -47,7 +47,8 @@ A release that adds commands or groups, or changes the effect of a command, must
 - Version 1 added transaction branches and the groups in `FIRST_OWN_GROUPS`.
 - Version 2 added lease owners and all other service groups.
 - Version 3 added batches, which hold several writes of one client in one log entry.
-- Version 4 changed the effect of the commands of distributed transactions, and added lease checkpoints and the eviction of stored results.
+- Version 4 changed the effect of the commands of distributed transactions, and added lease checkpoints, merged entries and the eviction
+  of stored results.
 """
 
 COMMANDS_VERSION = max(FORMATS)

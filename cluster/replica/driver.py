@@ -1,8 +1,8 @@
 """Drives one protocol core by feeding events to the core and executing the resulting effects in batches.
 
 The node's scheduler (turns.py) runs the driver in a scheduler pass whenever input has arrived. First the sockets are drained, then the
-clock is read, and then the pending reads are passed to the core. The effects of all these inputs are executed together. Messages that can
-be sent only after a log sync wait in `_held`.
+clock is read, and then the pending writes and reads are passed to the core. The effects of all these inputs are executed together. Messages
+that can be sent only after a log sync wait in `_held`.
 
 If a pass starts a log write that a peer is waiting for, applying committed entries is deferred to the next pass. Applying entries holds the
 GIL and would delay the log thread. The leader would then wait for the follower's state machine as well as for the follower's disk.
@@ -28,6 +28,9 @@ Replies to heartbeats would otherwise pile up for as long as the disk is stalled
 
 class EffectHandler(Protocol):
     """Handles the protocol core's effects on the state machine and on client requests."""
+
+    def start_writes(self) -> None:
+        """Proposes the writes that have been collected since the last call."""
 
     def start_reads(self) -> None:
         """Asks the core for read barriers that cover all reads received since the last call."""
@@ -201,6 +204,7 @@ class Driver:
     def _work(self) -> None:
         self.turn_count += 1
         self._tick()
+        self._handler.start_writes()
         self._handler.start_reads()
         effects = self.core.take()
         if effects is not None:

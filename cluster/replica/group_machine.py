@@ -8,7 +8,7 @@ A replica stops if it does not support the log's version, or if it finds an unkn
 diverge. Entries before the first marker were written by a release without versioning. That release rejected an unknown command by returning
 an error result, and this behaviour must be preserved for those entries.
 
-A `BATCH` entry contains several commands of one client session (wire/batches.py).
+A `BATCH` entry contains several commands of one client session, and a `MERGED` entry those of any sessions (wire/batches.py).
 
 A `CREATE_GROUP` entry in the default group's log names a new group and its initial members. Only the first such entry for each name takes
 effect.
@@ -23,7 +23,16 @@ from struct import Struct
 from typing import Protocol, runtime_checkable
 
 from quorate.cluster.replicated_log import COMMANDS_VERSION, version_of_group
-from quorate.cluster.wire.batches import BATCH, BATCH_COMMANDS_VERSION, decode_batch, encode_results
+from quorate.cluster.wire.batches import (
+    BATCH,
+    BATCH_COMMANDS_VERSION,
+    BATCHED_BYTES_MAX,
+    MERGED,
+    MERGED_COMMANDS_VERSION,
+    decode_batch,
+    decode_merged,
+    encode_results,
+)
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.core import Configuration, Entry, RenumberedMachine, StateMachine, VersionedMachine
 from quorate.protocols.shared.session_table import ChunkReader
@@ -110,6 +119,7 @@ class GroupMachine(Sessions):
         """Called with the log's command version whenever a version marker or a snapshot has been applied."""
         self._versioned = inner if isinstance(inner, VersionedMachine) else None
         self._batching = inner if isinstance(inner, BatchingMachine) else None
+        self._cheap_head: bytes = getattr(self._batching, "cheap_head", b"")
         self._begin_version(0, 0)
         self._service_groups = service_groups
         self._members = members
@@ -136,6 +146,11 @@ class GroupMachine(Sessions):
     def can_batch(self, commands: list[bytes]) -> bool:
         """Returns True if every replica can apply these commands from one log entry."""
         return self.version >= BATCH_COMMANDS_VERSION and self._batching is not None and self._batching.can_batch(commands)
+
+    def can_merge(self, envelope: bytes) -> bool:
+        """Returns True for a small put of a session, if every replica can apply it from a merged entry. Other commands gain little."""
+        is_put = envelope[COMMAND_OFFSET : COMMAND_OFFSET + 2] == self._cheap_head != b"" and envelope[0] == IN_SESSION
+        return is_put and len(envelope) <= BATCHED_BYTES_MAX and self.version >= MERGED_COMMANDS_VERSION
 
     def _refuse(self, versioned: VersionedMachine, required_version: int | None) -> None:
         if required_version is None or required_version > versioned.newest_version:
@@ -203,13 +218,12 @@ class GroupMachine(Sessions):
             if group not in self.created_groups and version_of_group(group) <= self.version:
                 yield create_group_envelope(group, self._members())
 
-    def _apply_batch(self, entry: Entry, machine: BatchingMachine) -> Steps[bytes]:
-        return encode_results((yield from self.apply_batch(entry, *decode_batch(entry.data), machine.apply_at_once)))
-
     def _apply_control(self, kind: int, entry: Entry) -> bytes | Steps[bytes]:
         data = entry.data
         if kind == BATCH and self.version >= BATCH_COMMANDS_VERSION and self._batching is not None:
-            return self._apply_batch(entry, self._batching)
+            return _encoded(self.apply_batch(entry, *decode_batch(data), self._batching.apply_at_once))
+        if kind == MERGED and self.version >= MERGED_COMMANDS_VERSION and self._batching is not None:
+            return _encoded(self.apply_merged(entry, decode_merged(data), self._batching.apply_at_once))
         if kind == VERSION and len(data) == _VERSION.size:
             _, version, machine_version = _VERSION.unpack(data)
             self._check_version(version, machine_version)
@@ -302,6 +316,10 @@ def created_groups_in(beginning: bytes) -> list[str]:
         return []
     _, _, count = _HEADER.unpack(reader.take(_HEADER.size))
     return list(_read_created_groups(reader, count))
+
+
+def _encoded(steps: Steps[list[bytes]]) -> Steps[bytes]:
+    return encode_results((yield from steps))
 
 
 def _read_created_groups(reader: ChunkReader, count: int) -> dict[str, Configuration]:

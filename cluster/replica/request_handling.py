@@ -17,6 +17,7 @@ from quorate.cluster.replica.applying import ENTRY_BYTES, Applier
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.leader_wait import LeaderWait
+from quorate.cluster.replica.merging import WriteMerger
 from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
 from quorate.cluster.replica.pacing import HELD_OVERHEAD_BYTES, Held, Pacer
 from quorate.cluster.replica.reading import Read, Responder, WriteResponder
@@ -193,6 +194,7 @@ class RequestHandler:
         self._group_machine = machine if isinstance(machine, GroupMachine) else None
         self._check_known = self._group_machine.check if self._group_machine is not None else lambda command: None
         self._check_command: Callable[[bytes], None] = self._check_known
+        self._merger = WriteMerger(self._propose)
         self._read_tokens = count(1)
         self._reads: list[Read] = []
         self._lease_reads: list[Read] = []
@@ -246,7 +248,7 @@ class RequestHandler:
         self.failure = self.suspension = reason
         self.suspension_count += 1
         self._stop_leading()
-        self.pacer.fail_all(Unavailable(self.refusal))
+        self._refuse_unproposed(Unavailable(self.refusal))
         self.applier.suspend(f"{self.node} stopped: {reason}")
         for callback in self.on_suspended:
             callback()
@@ -257,8 +259,12 @@ class RequestHandler:
             self.applier.resume()
             self._check_leadership()
 
+    def _refuse_unproposed(self, error: QuorateError) -> None:
+        self._merger.fail_all(error)
+        self.pacer.fail_all(error)
+
     def _fail_all(self, error: QuorateError) -> None:
-        self.pacer.fail_all(Unavailable(error.message))
+        self._refuse_unproposed(Unavailable(error.message))
         self.applier.fail_all(error)
         for read in [*self._reads, *self._lease_reads, *(read for batch in self._reading.values() for read in batch)]:
             read.responder.fail(read.request_id, error)
@@ -320,13 +326,20 @@ class RequestHandler:
         """Proposes a command or a batch that has passed all checks."""
         size = len(command) + ENTRY_BYTES
         self.admission.in_flight_bytes += size
+        if self._group_machine is not None and self._group_machine.can_merge(command):
+            self._merger.add(responder, request_id, command, size)
+        else:
+            self._merger.flush()
+            self._propose(responder, request_id, command, size)
+        self.driver.wake()
+
+    def _propose(self, responder: WriteResponder, request_id: int, data: bytes, size: int) -> None:
         token = self._new_origin()
         self._waiting[token] = responder, request_id, size
         try:
-            self.core.propose(command, token)
+            self.core.propose(data, token)
         except Exception as error:
             self.fail(error)
-        self.driver.wake()
 
     def command_that_adds_data(self, envelope: bytes) -> bytes | None:
         """Returns the command without its session header if the command adds data, and None otherwise. Commands that add data are refused
@@ -395,6 +408,9 @@ class RequestHandler:
             self.driver.receive(sender, message)
 
     # The core's effects.
+
+    def start_writes(self) -> None:
+        self._merger.flush()
 
     def start_reads(self) -> None:
         if self._reads:

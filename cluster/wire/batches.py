@@ -9,6 +9,8 @@ to request n in one of three ways:
 - With the encoded results of all writes (see `encode_results`).
 - With an error, which applies to all writes.
 - With nil. Each write then gets a response of its own, as if the client had sent it with `propose`.
+
+A merged entry is the counterpart of a batch for single writes of any sessions. Only a node creates one, so clients never see it.
 """
 
 from collections.abc import Callable, Iterator
@@ -26,6 +28,10 @@ BATCH_COMMANDS_VERSION = 3
 """The command version from which a log may contain batches."""
 BATCH_PROTOCOL_VERSION = 7
 """The protocol version from which a node serves `propose_batch`."""
+MERGED = 9
+"""The type code of a merged entry in the log."""
+MERGED_COMMANDS_VERSION = 4
+"""The command version from which a log may contain merged entries."""
 
 WRITE_COUNT_MAX = 32
 """The maximum number of writes in a batch. Larger batches would save little, because a batch already costs far less than its writes."""
@@ -67,6 +73,16 @@ def decode_batch(data: bytes) -> Batch:
     if not low_water < first_sequence <= _SEQUENCE_MAX:
         raise BadRequest(f"a batch's first sequence number must be from {low_water + 1} to {_SEQUENCE_MAX}, got {first_sequence}")
     return Batch(session, first_sequence, low_water, commands)
+
+
+def encode_merged(envelopes: list[bytes]) -> bytes:
+    """Encodes the log entry for writes that each have their own session header."""
+    return bytes((MERGED,)) + _pack(envelopes)
+
+
+def decode_merged(data: bytes) -> list[bytes]:
+    envelopes: list[bytes] = unpackb(data[1:])
+    return envelopes
 
 
 def encode_results(results: list[bytes]) -> bytes:

@@ -276,11 +276,33 @@ class Sessions:
                 session.last_index = entry.index
                 self._store(session, first_sequence, replies)
                 return replies
+        requests = [in_session(id, sequence, low_water, command) for sequence, command in enumerate(commands, first_sequence)]
+        return (yield from self._apply_each(entry, requests))
+
+    def apply_merged(self, entry: Entry, requests: list[bytes], apply_at_once: ApplyAtOnce) -> Steps[list[bytes]]:
+        """Does the same as `apply_batch` for requests from `in_session`. The shortcut needs a different session for each request."""
+        new: dict[int, tuple[Session, int, int]] = {}
+        for request in requests:
+            _, id, sequence, low_water = _COMMAND.unpack_from(request)
+            session = self._sessions.get(id)
+            if session is None or sequence <= max(low_water, session.low_water) or sequence in session.results:
+                break
+            if self._has_room(session, len(requests)):
+                new[id] = session, sequence, low_water
+        if len(new) < len(requests) or (applied := apply_at_once([request[COMMAND_OFFSET:] for request in requests])) is None:
+            return (yield from self._apply_each(entry, requests))
+        replies = [_DONE + result for result in applied]
+        for (session, sequence, low_water), reply in zip(new.values(), replies, strict=True):
+            session.last_index = entry.index
+            if low_water > session.low_water:
+                self._forget(session, low_water)
+            self._store(session, sequence, (reply,))
+        return replies
+
+    def _apply_each(self, entry: Entry, requests: list[bytes]) -> Steps[list[bytes]]:
         replies = []
-        for sequence, command in enumerate(commands, first_sequence):
-            started = self.start_command(
-                Entry(entry.index, entry.term, entry.origin, entry.kind, in_session(id, sequence, low_water, command))
-            )
+        for request in requests:
+            started = self.start_command(Entry(entry.index, entry.term, entry.origin, entry.kind, request))
             replies.append(started if isinstance(started, bytes) else (yield from started))
             yield
         return replies

@@ -87,7 +87,7 @@ METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     "last_index": ("gauge", "last index in this node's log"),
     "snapshot_index": ("gauge", "index of the newest snapshot"),
     "match_index": ("gauge", "last index that the leader knows to be durable on the peer"),
-    "proposals_waiting": ("gauge", "proposals on this node that are waiting for an outcome; a batch of writes counts once"),
+    "proposals_waiting": ("gauge", "proposals on this node that are waiting for an outcome; writes that share a log entry count once"),
     "apply_backlog": ("gauge", "entries committed but not yet applied"),
     "turns": ("counter", "iterations of the replica's main loop"),
     "sessions": ("gauge", "open client sessions"),

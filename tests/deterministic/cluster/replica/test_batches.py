@@ -1,4 +1,4 @@
-"""Applying a batch has the same effect as applying its writes one after another."""
+"""Applying a batch or a merged entry has the same effect as applying its writes one after another."""
 
 from random import Random
 
@@ -10,7 +10,7 @@ from quorate.cluster.kv import store
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.replica.group_machine import GroupMachine, UnknownCommands, version_mark
-from quorate.cluster.wire.batches import BATCHED_BYTES_MAX, WRITE_COUNT_MAX, decode_batch, decode_results, encode_batch
+from quorate.cluster.wire.batches import BATCHED_BYTES_MAX, WRITE_COUNT_MAX, decode_batch, decode_results, encode_batch, encode_merged
 from quorate.protocols.core import Entry, Kind
 from quorate.protocols.shared import sessions
 from tests.support.seeds import first_in_gate
@@ -76,6 +76,61 @@ def test_a_batch_has_the_results_and_the_effect_of_its_writes(seed, monkeypatch)
         assert (single.inner.memory_use(), single._bytes) == (batched.inner.memory_use(), batched._bytes)
         statuses |= {result[0] for result in results}
     assert {sessions.Status.DONE, sessions.Status.STALE, sessions.Status.FULL, sessions.Status.EXPIRED} == statuses
+
+
+@pytest.mark.parametrize("seed", first_in_gate(range(8), 2))
+def test_a_merged_entry_has_the_results_and_the_effect_of_its_writes(seed, monkeypatch):
+    """The writes repeat, arrive late, share a session, fill it, cause evictions and use unknown sessions."""
+    monkeypatch.setattr(sessions, "RESULTS_MAX", 24)
+    monkeypatch.setattr(sessions, "RESULT_COUNT_MAX", 130)
+    rng, merged, single = Random(seed), new_machine(4), new_machine(4)
+    newest, statuses, shortcuts = dict.fromkeys(range(4, 14), 1), set(), []
+    monkeypatch.setattr(
+        merged.inner.store, "put_each", lambda puts, put=merged.inner.store.put_each: shortcuts.append(len(puts)) or put(puts)
+    )
+    for id in newest:
+        for machine in merged, single:
+            machine.apply(entry(id, sessions.open_session(bytes([id]) * 16, 60_000)))
+
+    def random_write(id):
+        newest[id] = newest.get(id, 0) + 1
+        sequence = max(1, newest[id] - rng.choice([0] * 30 + [1, 30]))
+        low_water = 0 if id == 4 else max(0, sequence - rng.choice([1, 5, 20] * 20 + [0]))
+        return sessions.in_session(id, sequence, low_water, random_command(rng, only_puts=newest[id] < 40 or rng.random() < 0.9))
+
+    for index in range(14, 200):
+        ids = rng.sample(range(4, 14), rng.randint(2, 5)) + rng.choice([[]] * 8 + [[99], [5, 5]])
+        writes = list(map(random_write, ids))
+
+        results = decode_results(merged.apply(entry(index, encode_merged(writes))))
+
+        assert [single.apply(entry(index, write)) for write in writes] == results
+        assert list(single.freeze()()) == list(merged.freeze()())
+        assert (single.inner.memory_use(), single._bytes) == (merged.inner.memory_use(), merged._bytes)
+        statuses |= {result[0] for result in results}
+    assert {sessions.Status.DONE, sessions.Status.STALE, sessions.Status.EXPIRED, sessions.Status.MALFORMED} <= statuses
+    assert 20 < sum(count > 1 for count in shortcuts)
+
+
+def test_only_small_puts_of_sessions_are_merged_and_only_after_the_upgrade():
+    def in_session(command):
+        return sessions.in_session(SESSION, 1, 0, commands.encode(command))
+
+    put = in_session(commands.put("key", "value"))
+    others = [
+        b"",
+        put[:20],
+        b"\0" + put[1:],
+        in_session(commands.put("key", bytes(BATCHED_BYTES_MAX))),
+        in_session(commands.lease_grant(1)),
+    ]
+
+    assert [put] == list(filter(new_machine(4).can_merge, [put, *others]))
+    assert not new_machine(3).can_merge(put)
+    with pytest.raises(UnknownCommands):
+        new_machine(3).apply(entry(4, encode_merged([put, put])))
+    with pytest.raises(BadRequest, match="internal commands"):
+        new_machine(4).check(encode_merged([put, put]))
 
 
 def test_a_batch_stops_at_the_size_limit_of_stored_results(monkeypatch):

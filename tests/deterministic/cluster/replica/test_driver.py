@@ -56,6 +56,8 @@ class World:
     def send(self, to: NodeId, message: Message) -> None:
         self.sent.append(message)
 
+    def start_writes(self) -> None: ...
+
     def start_reads(self) -> None:
         self.core.fed.append(("feed",))
 

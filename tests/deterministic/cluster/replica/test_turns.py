@@ -49,6 +49,8 @@ class Group:
     def send(self, to: NodeId, message: Message) -> None:
         self.world.events.append(f"{self.name} sends")
 
+    def start_writes(self) -> None: ...
+
     def start_reads(self) -> None:
         self.world.events.append(f"{self.name} works")
 
