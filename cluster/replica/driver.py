@@ -205,6 +205,8 @@ class Driver:
         self.turn_count += 1
         self._tick()
         self._handler.start_writes()
+        if self._stopped:
+            return
         self._handler.start_reads()
         effects = self.core.take()
         if effects is not None:

@@ -1,6 +1,6 @@
 """Merges the small puts that separate clients send during one turn into one log entry (wire/batches.py).
 
-Invariant: a collected write is proposed before any later write, and at the latest in the next turn, which would have sent it anyway.
+Invariant: a collected write is proposed before any later write of a client, and at the latest in the turn that would have sent it.
 """
 
 from collections.abc import Callable

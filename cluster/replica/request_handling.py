@@ -334,6 +334,9 @@ class RequestHandler:
         self.driver.wake()
 
     def _propose(self, responder: WriteResponder, request_id: int, data: bytes, size: int) -> None:
+        if self.failure:  # The core has just failed on the collected writes.
+            responder.fail(request_id, Unavailable(self.refusal))
+            return
         token = self._new_origin()
         self._waiting[token] = responder, request_id, size
         try:

@@ -5,7 +5,7 @@ import pytest
 from quorate.cluster.kv_api import commands
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.batches import WRITE_COUNT_MAX
-from quorate.errors import NotLeader, Unavailable
+from quorate.errors import NotLeader, Unavailable, Uncertain
 from quorate.protocols.shared import sessions
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
@@ -101,3 +101,24 @@ def test_every_collected_put_gets_a_definite_error_if_it_cannot_be_proposed(lead
 
         assert [error] * 3 == list(map(type, propose_in_one_turn(cluster, envelopes, leading=leading, then=then)))
         assert {} == merged_counts
+
+
+@pytest.mark.parametrize("later", [[], [commands.delete("key")]], ids=["in the turn", "before another command"])
+def test_a_core_that_fails_on_collected_puts_is_not_used_again(later):
+    with quiet_cluster(1) as cluster:
+        envelopes = in_new_sessions(cluster, [commands.put("key", "value")] * 2 + later)
+        (_, replica), calls = replicas(cluster, leading=True), []
+
+        class BrokenCore:
+            def __getattr__(self, name, core=replica.core):
+                return getattr(core, name)
+
+            def propose(self, *_):
+                calls.append("propose")
+                self.take = lambda: calls.append("take")
+                raise RuntimeError("an invariant was violated")
+
+        replica.core = replica.driver.core = BrokenCore()
+
+        assert [Uncertain, Uncertain] + [Unavailable] * len(later) == list(map(type, propose_in_one_turn(cluster, envelopes)))
+        assert ["propose"] == calls
