@@ -19,7 +19,7 @@ from quorate.transactions.actions.actions import SagaStep
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
 from quorate.transactions.arguments import advise, check_number, require
-from quorate.transactions.client.context import SUFFIX_BYTES, TransactionContext, current, current_context, open_transaction
+from quorate.transactions.client.context import SUFFIX_BYTES, TransactionContext, current, current_context
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
 from quorate.transactions.client.joining import JoinedTransaction
 from quorate.transactions.client.outcomes import find_outcome
@@ -279,7 +279,7 @@ class Coordinator:
         """Opens the log and the declared resources, and returns once this process has registered with the leader as a worker."""
         log = CoordinatorLog(client, self._make_id)
         await log.open()
-        topics = self._messages.topics = Topics(client, log.worker, self._make_id, lambda: log.is_upgraded, open_transaction)
+        topics = self._messages.topics = Topics(client, log.worker, self._make_id, lambda: log.is_upgraded, current.get)
         running.push_async_callback(topics.close)
         running.push_async_callback(self._participants.close)
         await self._participants.open_all(log.id)

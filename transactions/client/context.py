@@ -96,12 +96,6 @@ current: ContextVar["TransactionContext | None"] = ContextVar("quorate_transacti
 """The transaction of the enclosing `async with` block."""
 
 
-def open_transaction() -> "TransactionContext | None":
-    """Returns the current transaction, or None if there is none or its block has ended."""
-    context = current.get()
-    return None if context is None or context.is_closed else context
-
-
 def current_context(log: CoordinatorLog | None = None) -> "TransactionContext":
     """Returns the current transaction. Raises NoTransaction if there is none, or if it belongs to another coordinator."""
     context = current.get()
@@ -186,8 +180,8 @@ class TransactionContext(RenamedMembers, ABC):
 
     :meta private:
     """
-    after_commit: list[Callable[[], Awaitable[None]]] | None = None
-    """The functions to call once the transaction has committed, or None if this process does not learn the outcome.
+    ordinal = 0
+    """The transaction's number from `ORDINALS`, or 0 if this process has joined it and therefore never calls `after_commit`.
 
     :meta private:
     """
@@ -219,6 +213,8 @@ class TransactionContext(RenamedMembers, ABC):
         """The ids of the branches that were registered but had no effect."""
         self.votes: list[str] = []
         """The ids of the branches that voted yes in services that this process has called."""
+        self.after_commit: list[Callable[[], Awaitable[None]]] = []
+        """The acknowledgements of messages that take effect if the transaction commits."""
         self.failure: BaseException | None = None
         self._suffix = suffix
         self._opening = asyncio.Lock()

@@ -36,6 +36,7 @@ from quorate.transactions.log import CoordinatorLog, Opening, check_same_service
 from quorate.transactions.records import Branch, BranchState, Mode, began_ms
 from quorate.transactions.resources import TOPICS, BranchId, DecidingResource, ResourceManager
 from quorate.transactions.topics.client.branch import MessagesWork, TopicsResource
+from quorate.transactions.topics.client.topics import ORDINALS
 from quorate.transactions.verdicts import POLL_BACKOFF_S, Verdict, verdict_of, wait_for_verdict
 
 E = TypeVar("E", bound=BaseException)
@@ -84,7 +85,6 @@ class Transaction(TransactionContext):
         self, log: CoordinatorLog, participants: Participants, *, timeout: float, phases: int, label: str = "", idempotency_key: str = ""
     ) -> None:
         super().__init__(log, participants, "")
-        self.after_commit = []
         self._label = label
         self._idempotency_key = idempotency_key
         self._opening_data: Opening | None = None
@@ -140,6 +140,7 @@ class Transaction(TransactionContext):
         self._block = OpenBlock(self._end_before_response)
         if is_nested:
             return cast(Transaction, outer)  # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
+        self.ordinal = next(ORDINALS)
         current.set(self)
         self._span.activate()
         if self._block.request is not None:
@@ -235,9 +236,11 @@ class Transaction(TransactionContext):
         except BaseException as raised:
             self._end_span(raised)
             raise
-        self._end_span(error)
-        while self.after_commit and self.outcome is Outcome.COMMITTED:
-            await self.after_commit.pop()()
+        else:
+            self._end_span(error)
+        finally:
+            while self.after_commit and self.outcome is Outcome.COMMITTED:
+                await self.after_commit.pop()()
 
     def _end_span(self, error: BaseException | None) -> None:
         self._span.set("quorate.transaction.outcome", self.outcome.value)

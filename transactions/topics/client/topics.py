@@ -23,6 +23,7 @@ from quorate.protocols.shared.sessions import Status
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_done
 from quorate.transactions.arguments import advise, check_number, check_text, require
 from quorate.transactions.encoding import R, Request, Unknown
+from quorate.transactions.errors import Outcome
 from quorate.transactions.records import State, pack
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.operations import ADDING, Acknowledge, Decide, Decision, Fail, GetOutcome, Join, Send
@@ -60,6 +61,8 @@ LEAVE_TIMEOUT_S = 1.0
 After this time, the subscription ends and any unacknowledged messages are redelivered.
 """
 DELAY_S_MAX = 365 * 24 * 3600.0
+ORDINALS = count(1)
+"""Numbers the deliveries and the transactions of this process in the order in which they begin."""
 _array_header = Packer().pack_array_header
 
 
@@ -83,10 +86,15 @@ def checked_id(id: str) -> str:
     return id
 
 
-class OpenTransaction(Protocol):
-    """The transaction in whose block a consumer runs."""
+class EnclosingTransaction(Protocol):
+    """The transaction in whose block a consumer's task runs or was created."""
 
-    after_commit: list[Callable[[], Awaitable[None]]] | None
+    ordinal: int
+    outcome: Outcome
+    after_commit: list[Callable[[], Awaitable[None]]]
+
+    @property
+    def is_closed(self) -> bool: ...
 
 
 class TopicMessage(RenamedMembers):
@@ -110,7 +118,7 @@ class TopicMessage(RenamedMembers):
         self._failure_count = failure_count
         self._consumer = consuming
         self._generation = consuming.generation
-        self._received_in = consuming.topics.open_transaction()
+        self._ordinal = next(ORDINALS)
         self._span = tracing.message_span("process", consuming.topic, self.id, split_trace(body)[0], group=consuming.group)
 
     def __repr__(self) -> str:
@@ -128,14 +136,19 @@ class TopicMessage(RenamedMembers):
         redelivered.
 
         In a transaction that this process began after receiving the message, the acknowledgement takes effect only if that transaction
-        commits.
+        commits. Until then, later messages with the same key wait.
         """
-        if (transaction := self._consumer.topics.open_transaction()) is not None:
-            # A transaction that receives messages could wait forever for the next one, which this acknowledgement releases.
-            if transaction is not self._received_in and transaction.after_commit is not None:
+        transaction = self._consumer.topics.enclosing_transaction()
+        if transaction is not None and transaction.outcome is not Outcome.COMMITTED:
+            # An older transaction might be receiving a series of messages, each of which waits for the previous acknowledgement.
+            if transaction.ordinal > self._ordinal:
                 transaction.after_commit.append(self.ack)
                 return
-            advise(False, "a rollback will not undo this ack(); begin the transaction after the message has been received", self)
+            advise(
+                transaction.is_closed,
+                "a rollback will not undo this ack(); begin the transaction after the message has been received",
+                self,
+            )
         self._span.end()
         await self._settle(self.sequence)
 
@@ -236,7 +249,7 @@ class Topics:
         worker: str,
         make_id: Callable[[int], str],
         is_upgraded: Callable[[], bool] = lambda: False,
-        open_transaction: Callable[[], OpenTransaction | None] = lambda: None,
+        enclosing_transaction: Callable[[], EnclosingTransaction | None] = lambda: None,
     ) -> None:
         self._tasks = BackgroundTasks()
         self.spawn = self._tasks.spawn
@@ -244,7 +257,7 @@ class Topics:
         self.worker = worker
         self._make_id = make_id
         self._is_upgraded = is_upgraded
-        self.open_transaction = open_transaction
+        self.enclosing_transaction = enclosing_transaction
         self._waiting: deque[tuple[bytes, asyncio.Future[list[Any]]]] = deque()
         self._writing_count = 0
         """The number of writer tasks. A writer exits as soon as the queue is empty."""

@@ -1,11 +1,12 @@
 """Acknowledgements inside transactions. Real nodes in virtual time."""
 
+import asyncio
 from contextlib import aclosing, suppress
 
 import pytest
 
 from quorate.cluster.client import Client
-from quorate.transactions import Coordinator, RolledBack, arguments
+from quorate.transactions import Coordinator, Outcome, RolledBack, arguments
 from tests.support.transactions.simulated_consumer import simulate
 
 
@@ -28,6 +29,46 @@ def test_an_acknowledgement_in_a_transaction_takes_effect_only_if_it_commits(end
             return (await anext(messages)).body
 
     assert next_body == simulate(work)
+
+
+@pytest.mark.parametrize(("is_received_earlier", "attempt"), [(True, 2), (False, 1)])
+def test_a_task_that_outlives_a_rollback_acknowledges_only_later_messages(is_received_earlier: bool, attempt: int) -> None:
+    async def work(coordinator: Coordinator, _: Client) -> int:
+        async with coordinator, aclosing(coordinator.messages("t", group="g", lease=2)) as messages:
+            for body in "first", "second":
+                await coordinator.send("t", body, key="k")
+            handed_over = asyncio.Queue()
+
+            async def acknowledge() -> None:
+                await (await handed_over.get()).ack()
+
+            message = await anext(messages) if is_received_earlier else None
+            with suppress(KeyError):
+                async with coordinator.begin():
+                    task = asyncio.create_task(acknowledge())
+                    raise KeyError
+            handed_over.put_nowait(message or await anext(messages))
+            await task
+            return (await anext(messages)).attempt
+
+    assert attempt == simulate(work)
+
+
+def test_a_message_is_acknowledged_if_its_task_is_cancelled_during_a_commit_that_succeeds() -> None:
+    async def work(coordinator: Coordinator, _: Client) -> str:
+        async with coordinator, aclosing(coordinator.messages("t", group="g", lease=2)) as messages:
+            for body in "first", "second":
+                await coordinator.send("t", body, key="k")
+            message = await anext(messages)
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(None) as limit, coordinator.begin() as transaction:
+                    await transaction.send("results", message.body)
+                    await message.ack()
+                    limit.reschedule(0)
+            assert Outcome.COMMITTED is transaction.outcome
+            return (await anext(messages)).body
+
+    assert "second" == simulate(work)
 
 
 def test_a_transaction_that_receives_messages_acknowledges_them_at_once_with_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
