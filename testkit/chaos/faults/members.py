@@ -54,6 +54,8 @@ LAST_LINES = 3
 class MemberInjector(Injector):
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
+        self._absent: dict[str, tuple[str, ...]] = {}
+        """The nodes that each active fault removes or whose disks it destroys. Their statuses might not show that yet."""
 
     async def begin(self, injection: Injection) -> None:
         match injection.fault:
@@ -89,6 +91,9 @@ class MemberInjector(Injector):
                 injection.add("primaries made by hand", 1)
 
     async def _remove(self, injection: Injection, *, is_learner: bool) -> None:
+        if self._absent:  # The leader refuses a removal that loses the quorum, but only once it has noticed the other fault.
+            await self._check_quorum_without(injection.nodes, "remove")
+        self._absent[injection.id] = injection.nodes
         async with self._client() as client:
             for name in injection.nodes:
                 if name not in {member.name for member in await client.members()}:
@@ -130,6 +135,7 @@ class MemberInjector(Injector):
 
     async def _lose_disks(self, injection: Injection) -> None:
         await self._check_quorum_without(injection.nodes)
+        self._absent[injection.id] = injection.nodes
         for name in injection.nodes:
             injection.restore.append(name)
             await finish_in_thread(self._damage, injection, name)
@@ -166,6 +172,12 @@ class MemberInjector(Injector):
         return True
 
     async def end(self, injection: Injection) -> None:
+        try:
+            await self._restore(injection)
+        finally:
+            self._absent.pop(injection.id, None)
+
+    async def _restore(self, injection: Injection) -> None:
         for name in injection.restore:
             match injection.fault:
                 case Remove() | WipeDisk():
@@ -250,23 +262,24 @@ class MemberInjector(Injector):
             promote=promote,
         )
 
-    async def _check_quorum_without(self, names: tuple[str, ...]) -> None:
-        """Raises NotAFault if any group would lack a quorum without the given nodes."""
+    async def _check_quorum_without(self, names: tuple[str, ...], action: str = "destroy the disk of") -> None:
+        """Raises NotAFault if any group would lack a quorum without the given nodes and those of the other active faults."""
         statuses = await finish_in_thread(self._cluster.statuses)
+        absent = set(names).union(*self._absent.values())
         ready = {status.node: status.groups for status in statuses.values() if status is not None and status.ready}
         groups = {group: status for hosted in ready.values() for group, status in hosted.items()}
         if DEFAULT_GROUP not in groups:
             raise Unavailable(
-                "cannot destroy a disk now, because no node is ready to confirm that the remaining nodes would form a quorum; "
-                "wait for a node to become ready, or run `quorate chaos heal`"
+                f"cannot {action} {', '.join(names)} now, because no node is ready to confirm that the remaining nodes would form a "
+                "quorum; wait for a node to become ready, or run `quorate chaos heal`"
             )
         for group, status in groups.items():
             voters = [member.name for member in status.members if member.voter]
-            others = [name for name in voters if name not in names and name in ready]
+            others = [name for name in voters if name not in absent and name in ready]
             if len(others) <= len(voters) // 2:
                 where = "" if group == DEFAULT_GROUP else f" of group {group}"
                 raise NotAFault(
-                    f"cannot destroy the disk of {', '.join(names)} now, because acknowledged writes would be lost: the "
+                    f"cannot {action} {', '.join(names)} now, because acknowledged writes would be lost: the "
                     f"remaining voters ({', '.join(others) or 'none'}) are not a quorum of the voters {', '.join(voters)}{where}"
                 )
 

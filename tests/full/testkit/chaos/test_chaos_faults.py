@@ -342,6 +342,17 @@ async def test_a_kill_that_names_a_stopped_node_is_refused_and_changes_nothing(c
 # -- members
 
 
+@pytest.mark.parametrize("texts", [("wipe-disk n3", "remove n2"), ("learner n2", "wipe-disk n3"), ("wipe-disk n2", "wipe-disk n3")])
+async def test_only_one_of_two_simultaneous_faults_begins_if_they_would_destroy_the_majority(
+    injector: FaultInjector, texts: tuple[str, str]
+) -> None:
+    results = await asyncio.gather(*(injector.begin(parse(text)) for text in texts), return_exceptions=True)
+
+    [refusal] = [result for result in results if isinstance(result, Exception)]
+    assert isinstance(refusal, NotAFault), refusal
+    assert (await injector.heal()).healed
+
+
 @pytest.mark.parametrize("text", ["remove one-follower", "remove leader", "learner one-follower"])
 async def test_a_removed_or_demoted_member_votes_again_when_the_fault_ends(
     cluster: LocalCluster, injector: FaultInjector, text: str
