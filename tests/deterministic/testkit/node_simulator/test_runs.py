@@ -241,7 +241,7 @@ def test_an_acknowledgement_before_the_sync_is_found_in_the_history(rules: type[
 
 @pytest.mark.full
 def test_random_power_cuts_also_find_an_acknowledgement_before_the_sync() -> None:
-    assert rejected(lambda seed: run(seed, power_cuts(), check=verdict_of, core=without(AcksBeforeSync)))
+    assert rejected(lambda seed: run(seed, power_cuts(), check=verdict_of, core=without(AcksBeforeSync)), first=7)
 
 
 def test_batched_writes_are_applied_once_although_leaders_are_lost(monkeypatch: pytest.MonkeyPatch) -> None:
