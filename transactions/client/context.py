@@ -214,7 +214,10 @@ class TransactionContext(RenamedMembers, ABC):
         self.votes: list[str] = []
         """The ids of the branches that voted yes in services that this process has called."""
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
-        """The acknowledgements of messages that take effect if the transaction commits."""
+        """The acknowledgements of messages that take effect if the transaction commits.
+
+        :meta private:
+        """
         self.failure: BaseException | None = None
         self._suffix = suffix
         self._opening = asyncio.Lock()
