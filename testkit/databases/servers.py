@@ -34,6 +34,8 @@ KEEPER_S = 1.0
 """How long to wait for server_keeper.py to begin shutting the server down. If the shutdown has not begun by then, other processes are still
 using the server.
 """
+REMOVAL_S_MAX = 60.0
+"""How long to wait for the server's folder to be removed. A slow disk can need a second for each database, and the removal continues."""
 POLL_S = 0.05
 
 
@@ -295,8 +297,8 @@ def _wait_for_keeper(folder: Path) -> None:
 
     Without this wait, the folder would be left behind if all processes were killed at the end of a test run.
     """
-    deadline = monotonic() + KEEPER_S
-    while monotonic() < deadline:
+    deadline, latest = monotonic() + KEEPER_S, monotonic() + REMOVAL_S_MAX
+    while monotonic() < min(deadline, latest):
         sleep_blocking(POLL_S)
         try:
             with (folder / "users").open() as users:
