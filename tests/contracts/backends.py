@@ -299,7 +299,7 @@ class BackendContract:
             terms.put_nowait(term)
             await asyncio.Event().wait()
 
-        async with Election(name, on=backend, ttl=SHORT_S).leading(lead):
+        async with Election(name, on=backend, ttl=SHORT_S).leading(lead) as candidacy:
             first = await asyncio.wait_for(terms.get(), PATIENCE_S)
             async with Election(name, on=other, ttl=SHORT_S).leading(lead):
                 with world.cut_off(backend):
@@ -307,3 +307,4 @@ class BackendContract:
 
                     assert not first.hold.is_valid
                     assert second.hold.token > first.hold.token
+            await candidacy.resign()  # The block would raise LeadershipLost if it ended before the lost term has.
