@@ -50,10 +50,15 @@ class LeaderTask:
                     await self._replica.barrier(timeout=BARRIER_S)
                     return await self._service.lead(self._replica)
                 except asyncio.CancelledError:
-                    task = asyncio.current_task()
-                    if task is None or task.cancelling():
+                    if _is_cancelling():
                         raise
                     self._log.error(FAILED, reason="something that it awaited was cancelled")
                 except Exception as error:
                     self._log.error(FAILED, reason=f"{type(error).__name__}: {error}", exc_info=error)
                 await asyncio.sleep(RESTART_S)
+
+
+def _is_cancelling() -> bool:
+    """Returns True if the current task was cancelled. If the caller's frame held the task, the traceback would form a reference cycle."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0

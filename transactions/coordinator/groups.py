@@ -163,13 +163,12 @@ class GroupWorker:
         """The name of the group behind each resource name."""
         self._orders: dict[str, list[BranchOrder]] = {}
         """The orders of the current scan, by group. They share a read barrier and log entries."""
-        capabilities = frozenset(f"database:{resource}" for resource in self._groups)
-        self._worker = ConnectedWorker(f"node {node.name}", capabilities, self._on_order, node.clock.now_ms())
+        self._capabilities = frozenset(f"database:{resource}" for resource in self._groups)
 
     def offer(self) -> None:
         """Registers this worker with the driver, or renews its heartbeat."""
-        self._worker.heartbeat_ms = self._node.clock.now_ms()
-        self._driver.workers[self._worker.id] = self._worker
+        worker = ConnectedWorker(f"node {self._node.name}", self._capabilities, self._on_order, self._node.clock.now_ms())
+        self._driver.workers[worker.id] = worker
 
     def _on_order(self, order: BranchOrder) -> None:
         group = self._groups[order.branch.resource]

@@ -278,6 +278,7 @@ class TransactionsService(Service):
             looking.cancel()
             expiring.cancel()
             machine.on_decided = machine.on_settled = self.driver = None
+            driver.workers.clear()  # This node's own workers refer to the driver, which is a reference cycle.
             for gid in list(self._waiting):
                 self._on_settled(gid)
 

@@ -38,17 +38,18 @@ def memory_limits(root: Path = Path("/")) -> list[MemoryLimit]:
     return [ram, *_resource_limits(), *_cgroup_limits(root)]
 
 
-def conserve_address_space() -> None:
-    """Configures new threads to use small stacks and one shared malloc arena, if the process has an address space limit.
+def conserve_thread_memory() -> None:
+    """Configures new threads to share one malloc arena, and to use small stacks if the process has an address space limit.
 
-    Otherwise glibc reserves 72 MiB of address space for each thread, and the storage quota would count on memory that the node cannot use.
+    Otherwise glibc gives each thread its own arena, which keeps the memory that the thread has freed, so that a node grows for hours as its
+    disk threads take turns. An arena and a stack also reserve 72 MiB of address space, which the storage quota would count on.
     """
-    if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+    with suppress(ImportError, AttributeError):  # Python can be built without ctypes, and other C libraries have no mallopt.
         import ctypes
 
+        ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
+    if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
         threading.stack_size(THREAD_STACK_BYTES)
-        with suppress(AttributeError):  # Other C libraries have no mallopt.
-            ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 
 
 def _resource_limits() -> Iterator[MemoryLimit]:

@@ -5,6 +5,7 @@ Invariant: only a node's own process is affected. A program that embeds a node k
 
 import asyncio
 import gc
+import sys
 from collections.abc import Callable
 from itertools import count
 from random import Random
@@ -21,8 +22,12 @@ YOUNG_CONTAINERS_MAX = 64
 The collector schedules its work by counting new containers, regardless of their size, and then visits every item in them. Left to itself,
 it would let thousands of restored, split or copied chunks of the key index accumulate, and block the node for 20 ms per million keys.
 """
-FULL_INTERVAL_S = 12 * 3_600, 24 * 3_600
-"""The range of the time between full collections. The time is random, so that nodes that start together do not pause together."""
+FULL_INTERVAL_S = 300, 600
+"""The range of the time between turns for a full collection. It is random, so that nodes that start together do not pause together."""
+SMALL_HEAP_BLOCKS = 800_000
+"""The number of allocated blocks up to which a full collection is too short to cause an election. An empty node has about 400,000."""
+LARGE_HEAP_TURNS = 144
+"""The number of turns between the full collections of a larger heap, which is about 18 hours."""
 
 _container_numbers: "count[int] | None" = None
 """Numbers the large containers. It is None outside a node process."""
@@ -41,12 +46,14 @@ def on_large_container() -> None:
         gc.collect(1)
 
 
-def collect_rarely(rng: Random, *, is_leader: Callable[[], bool]) -> None:
-    """Frees long-lived reference cycles once or twice a day. A leader skips its turn, because the pause could cause an election."""
+def collect_periodically(rng: Random, *, is_leader: Callable[[], bool], turn: int = 1) -> None:
+    """Frees long-lived reference cycles. A large heap is collected rarely and only on a follower, where the pause causes no election."""
 
     def collect() -> None:
-        if not is_leader():
+        # The count is 0 if Python's own allocator is disabled.
+        is_due = 0 < sys.getallocatedblocks() <= SMALL_HEAP_BLOCKS or (turn >= LARGE_HEAP_TURNS and not is_leader())
+        if is_due:
             gc.collect()
-        collect_rarely(rng, is_leader=is_leader)
+        collect_periodically(rng, is_leader=is_leader, turn=1 if is_due else turn + 1)
 
     asyncio.get_running_loop().call_later(rng.uniform(*FULL_INTERVAL_S), collect)

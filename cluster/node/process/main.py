@@ -16,7 +16,7 @@ from quorate import logs
 from quorate.clock import sleep_blocking, thread_time
 from quorate.cluster.config.loading import unknown_variables
 from quorate.cluster.config.settings import ConfigError, NodeConfig
-from quorate.cluster.node.capacity.memory_limits import conserve_address_space
+from quorate.cluster.node.capacity.memory_limits import conserve_thread_memory
 from quorate.cluster.node.capacity.open_files import raise_limit
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.node import Node
@@ -105,7 +105,7 @@ def run(
         hangup.log_to(config.logging.file)
     logs.configure(config.node, form=config.logging.format, level=config.logging.level)
     raise_limit()
-    conserve_address_space()
+    conserve_thread_memory()
     for what in unknown_variables():
         logs.logger().warning("unknown variable", what=what)
     # A warning might report a new, empty data directory, so these warnings must be visible at every log level.
@@ -128,7 +128,7 @@ async def _run(config: NodeConfig, environment: Environment, stop_within_s: floa
         node, loop = Node(config, environment), asyncio.get_running_loop()
         _stop_on_signal(lambda: loop.call_soon_threadsafe(lambda: node.stop()), stop_within_s)
         _reload_on_signal(lambda: node, loop)
-        garbage.collect_rarely(environment.rng, is_leader=lambda: any(replica.is_leader for replica in node.replicas))
+        garbage.collect_periodically(environment.rng, is_leader=lambda: any(replica.is_leader for replica in node.replicas))
         notifying = asyncio.create_task(systemd.notify_when_ready(lambda: node.is_serving))
         try:
             while (code := await node.run()) == 0 and node.starts_again and not node.stopping.is_set():

@@ -1,13 +1,12 @@
 """An etcd port whose calls a test answers itself, and clients that can send any frame or byte to it."""
 
 import asyncio
-import gc
 import json
 import socket
 import struct
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
@@ -133,25 +132,6 @@ async def serving() -> AsyncIterator[Served]:
 async def served() -> AsyncIterator[Served]:
     async with serving() as made:
         yield made
-
-
-@contextmanager
-def no_reference_cycles() -> Iterator[None]:
-    """Fails if the block leaves objects that only the cyclic garbage collector can free, apart from asyncio's own transports."""
-    gc.freeze()  # The collector then skips the older objects, which would take it a second.
-    gc.disable()
-    try:
-        yield
-        gc.set_debug(gc.DEBUG_SAVEALL)
-        gc.collect()
-        owners = ("quorate", "h2", "hpack", "hyperframe", "h11", "wsproto")
-        leaked = {type(found).__qualname__ for found in gc.garbage if str(type(found).__module__).startswith(owners)}
-        assert set() == leaked, leaked
-    finally:
-        gc.set_debug(0)
-        gc.garbage.clear()
-        gc.enable()
-        gc.unfreeze()
 
 
 async def open_connection(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

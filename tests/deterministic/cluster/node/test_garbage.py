@@ -2,14 +2,22 @@
 
 import asyncio
 import gc
+import sys
 import weakref
 from collections.abc import Iterator
+from contextlib import ExitStack
 from random import Random
 
 import pytest
 
 from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.node.process import garbage
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import quiet_cluster
+from quorate.testkit.node_simulator.settings import RunSettings
+from quorate.transactions.api.coordinator_client import Coordinator
+from quorate.transactions.records import GROUP
+from tests.support.cycles import no_reference_cycles
 
 CHUNK_COUNT = 3 * garbage.YOUNG_CONTAINERS_MAX
 
@@ -50,19 +58,62 @@ def test_the_key_index_starts_no_collection_in_an_application() -> None:
     assert (CHUNK_COUNT, CHUNK_COUNT) == young_chunk_counts()
 
 
-async def test_an_old_reference_cycle_is_freed_once_the_node_no_longer_leads() -> None:
-    class Cycle:
-        def __init__(self) -> None:
-            self.itself = self
+class Cycle:
+    def __init__(self) -> None:
+        self.itself = self
 
-    cycle, is_leader = Cycle(), True
-    reference = weakref.ref(cycle)
+
+def old_garbage() -> weakref.ref[Cycle]:
+    cycle = Cycle()
     gc.collect(1)
-    del cycle
-    garbage.collect_rarely(Random(0), is_leader=lambda: is_leader)
+    return weakref.ref(cycle)
+
+
+async def test_a_leader_with_a_small_heap_frees_an_old_reference_cycle(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(garbage, "SMALL_HEAP_BLOCKS", 2 * sys.getallocatedblocks())
+    reference = old_garbage()
+    garbage.collect_periodically(Random(0), is_leader=lambda: True)
 
     await asyncio.sleep(max(garbage.FULL_INTERVAL_S))
+
+    assert reference() is None
+
+
+async def test_a_large_heap_is_collected_rarely_and_only_once_the_node_no_longer_leads(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(garbage, "SMALL_HEAP_BLOCKS", sys.getallocatedblocks() // 2)
+    reference, is_leader = old_garbage(), True
+    garbage.collect_periodically(Random(0), is_leader=lambda: is_leader)
+
+    await asyncio.sleep(garbage.LARGE_HEAP_TURNS * max(garbage.FULL_INTERVAL_S))
     assert reference() is not None
     is_leader = False
     await asyncio.sleep(max(garbage.FULL_INTERVAL_S))
     assert reference() is None
+
+    reference = old_garbage()
+    await asyncio.sleep((garbage.LARGE_HEAP_TURNS - 2) * min(garbage.FULL_INTERVAL_S))
+    assert reference() is not None
+
+
+def test_a_deposed_coordinator_leaves_no_reference_cycles() -> None:
+    with ExitStack() as outer, no_reference_cycles(("quorate.transactions",)):  # The simulator's sockets have cycles.
+        cluster = outer.enter_context(quiet_cluster(1, RunSettings(groups=1)))
+        client, process = cluster.client("caller")
+        coordinator = Coordinator(client)
+
+        async def write_and_stay_connected() -> None:
+            keys = coordinator.keys("g1")
+            async with coordinator:
+                async with coordinator.begin():
+                    await keys.put("key", "value")
+                await asyncio.Event().wait()
+
+        process.spawn(write_and_stay_connected())
+        cluster.run_for(SECOND)
+        for _ in range(len(cluster.hosts) + 1):  # At least one node leads twice.
+            old_leader = cluster.leader(GROUP)
+            assert old_leader is not None
+            cluster.cut([pair for pair in cluster.links() if old_leader in pair])
+            assert cluster.run_until(lambda old=old_leader: cluster.leader(GROUP) not in (None, old), 10 * SECOND)
+            cluster.heal()
+            cluster.run_for(SECOND)

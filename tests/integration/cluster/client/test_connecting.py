@@ -1,10 +1,13 @@
-"""A cancelled connect leaves no task and no connection behind."""
+"""A cancelled or failed connect leaves no task, connection or reference cycle behind."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
-from quorate import connect
+from quorate import Client, Unavailable, connect
+from tests.support.cycles import no_reference_cycles
+from tests.support.ports import reserved_address
 
 
 async def test_a_cancelled_connect_leaves_nothing_behind() -> None:
@@ -28,3 +31,10 @@ async def test_a_cancelled_connect_leaves_nothing_behind() -> None:
     assert set() == asyncio.all_tasks() - before - serving
 
     server.close()
+
+
+async def test_refused_connections_leave_no_reference_cycles() -> None:
+    client = Client([reserved_address()], timeout=0.3)
+    with no_reference_cycles(), suppress(Unavailable):
+        await client.get("key")
+    await client.close()

@@ -8,8 +8,9 @@ import pytest
 
 from quorate.cluster.etcd.messages import METHODS, pb
 from quorate.cluster.etcd.transport.json_format import to_json
+from tests.support.cycles import no_reference_cycles
 from tests.support.etcd.fuzzing import damaged, random_message
-from tests.support.etcd.transports import PREFACE, Served, framed, no_reference_cycles, raw_frame, request_headers, served
+from tests.support.etcd.transports import PREFACE, Served, framed, raw_frame, request_headers, served
 from tests.support.waiting import until
 
 __all__ = ["served"]

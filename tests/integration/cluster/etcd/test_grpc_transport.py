@@ -16,6 +16,7 @@ from quorate.cluster.etcd.transport import connection, http2, life_cycle, resour
 from quorate.cluster.etcd.transport.headers import HEADER_BYTES_MAX
 from quorate.cluster.etcd.transport.resources import MESSAGE_BYTES_MAX, ROOM_BYTES
 from quorate.cluster.scheduler import TURN_S_MAX
+from tests.support.cycles import no_reference_cycles
 from tests.support.etcd.transports import (
     HELD,
     PREFACE,
@@ -23,7 +24,6 @@ from tests.support.etcd.transports import (
     RawGrpc,
     Served,
     framed,
-    no_reference_cycles,
     open_connection,
     raw_frame,
     request_headers,

@@ -11,7 +11,8 @@ from quorate.cluster.etcd.messages import pb
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.transport import gateway, resources
 from quorate.cluster.etcd.transport.json_format import TEXT_BYTES_MAX
-from tests.support.etcd.transports import HELD, Served, no_reference_cycles, served, serving
+from tests.support.cycles import no_reference_cycles
+from tests.support.etcd.transports import HELD, Served, served, serving
 from tests.support.waiting import until
 
 __all__ = ["served"]
