@@ -1,0 +1,29 @@
+"""A node's threads allocate from one malloc arena, so that none of them keeps its own peak of freed memory."""
+
+import os
+from pathlib import Path
+
+from quorate import connect
+from quorate.cluster.local import LocalCluster
+
+ARENA_BYTES = 64 << 20
+"""The size and alignment of the address range that glibc reserves for each additional arena."""
+
+
+def thread_arenas(pid: int) -> list[str]:
+    """Returns the inaccessible mappings that form the unused ends of the arenas."""
+    lines = Path(f"/proc/{pid}/maps").read_text().splitlines()
+    ranges = [(line, *(int(address, 16) for address in line.split()[0].split("-"))) for line in lines if " ---p " in line]
+    return [line for line, start, end in ranges if end % ARENA_BYTES == 0 and end - start > ARENA_BYTES // 2]
+
+
+async def test_the_threads_of_a_node_share_one_malloc_arena(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        async with connect(cluster.endpoints) as client:
+            await client.put("key", "value")
+        pid = cluster.pid("n1")
+
+        assert len(os.listdir(f"/proc/{pid}/task")) > 1
+        assert [] == thread_arenas(pid)
