@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.cli.exits import UsageError
+from quorate.cluster.node.capacity.memory_limits import conserve_thread_memory
 from quorate.cluster.node.process.startup import hiding_module
 from quorate.cluster.node.process.termination import exit_when_stdin_closes
 from quorate.platforms import require_node_support
@@ -68,6 +69,7 @@ def load_config(options: NodeOptions) -> "LoadedConfig":
 def run_node(options: NodeOptions) -> int:
     """Runs a node until it is stopped, and returns the exit code."""
     require_node_support()
+    conserve_thread_memory()  # This must precede the first thread.
     if options.until_stdin_closes:
         exit_when_stdin_closes()
     # If Rich and Pygments are available, structlog imports them to render tracebacks. A node logs plain tracebacks and needs neither.

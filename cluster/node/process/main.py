@@ -16,7 +16,6 @@ from quorate import logs
 from quorate.clock import sleep_blocking, thread_time
 from quorate.cluster.config.loading import unknown_variables
 from quorate.cluster.config.settings import ConfigError, NodeConfig
-from quorate.cluster.node.capacity.memory_limits import conserve_thread_memory
 from quorate.cluster.node.capacity.open_files import raise_limit
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.node import Node
@@ -105,7 +104,6 @@ def run(
         hangup.log_to(config.logging.file)
     logs.configure(config.node, form=config.logging.format, level=config.logging.level)
     raise_limit()
-    conserve_thread_memory()
     for what in unknown_variables():
         logs.logger().warning("unknown variable", what=what)
     # A warning might report a new, empty data directory, so these warnings must be visible at every log level.
