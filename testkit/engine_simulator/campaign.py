@@ -1,8 +1,9 @@
 """Runs one seed: a safety phase in which anything can fail, followed by a liveness phase in which the cluster must make progress.
 
 Liveness is checked only where consensus guarantees it. Once a quorum of voters is running, is fully connected and has working disks, a
-proposal must commit within `LIVENESS_TIMEOUTS` election timeouts, regardless of the other nodes and links. If the other nodes can only send
-to the quorum, or only receive from it, the quorum must also keep its leader.
+proposal must commit within `LIVENESS_TIMEOUTS` election timeouts, regardless of the other nodes and links. The limit restarts whenever an
+entry from before the faults were healed commits, because new proposals queue behind those entries. If the other nodes can only send to the
+quorum, or only receive from it, the quorum must also keep its leader.
 
 Finally, all faults are healed and the clients stop. Until all members have applied the same entries, they must then apply at least one more
 entry every `CONVERGENCE_TIMEOUTS` election timeouts.
@@ -180,9 +181,12 @@ class Campaign:
         isolated = self._isolate_rest(quorum)
         self.workload.long_timeouts = True
         before = self.workload.done("write")
+        backlog_end, committed = max(node.disk.durable.last for node in world.nodes.values()), world.checker.committed_log.end
         # No progress is expected while all clients are idle.
         limit = self._timeouts(LIVENESS_TIMEOUTS) + self.workload.idle_ns()
         while self.workload.done("write") == before:
+            if committed < min(backlog_end, world.checker.committed_log.end):
+                committed, limit = world.checker.committed_log.end, max(limit, self._timeouts(LIVENESS_TIMEOUTS))
             if world.schedule.now > limit:
                 raise Violation(
                     PROGRESS,

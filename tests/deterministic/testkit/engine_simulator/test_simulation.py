@@ -130,6 +130,15 @@ def test_a_healed_quorum_without_progress_is_detected() -> None:
     assert PROGRESS == result.violation.invariant
 
 
+def test_commits_of_new_entries_do_not_extend_the_time_limit_for_an_acknowledgement() -> None:
+    campaign = Campaign(RAFT, 1, nodes=3)
+    campaign.workload.done = lambda kind: 0  # type: ignore[method-assign]
+    result = campaign.run(100)
+
+    assert PROGRESS == result.violation.invariant
+    assert campaign.world.checker.committed_log.end > 100
+
+
 # --- the committed log ---
 
 
