@@ -334,7 +334,6 @@ class Network:
             await attempt
         except OSError as error:
             self._on_unreachable(endpoint, _describe(error))
-            error.__traceback__ = error.__cause__ = error.__context__ = None  # They refer to the task, which holds the error.
         except ConnectionLost as error:
             self._on_unreachable(endpoint, error.message if connection.closing_error else CLOSED_AFTER_HANDSHAKE)
         except QuorateError as error:
@@ -347,6 +346,7 @@ class Network:
             self._on_connected(endpoint, connection)
         finally:
             timer.cancel()
+            del attempt, timer  # The task holds the error, whose traceback holds this frame.
             if endpoint.connection is not connection:
                 connection.abort("the connection is no longer needed")
 

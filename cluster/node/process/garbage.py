@@ -25,7 +25,10 @@ it would let thousands of restored, split or copied chunks of the key index accu
 FULL_INTERVAL_S = 300, 600
 """The range of the time between turns for a full collection. It is random, so that nodes that start together do not pause together."""
 SMALL_HEAP_BLOCKS = 800_000
-"""The number of allocated blocks up to which a full collection is too short to cause an election. An empty node has about 400,000."""
+"""The number of allocated blocks up to which a leader runs full collections too. An empty node has about 400,000.
+
+If every further block is an object that the collector tracks, the pause is about 150 ms, a sixth of the default election timeout.
+"""
 LARGE_HEAP_TURNS = 144
 """The number of turns between the full collections of a larger heap, which is about 18 hours."""
 

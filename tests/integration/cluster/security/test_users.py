@@ -8,12 +8,13 @@ import os
 import pytest
 from msgpack import packb
 
-from quorate import BadRequest, Credentials, Forbidden, LeaseNotFound, Overloaded, Unavailable, Uncertain
+from quorate import BadRequest, Client, Credentials, Forbidden, LeaseNotFound, Overloaded, Unavailable, Uncertain
 from quorate.cluster.kv_api import codes, commands, decoding
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.secrets import new_token, password_digest
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.shared import sessions
+from tests.support.cycles import no_reference_cycles
 from tests.support.secured import may, secured
 from tests.support.waiting import PATIENCE_S, until
 
@@ -305,3 +306,14 @@ async def test_a_connection_that_has_ended_is_freed_without_the_garbage_collecto
             await until(lambda: connection_count() <= before)
         finally:
             gc.enable()
+
+
+async def test_a_refused_login_leaves_no_reference_cycles(tmp_path):
+    async with secured(tmp_path) as n1:
+        client = Client(n1.address, credentials=n1.credentials(token="wrong"))
+        with no_reference_cycles():
+            # The client keeps the latest refusal, so only an earlier one can become garbage.
+            errors = [(await asyncio.gather(client.get("key"), return_exceptions=True))[0] for _ in range(3)]
+        await client.close()
+
+    assert [Forbidden] * 3 == list(map(type, errors))
