@@ -194,14 +194,14 @@ class LeaderWorker(ConnectedWorker):
 
 
 class ServiceFinisher:
-    """Calls the confirm and cancel endpoints of services while this node is the leader."""
+    """A worker of the driver that calls the confirm and cancel endpoints of services while this node is the leader."""
 
     def __init__(self, services: Iterable[str], callbacks: Callbacks, driver: Driver, log: Callable[[], Administration]) -> None:
         self._callbacks = callbacks
         self._driver = driver
         self._log = log
         self._running: dict[tuple[str, str], asyncio.Task[None]] = {}
-        self.worker = LeaderWorker(LEADER, frozenset(f"service:{name}" for name in services), self._begin, 0)
+        driver.on_worker(LeaderWorker(LEADER, frozenset(f"service:{name}" for name in services), self._begin, 0))
 
     async def close(self) -> None:
         await cancel_all(*self._running.values())

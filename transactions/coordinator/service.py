@@ -291,7 +291,6 @@ class TransactionsService(Service):
         from quorate.transactions.coordinator.callbacks import ServiceFinisher
 
         finishing = ServiceFinisher(self.settings.services, self.connections.callbacks(), driver, self.connections.log)
-        driver.on_worker(finishing.worker)
         try:
             yield
         finally:

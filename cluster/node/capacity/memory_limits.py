@@ -44,10 +44,11 @@ def conserve_thread_memory() -> None:
     Otherwise glibc gives each thread its own arena, which keeps the memory that the thread has freed, so that a node grows for hours as its
     disk threads take turns. An arena and a stack also reserve 72 MiB of address space, which the storage quota would count on.
     """
-    with suppress(ImportError, AttributeError):  # Python can be built without ctypes, and other C libraries have no mallopt.
-        import ctypes
+    if "MALLOC_ARENA_MAX" not in os.environ and "glibc.malloc.arena_max" not in os.environ.get("GLIBC_TUNABLES", ""):
+        with suppress(ImportError, AttributeError):  # Python can be built without ctypes, and other C libraries have no mallopt.
+            import ctypes
 
-        ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
+            ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
     if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
         threading.stack_size(THREAD_STACK_BYTES)
 

@@ -25,9 +25,10 @@ it would let thousands of restored, split or copied chunks of the key index accu
 FULL_INTERVAL_S = 300, 600
 """The range of the time between turns for a full collection. It is random, so that nodes that start together do not pause together."""
 SMALL_HEAP_BLOCKS = 800_000
-"""The number of allocated blocks up to which a leader runs full collections too. An empty node has about 400,000.
+"""The number of allocated blocks up to which a leader runs full collections too. An empty node has about 250,000.
 
-If every further block is an object that the collector tracks, the pause is about 150 ms, a sixth of the default election timeout.
+If every further block is an object that the collector tracks, the pause is up to 340 ms on a busy machine. The limit therefore shrinks in
+proportion to an election timeout below one second.
 """
 LARGE_HEAP_TURNS = 144
 """The number of turns between the full collections of a larger heap, which is about 18 hours."""
@@ -49,14 +50,15 @@ def on_large_container() -> None:
         gc.collect(1)
 
 
-def collect_periodically(rng: Random, *, is_leader: Callable[[], bool], turn: int = 1) -> None:
-    """Frees long-lived reference cycles. A large heap is collected rarely and only on a follower, where the pause causes no election."""
+def collect_periodically(rng: Random, election_timeout_ms: int, *, is_leader: Callable[[], bool], turn: int = 1) -> None:
+    """Frees long-lived reference cycles. A large heap is collected rarely, and only while the node leads no group."""
+    blocks_max = SMALL_HEAP_BLOCKS * min(1, election_timeout_ms / 1000)
 
     def collect() -> None:
         # The count is 0 if Python's own allocator is disabled.
-        is_due = 0 < sys.getallocatedblocks() <= SMALL_HEAP_BLOCKS or (turn >= LARGE_HEAP_TURNS and not is_leader())
+        is_due = 0 < sys.getallocatedblocks() <= blocks_max or (turn >= LARGE_HEAP_TURNS and not is_leader())
         if is_due:
             gc.collect()
-        collect_periodically(rng, is_leader=is_leader, turn=1 if is_due else turn + 1)
+        collect_periodically(rng, election_timeout_ms, is_leader=is_leader, turn=1 if is_due else turn + 1)
 
     asyncio.get_running_loop().call_later(rng.uniform(*FULL_INTERVAL_S), collect)

@@ -126,7 +126,9 @@ async def _run(config: NodeConfig, environment: Environment, stop_within_s: floa
         node, loop = Node(config, environment), asyncio.get_running_loop()
         _stop_on_signal(lambda: loop.call_soon_threadsafe(lambda: node.stop()), stop_within_s)
         _reload_on_signal(lambda: node, loop)
-        garbage.collect_periodically(environment.rng, is_leader=lambda: any(replica.is_leader for replica in node.replicas))
+        garbage.collect_periodically(
+            environment.rng, config.timing.election_timeout_ms, is_leader=lambda: any(replica.is_leader for replica in node.replicas)
+        )
         notifying = asyncio.create_task(systemd.notify_when_ready(lambda: node.is_serving))
         try:
             while (code := await node.run()) == 0 and node.starts_again and not node.stopping.is_set():

@@ -3,6 +3,8 @@
 import os
 from pathlib import Path
 
+import pytest
+
 from quorate import connect
 from quorate.cluster.local import LocalCluster
 
@@ -17,7 +19,12 @@ def thread_arenas(pid: int) -> list[str]:
     return [line for line, start, end in ranges if end % ARENA_BYTES == 0 and end - start > ARENA_BYTES // 2]
 
 
-async def test_the_threads_of_a_node_share_one_malloc_arena(tmp_path: Path) -> None:
+@pytest.mark.parametrize("setting", [None, ("MALLOC_ARENA_MAX", "8"), ("GLIBC_TUNABLES", "glibc.malloc.arena_max=8")], ids=str)
+async def test_the_threads_of_a_node_share_one_malloc_arena_by_default(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting) -> None:
+    for name in "MALLOC_ARENA_MAX", "GLIBC_TUNABLES":
+        monkeypatch.delenv(name, raising=False)
+    if setting:
+        monkeypatch.setenv(*setting)
     with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster:
         cluster.start()
         cluster.wait_ready()
@@ -26,4 +33,4 @@ async def test_the_threads_of_a_node_share_one_malloc_arena(tmp_path: Path) -> N
         pid = cluster.pid("n1")
 
         assert len(os.listdir(f"/proc/{pid}/task")) > 1
-        assert [] == thread_arenas(pid)
+        assert bool(setting) == bool(thread_arenas(pid))

@@ -16,6 +16,9 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.api.coordinator_client import Coordinator
+from quorate.transactions.coordinator.callbacks import ServiceFinisher
+from quorate.transactions.coordinator.driver import Driver
+from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.records import GROUP
 from tests.support.cycles import no_reference_cycles
 
@@ -69,20 +72,23 @@ def old_garbage() -> weakref.ref[Cycle]:
     return weakref.ref(cycle)
 
 
-async def test_a_leader_with_a_small_heap_frees_an_old_reference_cycle(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("election_timeout_ms", "is_freed"), [(1000, True), (200, False)])
+async def test_a_leader_frees_an_old_reference_cycle_if_its_heap_is_small_for_the_election_timeout(
+    monkeypatch: pytest.MonkeyPatch, election_timeout_ms: int, is_freed: bool
+) -> None:
     monkeypatch.setattr(garbage, "SMALL_HEAP_BLOCKS", 2 * sys.getallocatedblocks())
     reference = old_garbage()
-    garbage.collect_periodically(Random(0), is_leader=lambda: True)
+    garbage.collect_periodically(Random(0), election_timeout_ms, is_leader=lambda: True)
 
     await asyncio.sleep(max(garbage.FULL_INTERVAL_S))
 
-    assert reference() is None
+    assert is_freed == (reference() is None)
 
 
 async def test_a_large_heap_is_collected_rarely_and_only_once_the_node_no_longer_leads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(garbage, "SMALL_HEAP_BLOCKS", sys.getallocatedblocks() // 2)
     reference, is_leader = old_garbage(), True
-    garbage.collect_periodically(Random(0), is_leader=lambda: is_leader)
+    garbage.collect_periodically(Random(0), 1000, is_leader=lambda: is_leader)
 
     await asyncio.sleep(garbage.LARGE_HEAP_TURNS * max(garbage.FULL_INTERVAL_S))
     assert reference() is not None
@@ -117,3 +123,13 @@ def test_a_deposed_coordinator_leaves_no_reference_cycles() -> None:
             assert cluster.run_until(lambda old=old_leader: cluster.leader(GROUP) not in (None, old), 10 * SECOND)
             cluster.heal()
             cluster.run_for(SECOND)
+
+
+def test_the_worker_for_http_services_is_freed_with_the_workers_of_its_driver() -> None:
+    driver = Driver(CoordinatorMachine(), 0)
+    reference = weakref.ref(ServiceFinisher(["payments"], None, driver, None))
+    assert reference() is not None
+
+    driver.workers.clear()
+
+    assert reference() is None
