@@ -151,7 +151,7 @@ class TappedHandler:
         self._now_ms = now_ms
         self._on_granted = on_granted
         self._socket: socket.socket | None = None
-        self._is_aborted = False
+        self._is_aborted = self._is_connecting = False
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._handler, name)
@@ -161,7 +161,16 @@ class TappedHandler:
         self._socket = made = self._handler.create_connection(*arguments, timeout=min(timeout, CONNECT_S_MAX), **options)
         if self._is_aborted:
             self.abort()
-        return TappedSocket(made, partial(self._on_granted, asked_ms))
+        self._is_connecting = True
+        return TappedSocket(made, partial(self._on_handshake, asked_ms))
+
+    def _on_handshake(self, asked_ms: int, granted_ms: int) -> None:
+        self._is_connecting = False
+        self._on_granted(asked_ms, granted_ms)
+
+    def select(self, readers: list[Any], writers: list[Any], others: list[Any], timeout: float) -> Any:
+        """Limits the wait for a handshake. With a single address, kazoo would wait for it until the session has expired."""
+        return self._handler.select(readers, writers, others, min(timeout, CONNECT_S_MAX) if self._is_connecting else timeout)
 
     def abort(self) -> None:
         """Makes the current connection and all later ones fail. Otherwise kazoo would wait a full session timeout for an unresponsive

@@ -17,6 +17,7 @@ from tests.contracts.backends import LONG_S, lock, name, start_waiter
 from tests.support.databases import Server
 from tests.support.lock_servers import own_zookeeper
 from tests.support.primitives.backends import ZooKeeperWorld, entered
+from tests.support.relay import Lost
 from tests.support.waiting import PATIENCE_S, until, wait_until
 
 __all__ = ["entered", "name", "own_zookeeper"]
@@ -93,6 +94,26 @@ async def test_attempts_end_during_an_outage_and_succeed_after_it(own_zookeeper:
         finally:
             await asyncio.to_thread(end)
         await hand_over(backend, name)
+
+
+async def test_a_lock_survives_a_reconnection_whose_handshake_gets_no_response(
+    world: ZooKeeperWorld, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A server that is starting, or a load balancer in front of a dead one, can accept a connection and never respond."""
+    backend = await world.backend()
+    hold = await backend.acquire(lock(name))
+    [through] = world.relays[backend]
+    with monkeypatch.context() as patch, world.cut_off(backend):
+        patch.setattr("quorate.primitives.backends.zookeeper.client.CONNECT_S_MAX", 0.2)
+        through.lose(Lost.REQUEST, "")
+        with pytest.raises(Busy):
+            await backend.acquire(lock(f"{name}/other", timeout=0.1))
+        await until(lambda: len(through.connections) > 2, "the client has given up its first new connection")
+
+    with pytest.raises(Busy):
+        await backend.acquire(lock(name, timeout=0))
+    await hold.release()
+    await hand_over(backend, name)
 
 
 async def test_a_session_with_a_silent_server_leaves_no_thread(world: ZooKeeperWorld, name: str) -> None:
