@@ -43,8 +43,11 @@ SETTINGS = {**FAULTS_ON, "groups": [SECOND_GROUP], "log": {"snapshot_mib": 1, "k
 """With a small log, the nodes go through many cycles of snapshots and segments."""
 ROUND_S_MIN = 15.0
 """The shortest fault phase in which a rolling restart fits."""
-SPARED_FROM = 0.25
-"""The fraction of the run after which one node is no longer restarted, because a restart would hide a leak."""
+SPARED_FROM = 0.05
+"""The fraction of the run after which one node is no longer restarted, because a restart would hide a leak.
+
+A restarted node needs almost an hour to refill the retained logs of the quiet groups, and the second hour of the run is judged.
+"""
 NUMBERS_AT_ONCE, NUMBERS_OVER_TIME = 30, 180
 """The member numbers that faults may use from the start, and gradually during the run. A group has only 255 in its lifetime."""
 
