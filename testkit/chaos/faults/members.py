@@ -54,8 +54,8 @@ LAST_LINES = 3
 class MemberInjector(Injector):
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
-        self._absent: dict[str, tuple[str, ...]] = {}
-        """The nodes that each active fault removes or whose disks it destroys. Their statuses might not show that yet."""
+        self._absent: dict[str, Injection] = {}
+        """The active faults that remove nodes or destroy their disks, by ID. The nodes' statuses might not show that yet."""
 
     async def begin(self, injection: Injection) -> None:
         match injection.fault:
@@ -93,7 +93,7 @@ class MemberInjector(Injector):
     async def _remove(self, injection: Injection, *, is_learner: bool) -> None:
         if self._absent:  # The leader refuses a removal that loses the quorum, but only once it has noticed the other fault.
             await self._check_quorum_without(injection.nodes, "remove")
-        self._absent[injection.id] = injection.nodes
+        self._absent[injection.id] = injection
         async with self._client() as client:
             for name in injection.nodes:
                 if name not in {member.name for member in await client.members()}:
@@ -135,7 +135,10 @@ class MemberInjector(Injector):
 
     async def _lose_disks(self, injection: Injection) -> None:
         await self._check_quorum_without(injection.nodes)
-        self._absent[injection.id] = injection.nodes
+        for other in self._absent.values():
+            if isinstance(other.fault, WipeDisk | LostWrites) and not set(other.nodes).isdisjoint(injection.nodes):
+                raise NotAFault(f"{injection.fault.verb}: `{other.text}` has already damaged that disk; end that fault first")
+        self._absent[injection.id] = injection
         for name in injection.nodes:
             injection.restore.append(name)
             await finish_in_thread(self._damage, injection, name)
@@ -265,7 +268,7 @@ class MemberInjector(Injector):
     async def _check_quorum_without(self, names: tuple[str, ...], action: str = "destroy the disk of") -> None:
         """Raises NotAFault if any group would lack a quorum without the given nodes and those of the other active faults."""
         statuses = await finish_in_thread(self._cluster.statuses)
-        absent = set(names).union(*self._absent.values())
+        absent = set(names).union(*(other.nodes for other in self._absent.values()))
         ready = {status.node: status.groups for status in statuses.values() if status is not None and status.ready}
         groups = {group: status for hosted in ready.values() for group, status in hosted.items()}
         if DEFAULT_GROUP not in groups:

@@ -331,6 +331,15 @@ async def test_a_disk_is_not_wiped_if_the_other_nodes_form_no_quorum(cluster: Lo
     assert before == [(cluster.pid(name), cluster.status(name, timeout_s=PATIENCE_S).storage) for name in cluster.names]
 
 
+async def test_only_one_of_two_simultaneous_faults_damages_the_same_disk(injector: FaultInjector) -> None:
+    texts = "wipe-disk n2", "roll-back-disk n2"
+    results = await asyncio.gather(*(injector.begin(parse(text)) for text in texts), return_exceptions=True)
+
+    [refusal] = [result for result in results if isinstance(result, Exception)]
+    assert isinstance(refusal, NotAFault), refusal
+    assert "has already damaged" in refusal.message
+
+
 async def test_a_kill_that_names_a_stopped_node_is_refused_and_changes_nothing(cluster: LocalCluster, injector: FaultInjector) -> None:
     await asyncio.to_thread(cluster.kill, "n3")
     with pytest.raises(NotAFault, match="n3 is not running"):
