@@ -71,7 +71,7 @@ def test_the_go_client_measures_the_etcd_port_and_etcd_in_one_run(tmp_path: Path
 
 def test_sagas_take_turns_with_dbos_workflows_and_lose_no_money(tmp_path: Path) -> None:
     file, systems = tmp_path / "rows.json", ["saga", "dbos", "empty-saga", "empty-dbos"]
-    words = "--quick", "--in-flight", "2", "--secs", "0.5", "--rounds", "2", "--json", file
+    words = "--quick", "--in-flight", "2", "--secs", "2", "--rounds", "2", "--json", file
     done = bench("--transactions", "--workloads", ",".join(systems), *words)
     assert done.returncode == 0, done.stderr
     _, *cells, check = [json.loads(line) for line in file.read_text().splitlines()]
