@@ -24,6 +24,10 @@ STALL_PER_WAITER_MS = 20
 
 Scaling the interval keeps the number of reads per waiter independent of the queue's length.
 """
+STALL_ROUND_TRIPS = 8
+"""The minimum interval between stall checks, as a multiple of the last check's duration. A turn takes several round trips, so a busy
+cluster would otherwise look like a stalled queue, and all waiters would add to its load at once.
+"""
 
 T = TypeVar("T")
 
@@ -61,14 +65,16 @@ async def run_in_turn_unless_stalled(
     interruption = BlockCancellation(may_yield=False)
 
     async def interrupt_on_stall() -> None:
-        interval_ms, first_token = STALL_MS, -1
+        timing, interval_ms, first_token = backend.store.timing, STALL_MS, -1
         with suppress(QuorateError):
             while True:
-                await sleep(backend.store.timing, interval_ms)
+                await sleep(timing, interval_ms)
+                asked_ms = timing.now_ms()
                 state = await describe(backend.store, prefix_of(kind, name))
                 if state.first_token == first_token:
                     break
-                interval_ms, first_token = max(2 * interval_ms, STALL_PER_WAITER_MS * state.contender_count), state.first_token
+                turn_ms, first_token = STALL_ROUND_TRIPS * (timing.now_ms() - asked_ms), state.first_token
+                interval_ms = max(2 * interval_ms, STALL_PER_WAITER_MS * state.contender_count, turn_ms)
         interruption.interrupt()
 
     async def work_at_head(turn: KeyHandle) -> T:

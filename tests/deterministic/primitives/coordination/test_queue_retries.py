@@ -11,6 +11,7 @@ from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.keys import sessions
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.memory import MemoryLease
+from quorate.primitives.coordination import turns
 from quorate.primitives.coordination.queue import JOB_BYTES_MAX
 from quorate.primitives.coordination.queue.worker import POLLING_SUFFIX
 from quorate.testkit.engine_simulator.world.schedule import SECOND
@@ -293,6 +294,28 @@ async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(mem
     assert racing.done()
     assert [Job, Job, Busy] == [type(each) for each in racing.result()]
     assert 1 == (await memory.store.range(prefix="_quorate/queue-get/")).total
+
+
+async def test_a_slow_cluster_is_not_mistaken_for_a_crashed_process_in_the_line(memory, clock, monkeypatch) -> None:
+    describe, round_trip_s = turns.describe, 0.5
+
+    async def describe_slowly(*arguments):
+        clock.advance(round_trip_s)
+        return await describe(*arguments)
+
+    async def work(turn):
+        return turn
+
+    monkeypatch.setattr(turns, "describe", describe_slowly)
+    head = await memory.acquire(LockRequest("queue-get", "mail", 60, None, is_idle=True))
+    waiter = asyncio.create_task(turns.run_in_turn_unless_stalled(memory, "queue-get", "mail", 60, work))
+    for _ in range(5):
+        await spin()
+        clock.advance(round_trip_s)
+    await spin()
+    await head.release()
+
+    assert await waiter is not None
 
 
 async def test_a_client_holds_more_jobs_than_fit_on_one_lease(memory: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
