@@ -28,6 +28,8 @@ STALL_ROUND_TRIPS = 8
 """The minimum interval between stall checks, as a multiple of the last check's duration. A turn takes several round trips, so a busy
 cluster would otherwise look like a stalled queue, and all waiters would add to its load at once.
 """
+ROUND_TRIP_MS_MAX = 500
+"""The limit on that duration. A slower check has probably waited for a failover, which says nothing about the length of a turn."""
 
 T = TypeVar("T")
 
@@ -73,7 +75,7 @@ async def run_in_turn_unless_stalled(
                 state = await describe(backend.store, prefix_of(kind, name))
                 if state.first_token == first_token:
                     break
-                turn_ms, first_token = STALL_ROUND_TRIPS * (timing.now_ms() - asked_ms), state.first_token
+                turn_ms, first_token = STALL_ROUND_TRIPS * min(timing.now_ms() - asked_ms, ROUND_TRIP_MS_MAX), state.first_token
                 interval_ms = max(2 * interval_ms, STALL_PER_WAITER_MS * state.contender_count, turn_ms)
         interruption.interrupt()
 

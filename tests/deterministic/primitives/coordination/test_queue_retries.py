@@ -318,6 +318,28 @@ async def test_a_slow_cluster_is_not_mistaken_for_a_crashed_process_in_the_line(
     assert await waiter is not None
 
 
+async def test_a_failover_during_a_check_does_not_prolong_the_wait_for_a_crashed_process(memory, clock, monkeypatch) -> None:
+    describe, delays_s = turns.describe, [5]
+
+    async def describe_after_a_failover(*arguments):
+        clock.advance(delays_s.pop() if delays_s else 0)
+        return await describe(*arguments)
+
+    async def work(turn):
+        return turn
+
+    monkeypatch.setattr(turns, "describe", describe_after_a_failover)
+    await memory.acquire(LockRequest("queue-get", "mail", 60, None, is_idle=True))
+    waiter = asyncio.create_task(turns.run_in_turn_unless_stalled(memory, "queue-get", "mail", 60, work))
+    for _ in range(6):
+        await spin()
+        clock.advance(1)
+    await spin()
+
+    assert waiter.done()
+    assert waiter.result() is None
+
+
 async def test_a_client_holds_more_jobs_than_fit_on_one_lease(memory: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LEASE_KEYS_MAX", 8)
     monkeypatch.setattr(sessions, "CROWDED_COUNT", 2)
