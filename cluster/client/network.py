@@ -334,6 +334,7 @@ class Network:
             await attempt
         except OSError as error:
             self._on_unreachable(endpoint, _describe(error))
+            error.__traceback__ = error.__cause__ = error.__context__ = None  # Frames of aiohappyeyeballs hold the error.
         except ConnectionLost as error:
             self._on_unreachable(endpoint, error.message if connection.closing_error else CLOSED_AFTER_HANDSHAKE)
         except QuorateError as error:

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import json
 import os
+from contextlib import suppress
 
 import pytest
 from msgpack import packb
@@ -15,6 +16,7 @@ from quorate.cluster.security.access.secrets import new_token, password_digest
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.protocols.shared import sessions
 from tests.support.cycles import no_reference_cycles
+from tests.support.ports import reserved_address
 from tests.support.secured import may, secured
 from tests.support.waiting import PATIENCE_S, until
 
@@ -317,3 +319,11 @@ async def test_a_refused_login_leaves_no_reference_cycles(tmp_path):
         await client.close()
 
     assert [Forbidden] * 3 == list(map(type, errors))
+
+
+async def test_refused_tls_connections_leave_no_reference_cycles(tmp_path):
+    async with secured(tmp_path) as n1:
+        client = Client(reserved_address(), credentials=n1.credentials(token="any"), timeout=0.3)
+        with no_reference_cycles(), suppress(Unavailable):
+            await client.get("key")
+        await client.close()
