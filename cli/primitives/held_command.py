@@ -6,7 +6,6 @@ expires. A separate guard process (command_guard.py) sends the signals, because 
 """
 
 import asyncio
-import ctypes
 import os
 import signal
 import subprocess
@@ -33,7 +32,11 @@ POLL_S = 0.02
 NEVER_MS = 1 << 62
 """A deadline that is never reached, in milliseconds since boot."""
 PR_SET_PDEATHSIG = 1
-_libc = ctypes.CDLL(None)
+_prctl = None
+with suppress(ImportError, AttributeError):  # Python can be built without ctypes, and only Linux has prctl.
+    import ctypes
+
+    _prctl = ctypes.CDLL(None).prctl
 
 
 class CommandResult(NamedTuple):
@@ -197,8 +200,8 @@ def _start(
     def prepare() -> None:
         # The guard is notified before the exec, because the parent may be killed at any moment.
         os.write(guard, b"%d %d %d\n" % (os.getpid(), *deadlines))
-        if sys.platform == "linux":  # Elsewhere, only the guard kills the command when this process dies.
-            _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        if _prctl is not None:  # Otherwise, only the guard kills the command when this process dies.
+            _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:
             os._exit(128 + signal.SIGKILL)  # The parent died before the death signal was set up.
         if takes_terminal:

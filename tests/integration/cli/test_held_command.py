@@ -3,6 +3,8 @@
 import asyncio
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -52,6 +54,16 @@ async def test_a_command_that_ends_by_itself_is_not_signalled(tmp_path: Path) ->
     ended = await run(tmp_path, "sleep 0.01; exit 3")
 
     assert CommandResult(3, is_lost=False) == ended
+
+
+def test_a_command_runs_on_a_python_without_ctypes(tmp_path: Path) -> None:
+    program = f"""
+import asyncio, pathlib, sys
+sys.modules["ctypes"] = None
+from {__name__} import run
+sys.exit(asyncio.run(run(pathlib.Path("{tmp_path}"), "exit 3")).code)
+"""
+    assert 3 == subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[3], check=False).returncode
 
 
 async def test_a_command_killed_by_a_signal_has_the_code_that_shells_give(tmp_path: Path) -> None:
