@@ -23,10 +23,22 @@ CLONE_S_MAX = 20.0
 
 
 @contextmanager
+def killed(cluster: LocalCluster, name: str) -> Iterator[Path]:
+    """Kills a node and yields its data directory. The end of another fault cannot start the node until the block ends."""
+    while True:
+        cluster.kill(name)
+        with cluster.directory.changing() as record:
+            if not record.nodes[name].running:
+                yield cluster.data_path(name)
+                return
+
+
+@contextmanager
 def _copy_of(cluster: LocalCluster, name: str) -> Iterator[Path]:
-    """Copies the directory of a stopped node, and starts the node, so that its peers know the copy to be outdated."""
+    """Kills a node, copies its directory and starts it again, so that its peers know the copy to be outdated."""
     with TemporaryDirectory(dir=cluster.directory.node_path(name)) as folder:
-        copy = shutil.copytree(cluster.data_path(name), Path(folder, "data"))
+        with killed(cluster, name) as data:
+            copy = shutil.copytree(data, Path(folder, "data"))
         cluster.start(name)
         cluster.wait_ready(name)
         yield copy
@@ -34,10 +46,9 @@ def _copy_of(cluster: LocalCluster, name: str) -> Iterator[Path]:
 
 def roll_back_disk(cluster: LocalCluster, name: str) -> None:
     """Leaves the node stopped, with an older copy of its data directory."""
-    with _copy_of(cluster, name) as copy:
-        cluster.kill(name)
+    with _copy_of(cluster, name) as copy, killed(cluster, name) as data:
         cluster.wipe(name)
-        copy.rename(cluster.data_path(name))
+        copy.rename(data)
 
 
 def run_clone(cluster: LocalCluster, name: str) -> str:

@@ -20,7 +20,7 @@ from quorate.cluster.local.logs import tail
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
 from quorate.protocols.core import ForcePrimary as Promotion
-from quorate.testkit.chaos.faults.copies import roll_back_disk, run_clone
+from quorate.testkit.chaos.faults.copies import killed, roll_back_disk, run_clone
 from quorate.testkit.chaos.faults.devices import NodeFaults, flip_bit, shorten_log
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import (
@@ -146,16 +146,18 @@ class MemberInjector(Injector):
 
     def _damage(self, injection: Injection, name: str) -> None:
         cluster, rng = self._cluster, Random(injection.seed)
-        cluster.kill(name)
         match injection.fault:
             case WipeDisk():
-                cluster.wipe(name)
+                with killed(cluster, name):
+                    cluster.wipe(name)
                 injection.add("disks lost", 1)
             case FlipBit():
-                injection.notes.append(f"{name}: flipped a bit in {flip_bit(cluster.data_path(name), rng)}")
+                with killed(cluster, name) as data:
+                    injection.notes.append(f"{name}: flipped a bit in {flip_bit(data, rng)}")
                 injection.add("bits flipped", 1)
             case ShortenLog():
-                injection.notes.append(f"{name}: truncated {shorten_log(cluster.data_path(name), rng)}")
+                with killed(cluster, name) as data:
+                    injection.notes.append(f"{name}: truncated {shorten_log(data, rng)}")
                 injection.add("logs shortened", 1)
             case RollBackDisk():
                 roll_back_disk(cluster, name)

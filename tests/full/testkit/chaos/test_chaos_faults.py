@@ -1,6 +1,8 @@
 """Each kind of live fault on real nodes behind a real proxy: its effect, its targets, and its removal."""
 
 import asyncio
+import shutil
+import threading
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -338,6 +340,26 @@ async def test_only_one_of_two_simultaneous_faults_damages_the_same_disk(injecto
     [refusal] = [result for result in results if isinstance(result, Exception)]
     assert isinstance(refusal, NotAFault), refusal
     assert "has already damaged" in refusal.message
+
+
+async def test_the_end_of_a_kill_waits_until_a_disk_fault_has_copied_the_node(cluster, injector, monkeypatch) -> None:
+    copytree, copying, was_running = shutil.copytree, threading.Event(), []
+
+    def copy_slowly(*arguments):
+        monkeypatch.undo()
+        copying.set()
+        threading.Event().wait(2)  # This is long enough for an unhindered start.
+        was_running.append(cluster.is_running("n2"))
+        return copytree(*arguments)
+
+    monkeypatch.setattr(shutil, "copytree", copy_slowly)
+    kill = await injector.begin(parse("kill n2"))
+    rollback = asyncio.create_task(injector.begin(parse("roll-back-disk n2")))
+    await until(copying.is_set)
+    await injector.end(kill)
+    await rollback
+
+    assert [False] == was_running
 
 
 async def test_a_kill_that_names_a_stopped_node_is_refused_and_changes_nothing(cluster: LocalCluster, injector: FaultInjector) -> None:
