@@ -121,7 +121,7 @@ def lock(
 
     The command receives its fencing token in $QUORATE_FENCE. Signals are forwarded to the command and its children. If the lock can no
     longer be renewed, these processes get SIGTERM shortly before the lock expires and SIGKILL when it expires. This happens even if
-    `quorate` itself is killed or paused.
+    `quorate` itself is paused. If it is killed, they get SIGKILL at once.
 
     With --once-per, the command is skipped if it has succeeded on any host in the current period, or if the lock is held. `quorate runs`
     shows the recorded runs.
