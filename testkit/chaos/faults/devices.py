@@ -209,7 +209,8 @@ def flip_bit(data: Path, rng: Random) -> str:
 
 def shorten_log(data: Path, rng: Random) -> str:
     """Truncates the newest log file of a stopped node inside its written part, and returns the location as "FILE at byte N"."""
-    path = max((data / "wal").glob(f"{PREFIX}*{SUFFIX}"))
+    if (path := max((data / "wal").glob(f"{PREFIX}*{SUFFIX}"), default=None)) is None:
+        raise NotAFault(f"{data}: cannot shorten the log, because the node has not created one yet")
     size = rng.randrange(max((start + length for start, length in _batch_bodies(path)), default=HEADER_BYTES))
     with path.open("r+b") as file:
         file.truncate(size)

@@ -16,6 +16,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage.storage_ids import supersedes
 from quorate.errors import QuorateError
+from quorate.testkit.chaos.faults import claims
 from quorate.testkit.chaos.faults.devices import FaultsDisabled, NodeFaults, restart_if_stopped
 from quorate.testkit.chaos.faults.injection import finish_in_thread
 from quorate.testkit.chaos.faults.links import ProxyClient
@@ -74,6 +75,7 @@ class Healer:
 
     async def run(self) -> HealResult:
         result, began = self._result, monotonic()
+        claims.release(self._cluster)
         result.resumed += await self._processes.heal()
         # This also starts the proxy if it is not running.
         result.started += await finish_in_thread(self._cluster.start)

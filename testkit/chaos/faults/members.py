@@ -20,6 +20,7 @@ from quorate.cluster.local.logs import tail
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
 from quorate.protocols.core import ForcePrimary as Promotion
+from quorate.testkit.chaos.faults import claims
 from quorate.testkit.chaos.faults.copies import killed, roll_back_disk, run_clone
 from quorate.testkit.chaos.faults.devices import NodeFaults, flip_bit, shorten_log
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
@@ -54,8 +55,6 @@ LAST_LINES = 3
 class MemberInjector(Injector):
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
-        self._absent: dict[str, Injection] = {}
-        """The active faults that remove nodes or destroy their disks, by ID. The nodes' statuses might not show that yet."""
 
     async def begin(self, injection: Injection) -> None:
         match injection.fault:
@@ -91,9 +90,9 @@ class MemberInjector(Injector):
                 injection.add("primaries made by hand", 1)
 
     async def _remove(self, injection: Injection, *, is_learner: bool) -> None:
-        if self._absent:  # The leader refuses a removal that loses the quorum, but only once it has noticed the other fault.
-            await self._check_quorum_without(injection.nodes, "remove")
-        self._absent[injection.id] = injection
+        # The leader refuses a removal that loses the quorum, but only once it has noticed the other fault.
+        if earlier := await finish_in_thread(claims.add, self._cluster, injection):
+            await self._check_quorum_without(injection.nodes, earlier, "remove")
         async with self._client() as client:
             for name in injection.nodes:
                 if name not in {member.name for member in await client.members()}:
@@ -134,11 +133,13 @@ class MemberInjector(Injector):
         raise Unavailable(f"cannot rebuild the replica of {name}: {reason}")
 
     async def _lose_disks(self, injection: Injection) -> None:
-        await self._check_quorum_without(injection.nodes)
-        for other in self._absent.values():
-            if isinstance(other.fault, WipeDisk | LostWrites) and not set(other.nodes).isdisjoint(injection.nodes):
-                raise NotAFault(f"{injection.fault.verb}: `{other.text}` has already damaged that disk; end that fault first")
-        self._absent[injection.id] = injection
+        earlier = await finish_in_thread(claims.add, self._cluster, injection)
+        # A fault that copies the disk waits for the node to become ready, which a removed node does not.
+        allowed = (Learner.verb,) if isinstance(injection.fault, RollBackDisk | Clone) else (Learner.verb, Remove.verb)
+        for verb, name in earlier:
+            if name in injection.nodes and verb not in allowed:
+                raise NotAFault(f"{injection.fault.verb}: `{verb} {name}` is still active; wait for its end, or run `quorate chaos heal`")
+        await self._check_quorum_without(injection.nodes, earlier)
         for name in injection.nodes:
             injection.restore.append(name)
             await finish_in_thread(self._damage, injection, name)
@@ -180,7 +181,7 @@ class MemberInjector(Injector):
         try:
             await self._restore(injection)
         finally:
-            self._absent.pop(injection.id, None)
+            claims.release(self._cluster, injection.id)
 
     async def _restore(self, injection: Injection) -> None:
         for name in injection.restore:
@@ -208,7 +209,7 @@ class MemberInjector(Injector):
         if not any(REFUSED in line for line in tail(self._cluster.log_path(name), LAST_LINES)):
             await finish_in_thread(self._cluster.start, name)
             return False
-        await self._check_quorum_without((name,))
+        await self._check_quorum_without((name,), claims.active(self._cluster))
         await finish_in_thread(self._set_disk_aside, name)
         await self.make_member(name)
         return True
@@ -267,10 +268,10 @@ class MemberInjector(Injector):
             promote=promote,
         )
 
-    async def _check_quorum_without(self, names: tuple[str, ...], action: str = "destroy the disk of") -> None:
+    async def _check_quorum_without(self, names: tuple[str, ...], others: list[claims.Claim], action: str = "destroy the disk of") -> None:
         """Raises NotAFault if any group would lack a quorum without the given nodes and those of the other active faults."""
         statuses = await finish_in_thread(self._cluster.statuses)
-        absent = set(names).union(*(other.nodes for other in self._absent.values()))
+        absent = {*names, *(other.node for other in others)}
         ready = {status.node: status.groups for status in statuses.values() if status is not None and status.ready}
         groups = {group: status for hosted in ready.values() for group, status in hosted.items()}
         if DEFAULT_GROUP not in groups:
@@ -280,12 +281,12 @@ class MemberInjector(Injector):
             )
         for group, status in groups.items():
             voters = [member.name for member in status.members if member.voter]
-            others = [name for name in voters if name not in absent and name in ready]
-            if len(others) <= len(voters) // 2:
+            left = [name for name in voters if name not in absent and name in ready]
+            if len(left) <= len(voters) // 2:
                 where = "" if group == DEFAULT_GROUP else f" of group {group}"
                 raise NotAFault(
                     f"cannot {action} {', '.join(names)} now, because acknowledged writes would be lost: the "
-                    f"remaining voters ({', '.join(others) or 'none'}) are not a quorum of the voters {', '.join(voters)}{where}"
+                    f"remaining voters ({', '.join(left) or 'none'}) are not a quorum of the voters {', '.join(voters)}{where}"
                 )
 
     def _set_disk_aside(self, name: str) -> None:

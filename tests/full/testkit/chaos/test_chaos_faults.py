@@ -339,7 +339,35 @@ async def test_only_one_of_two_simultaneous_faults_damages_the_same_disk(injecto
 
     [refusal] = [result for result in results if isinstance(result, Exception)]
     assert isinstance(refusal, NotAFault), refusal
-    assert "has already damaged" in refusal.message
+    assert "n2` is still active" in refusal.message
+
+
+async def test_a_fault_counts_the_faults_of_other_injectors_until_the_cluster_is_healed(cluster, injector) -> None:
+    async with FaultInjector(cluster) as first, FaultInjector(cluster) as second:
+        results = await asyncio.gather(first.begin(parse("wipe-disk n2")), second.begin(parse("wipe-disk n3")), return_exceptions=True)
+
+    [refusal] = [result for result in results if isinstance(result, Exception)]
+    assert isinstance(refusal, NotAFault), refusal
+    assert "acknowledged writes would be lost" in refusal.message
+    assert (await injector.heal()).healed
+    assert {"disks lost": 1} == (await injector.begin(parse("wipe-disk n1"))).touched
+
+
+async def test_the_disk_of_a_removed_node_can_be_wiped_but_not_copied(cluster: LocalCluster, injector: FaultInjector) -> None:
+    await injector.begin(parse("remove n3"))
+    await asyncio.to_thread(cluster.wait_ready, "n1", "n2")  # The removed node may have been the leader.
+
+    with pytest.raises(NotAFault, match="`remove n3` is still active"):
+        await injector.begin(parse("clone n3"))
+    assert {"disks lost": 1} == (await injector.begin(parse("wipe-disk n3"))).touched
+
+
+async def test_a_node_without_a_log_cannot_have_it_shortened(cluster: LocalCluster, injector: FaultInjector) -> None:
+    await asyncio.to_thread(cluster.kill, "n3")
+    await asyncio.to_thread(cluster.wipe, "n3")
+
+    with pytest.raises(NotAFault, match="has not created one yet"):
+        await injector.begin(parse("shorten-log n3"))
 
 
 async def test_the_end_of_a_kill_waits_until_a_disk_fault_has_copied_the_node(cluster, injector, monkeypatch) -> None:

@@ -1,0 +1,42 @@
+"""Records the active faults that remove a node or damage its disk, which the nodes' statuses might not show yet.
+
+A claim is an empty file in the node's folder that is named after the fault's ID. Faults from different processes therefore see each other.
+"""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from quorate.cluster.local import LocalCluster
+from quorate.testkit.chaos.faults.injection import Injection
+
+SUFFIX = ".fault"
+
+
+class Claim(NamedTuple):
+    verb: str
+    node: str
+
+
+def _files(cluster: LocalCluster, id: str = "*") -> list[Path]:
+    return [path for name in cluster.names for path in cluster.directory.node_path(name).glob(id + SUFFIX)]
+
+
+def active(cluster: LocalCluster) -> list[Claim]:
+    return [Claim(path.stem.rsplit("-", 2)[0], path.parent.name) for path in _files(cluster)]
+
+
+def add(cluster: LocalCluster, injection: Injection) -> list[Claim]:
+    """Claims the nodes of a fault, and returns the earlier claims."""
+    with cluster.directory.changing():
+        earlier = active(cluster)
+        for name in injection.nodes:
+            folder = cluster.directory.node_path(name)
+            folder.mkdir(exist_ok=True)  # A node that has never been started has no folder.
+            (folder / (injection.id + SUFFIX)).touch()
+    return earlier
+
+
+def release(cluster: LocalCluster, id: str = "*") -> None:
+    """Releases the claims of one fault, or by default those of all faults."""
+    for path in _files(cluster, id):
+        path.unlink(missing_ok=True)
