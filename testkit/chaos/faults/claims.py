@@ -1,4 +1,4 @@
-"""Records the active faults that remove a node or damage its disk, which the nodes' statuses might not show yet.
+"""Records the active faults that remove a node or damage its data, which the nodes' statuses might not show yet.
 
 A claim is an empty file in the node's folder that is named after the fault's ID. Faults from different processes therefore see each other.
 """

@@ -50,6 +50,7 @@ REJECT_TIMEOUT_S = 20.0
 REFUSED = "quorate member replace"
 """Text that appears in a node's last log lines if the node refused to start because its disk is corrupt."""
 LAST_LINES = 3
+DESTROY = "destroy the disk of"
 
 
 class MemberInjector(Injector):
@@ -62,7 +63,8 @@ class MemberInjector(Injector):
                 async with self._client() as client:
                     await client.transfer_leadership(to=injection.nodes[0] if injection.nodes else "")
                     status = await client.status()
-                injection.nodes = (status.groups[DEFAULT_GROUP].leader,)
+                if leader := status.groups[DEFAULT_GROUP].leader:  # Another fault may have deposed the new leader already.
+                    injection.nodes = (leader,)
                 injection.add("leaderships handed over", 1)
             case DamageSnapshot():
                 for name in injection.nodes:
@@ -108,6 +110,7 @@ class MemberInjector(Injector):
     async def _corrupt_state(self, injection: Injection) -> None:
         if 2 * len(injection.nodes) >= len(self._cluster.names) or self._cluster.record.engine in UNSAFE:
             raise NotAFault("corrupt-state needs a consensus engine and a majority of intact replicas, or the state cannot be rebuilt")
+        await self._claim_data(injection, "corrupt the state of")
         for name in injection.nodes:
             await NodeFaults(self._cluster).corrupt_state(name, DEFAULT_GROUP)
             injection.restore.append(name)
@@ -132,14 +135,18 @@ class MemberInjector(Injector):
             await asyncio.sleep(RETRY_S)
         raise Unavailable(f"cannot rebuild the replica of {name}: {reason}")
 
-    async def _lose_disks(self, injection: Injection) -> None:
+    async def _claim_data(self, injection: Injection, action: str) -> None:
+        """Raises NotAFault unless the fault is the only one to damage its nodes' data, and the other nodes can rebuild that data."""
         earlier = await finish_in_thread(claims.add, self._cluster, injection)
         # A fault that copies the disk waits for the node to become ready, which a removed node does not.
         allowed = (Learner.verb,) if isinstance(injection.fault, RollBackDisk | Clone) else (Learner.verb, Remove.verb)
         for verb, name in earlier:
             if name in injection.nodes and verb not in allowed:
                 raise NotAFault(f"{injection.fault.verb}: `{verb} {name}` is still active; wait for its end, or run `quorate chaos heal`")
-        await self._check_quorum_without(injection.nodes, earlier)
+        await self._check_quorum_without(injection.nodes, earlier, action)
+
+    async def _lose_disks(self, injection: Injection) -> None:
+        await self._claim_data(injection, DESTROY)
         for name in injection.nodes:
             injection.restore.append(name)
             await finish_in_thread(self._damage, injection, name)
@@ -209,7 +216,7 @@ class MemberInjector(Injector):
         if not any(REFUSED in line for line in tail(self._cluster.log_path(name), LAST_LINES)):
             await finish_in_thread(self._cluster.start, name)
             return False
-        await self._check_quorum_without((name,), claims.active(self._cluster))
+        await self._check_quorum_without((name,), claims.active(self._cluster), DESTROY)
         await finish_in_thread(self._set_disk_aside, name)
         await self.make_member(name)
         return True
@@ -268,18 +275,17 @@ class MemberInjector(Injector):
             promote=promote,
         )
 
-    async def _check_quorum_without(self, names: tuple[str, ...], others: list[claims.Claim], action: str = "destroy the disk of") -> None:
+    async def _check_quorum_without(self, names: tuple[str, ...], others: list[claims.Claim], action: str) -> None:
         """Raises NotAFault if any group would lack a quorum without the given nodes and those of the other active faults."""
         statuses = await finish_in_thread(self._cluster.statuses)
         absent = {*names, *(other.node for other in others)}
         ready = {status.node: status.groups for status in statuses.values() if status is not None and status.ready}
-        groups = {group: status for hosted in ready.values() for group, status in hosted.items()}
-        if DEFAULT_GROUP not in groups:
+        if not any(DEFAULT_GROUP in hosted for hosted in ready.values()):
             raise Unavailable(
                 f"cannot {action} {', '.join(names)} now, because no node is ready to confirm that the remaining nodes would form a "
                 "quorum; wait for a node to become ready, or run `quorate chaos heal`"
             )
-        for group, status in groups.items():
+        for group, status in (each for hosted in ready.values() for each in hosted.items()):  # A node's view can be outdated.
             voters = [member.name for member in status.members if member.voter]
             left = [name for name in voters if name not in absent and name in ready]
             if len(left) <= len(voters) // 2:

@@ -8,6 +8,7 @@ from quorate.clock import monotonic
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage.snapshots import SNAPSHOT
+from quorate.errors import Unavailable
 from quorate.testkit.chaos.faults.injection import Injection, finish_in_thread
 
 TIMEOUT_S = 30.0
@@ -21,8 +22,12 @@ async def damage_snapshot(cluster: LocalCluster, injection: Injection, name: str
     await finish_in_thread(cluster.call, name, "snapshot", DEFAULT_GROUP, timeout_s=TIMEOUT_S)
     await asyncio.sleep(SETTLE_S)
     paths = (cluster.data_path(name) / "snapshots" / DEFAULT_GROUP).glob(f"*{SNAPSHOT}")
-    path = max(paths, key=lambda path: int(path.name.partition("-")[0], 16))  # A name starts with the snapshot's index.
-    with path.open("r+b", buffering=0) as file:
+    try:
+        path = max(paths, key=lambda path: int(path.name.partition("-")[0], 16))  # A name starts with the snapshot's index.
+        file = path.open("r+b", buffering=0)
+    except (ValueError, FileNotFoundError):
+        raise Unavailable(f"the snapshot of {name} was deleted before it could be damaged") from None
+    with file:
         position = file.seek(Random(injection.seed).randrange(file.seek(0, os.SEEK_END)))
         original = file.read(1)
         try:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from quorate import connect
+from quorate import Client, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.storage.storage_ids import supersedes
-from quorate.errors import BadRequest
+from quorate.errors import BadRequest, Unavailable
 from quorate.testkit.chaos.faults.injector import FaultInjector
 from quorate.testkit.chaos.faults.kinds import NotAFault
 from quorate.testkit.chaos.faults.vocabulary import parse
@@ -342,9 +342,10 @@ async def test_only_one_of_two_simultaneous_faults_damages_the_same_disk(injecto
     assert "n2` is still active" in refusal.message
 
 
-async def test_a_fault_counts_the_faults_of_other_injectors_until_the_cluster_is_healed(cluster, injector) -> None:
+@pytest.mark.parametrize("text", ["wipe-disk n2", "corrupt-state n2"])
+async def test_a_fault_counts_the_faults_of_other_injectors_until_the_cluster_is_healed(cluster, injector, text) -> None:
     async with FaultInjector(cluster) as first, FaultInjector(cluster) as second:
-        results = await asyncio.gather(first.begin(parse("wipe-disk n2")), second.begin(parse("wipe-disk n3")), return_exceptions=True)
+        results = await asyncio.gather(first.begin(parse(text)), second.begin(parse("wipe-disk n3")), return_exceptions=True)
 
     [refusal] = [result for result in results if isinstance(result, Exception)]
     assert isinstance(refusal, NotAFault), refusal
@@ -360,6 +361,35 @@ async def test_the_disk_of_a_removed_node_can_be_wiped_but_not_copied(cluster: L
     with pytest.raises(NotAFault, match="`remove n3` is still active"):
         await injector.begin(parse("clone n3"))
     assert {"disks lost": 1} == (await injector.begin(parse("wipe-disk n3"))).touched
+
+
+async def test_a_snapshot_that_a_wipe_has_deleted_cannot_be_damaged(cluster, injector, monkeypatch) -> None:
+    call = cluster.call
+
+    def call_and_wipe(name, *arguments, **options):
+        monkeypatch.undo()
+        call(name, *arguments, **options)
+        cluster.kill(name)
+        cluster.wipe(name)
+
+    monkeypatch.setattr(cluster, "call", call_and_wipe)
+    with pytest.raises(Unavailable, match="snapshot of n3 was deleted"):
+        await injector.begin(parse("damage-snapshot n3"))
+
+
+async def test_a_transfer_whose_new_leader_is_lost_at_once_names_no_node(cluster, injector, monkeypatch) -> None:
+    transfer = Client.transfer_leadership
+
+    async def transfer_and_lose_the_majority(client, **options):
+        await transfer(client, **options)
+        leader = await asyncio.to_thread(cluster.wait_leader)
+        survivor, other = (name for name in cluster.names if name != leader)
+        await asyncio.to_thread(cluster.kill, leader, other)
+        await until(lambda: not cluster.status(survivor).groups["default"].leader)
+
+    monkeypatch.setattr(Client, "transfer_leadership", transfer_and_lose_the_majority)
+
+    assert () == (await injector.begin(parse("transfer"))).nodes
 
 
 async def test_a_node_without_a_log_cannot_have_it_shortened(cluster: LocalCluster, injector: FaultInjector) -> None:
