@@ -25,8 +25,11 @@ RETRY_MS = 5_000
 """The delay before the next automatic snapshot, after a snapshot has failed or has been ignored by the core."""
 AUTOMATIC_COUNT_MAX = 4
 """The maximum number of automatic snapshots that a node takes at a time. Each needs a buffer, a file and a frozen view of its state."""
-REPLAY_FACTOR = 4
-"""A snapshot is due once replaying the log would take this many times as long as taking the snapshot."""
+REPLAY_FACTOR = 8
+"""A snapshot is due once replaying the log would take this many times as long as taking the snapshot.
+
+The replay then takes about as long as the rest of a restart. Halving the factor costs a saturated node about a tenth of its writes.
+"""
 REPLAY_S_MIN, NODE_REPLAY_S_MIN = 1.0, 4.0
 """The replay time that is not worth a snapshot, for one group and for all groups together."""
 FILE_COST_S, BYTE_COST_S = 0.005, 1e-9
