@@ -103,7 +103,7 @@ RESTART_TIMEOUT_S = 60.0
 class MemoryLog(CoordinatorLog):
     """A coordinator log whose decisions cost nothing and are not durable."""
 
-    async def begin(self, gid: str, branches: Sequence[Branch], *, phases: int, lasts: float) -> None: ...
+    async def begin(self, gid: str, branches: Sequence[Branch], **more: object) -> None: ...
 
     async def decide(self, gid: str, *, commit: bool, timeout: float, **more: object) -> tuple[Outcome, str]:
         return (Outcome.COMMITTED if commit else Outcome.ROLLED_BACK), ""

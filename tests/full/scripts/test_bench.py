@@ -69,6 +69,15 @@ def test_the_go_client_measures_the_etcd_port_and_etcd_in_one_run(tmp_path: Path
     assert "reads at 64 through the etcd port" in done.stdout
 
 
+def test_every_default_transaction_workload_runs(tmp_path: Path) -> None:
+    file = tmp_path / "rows.json"
+    done = bench("--transactions", "--quick", "--in-flight", "2", "--secs", "1", "--rounds", "1", "--trials", "1", "--json", file)
+    assert done.returncode == 0, done.stderr
+    rows = [json.loads(line) for line in file.read_text().splitlines()]
+
+    assert {"quorate", "memory", "one-put", "at"} <= {row["system"] for row in rows if row.get("ops_per_s")}
+
+
 def test_sagas_take_turns_with_dbos_workflows_and_lose_no_money(tmp_path: Path) -> None:
     file, systems = tmp_path / "rows.json", ["saga", "dbos", "empty-saga", "empty-dbos"]
     words = "--quick", "--in-flight", "2", "--secs", "2", "--rounds", "2", "--json", file
