@@ -26,6 +26,7 @@ from quorate import connect
 from quorate.testkit import closed_loop
 from quorate.testkit.demo import temporary_cluster
 from quorate.transactions import Coordinator
+from quorate.transactions.records import Mode
 from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, Work
 from quorate.transactions.topics.operations import Decide, Hold
 
@@ -53,6 +54,21 @@ class Memory(DecidingResource):
 
     async def prepared(self) -> list[BranchId]:
         return []
+
+    async def read_identity(self) -> str:
+        return self.identity
+
+    async def unfinished(self, coordinator: str) -> dict[BranchId, Mode]:
+        return {}
+
+    async def finish_again(self, branch: BranchId, mode: Mode, *, commit: bool) -> str:
+        return ""
+
+    async def remove_old(self, horizon_ms: int) -> bool:
+        return False
+
+    async def recorded_commit(self, branch: BranchId) -> bool:
+        return True
 
     async def close(self) -> None: ...
 
