@@ -230,7 +230,7 @@ class Connection(Stream):
                 entry[0].set_exception(from_wire(error))
             return
         match frame:
-            case [2, str(method), list(params)]:
+            case [2, str() as method, list() as params]:
                 self._on_notification(self, method, params)
             case _:
                 raise ValueError(f"expected a response or a notification from the server, got {frame!r:.100}")

@@ -325,9 +325,9 @@ class Watches:
 
     def _on_notification(self, connection: Connection, method: str, params: list[object]) -> None:
         match method, params:
-            case "watch_events", [int(id), bytes(payload), *_]:
+            case "watch_events", [int() as id, bytes() as payload, *_]:
                 self._on_events(connection, [id], payload)
-            case "watch_events_shared", [list(ids), bytes(payload), *_]:
+            case "watch_events_shared", [list() as ids, bytes() as payload, *_]:
                 self._on_events(connection, ids, payload)
             case "watch_end", [int(id), error, *_]:
                 watch = self._active.get(id)

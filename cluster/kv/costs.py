@@ -48,13 +48,13 @@ def effort_of(store: Store, command: bytes) -> int:
 
 
 def _effort_of_part(store: Store, part: op.Request | op.Condition) -> int:
-    if isinstance(part, op.Put):
+    if type(part) is op.Put:
         return _effort_of_range(store, part.key, part.key + b"\0", 1) if part.flags else 0
-    if isinstance(part, op.Condition):
+    if type(part) is op.Condition:
         return _effort_of_range(store, part.start, part.end, 0)
-    if isinstance(part, op.Delete):
+    if type(part) is op.Delete:
         return 3 * _effort_of_range(store, part.start, part.end, part.limit)
-    if isinstance(part, op.Selection):
+    if type(part) is op.Selection:
         limit = 1 if part.flags & codes.COUNT_ONLY else 0 if part.sort_target or part.filters else part.limit
         return _effort_of_range(store, part.start, part.end, limit) + (store.history.event_count if part.revision else 0)
     if isinstance(part, op.Prepare) and not isinstance(branch := part.branch, op.Invalid):
@@ -68,6 +68,7 @@ def _effort_of_part(store: Store, part: op.Request | op.Condition) -> int:
 def _effort_of_range(store: Store, start: bytes, end: bytes, limit: int) -> int:
     if end == start + b"\0":
         return len(store.records.get(start) or b"") // BYTES_PER_EFFORT
-    count = min(store.index.count(start, end), limit or EFFORT_MAX)
-    sample = islice(store.index.slice(start, end), min(count, SAMPLED_KEYS_MAX)) if count else ()
+    if not (count := min(store.index.count(start, end), limit or EFFORT_MAX)):
+        return 0
+    sample = islice(store.index.slice(start, end), min(count, SAMPLED_KEYS_MAX))
     return count + sum([len(store.records[key]) for key in sample]) // BYTES_PER_EFFORT

@@ -262,19 +262,21 @@ class _Decoder:
     def _operation(self, array: Any, *, is_extended: bool) -> Step:
         is_checked_early = False
         try:
-            match array:
+            match array:  # In Python 3.11, the pattern `int(flags)` takes several times as long as `int() as flags`.
                 case [codes.PUT as code, key, value]:
                     return Put(code, checked_key(key), checked_value(value, self._value_bytes_max))
-                case [codes.PUT as code, key, value, _, int(flags)]:
+                case [codes.PUT as code, key, value, _, int() as flags]:
                     is_checked_early, flags = is_extended, flags if is_extended else flags & (codes.PREVIOUS | codes.KEEP_LEASE)
                     return Put(code, checked_key(key), checked_value(value, self._value_bytes_max), self._lease(array, 3), flags)
+                case [codes.DELETE, key]:
+                    return Delete(codes.DELETE, checked_key(key), key + b"\0")
+                case [codes.DELETE, key, int() as flags]:
+                    return Delete(codes.DELETE, checked_key(key), key + b"\0", flags)
                 case [codes.GET, key]:
                     return _get(key)
-                case [codes.DELETE, key] | [codes.DELETE, key, int()]:
-                    return Delete(codes.DELETE, checked_key(key), key + b"\0", *array[2:])
-                case [codes.DELETE_RANGE, start, end, limit, int(flags)]:
+                case [codes.DELETE_RANGE, start, end, limit, int() as flags]:
                     return Delete(codes.DELETE_RANGE, checked_bound(start), checked_bound(end), flags, checked_number(limit, "a limit"))
-                case [codes.RANGE, start, end, limit, 0, int(flags)]:
+                case [codes.RANGE, start, end, limit, 0, int() as flags]:
                     return _range(start, end, limit, 0, flags)
             return UNKNOWN_STEP
         except Refusal as refusal:
@@ -363,11 +365,11 @@ def _range(start: object, end: object, limit: object, revision: object, flags: A
 
 def _selection(code: int, arguments: Any) -> Selection:
     match arguments:
-        case [start, end, limit, revision, int(flags), int(sort_target), _, _, _, _] if not sort_target or sort_target in SORT_FIELDS:
+        case [start, end, limit, revision, int() as flags, int() as target, _, _, _, _] if not target or target in SORT_FIELDS:
             start, end = checked_bound(start), checked_bound(end)
             limit, revision = checked_number(limit, "a limit"), checked_number(revision, "a revision")
             filters = tuple(map(checked_number, arguments[6:], repeat("a revision")))
-            return Selection(code, start, end, limit, revision, flags, False, sort_target, filters if any(filters) else ())
+            return Selection(code, start, end, limit, revision, flags, False, target, filters if any(filters) else ())
     raise bad_request(StoredMessage.INVALID_SELECTION.format())
 
 

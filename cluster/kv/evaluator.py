@@ -67,7 +67,7 @@ def _choose(reader: Reader, transaction: Transaction, leaves: list[Leaf]) -> Wor
             path.succeeded = False
             break
     for step in transaction.then if path.succeeded else transaction.otherwise:
-        if isinstance(step, Transaction):
+        if type(step) is Transaction:
             path.steps.append((yield from _choose(reader, step, leaves)))
         elif type(step) is Invalid and step.stage is Stage.CHOOSE_BRANCHES:
             raise step.refusal()
@@ -126,20 +126,20 @@ class Evaluator:
             yield from reader.recall(earlier)
         results, early_count = [], 0
         for leaf in leaves:
-            if isinstance(leaf, Put):
+            if type(leaf) is Put:
                 result = self._put(leaf)
-            elif isinstance(leaf, Selection):
+            elif type(leaf) is Selection:
                 result = yield from self._select(leaf)
-            elif isinstance(leaf, Delete):
+            elif type(leaf) is Delete:
                 result = yield from self._delete(leaf)
             else:
                 raise leaf.refusal()
             results.append((leaf.code, result))
-            early_count += not draft.has_changes
+            early_count += is_extended and not draft.has_changes
             yield OPERATION_EFFORT + len(draft.changes) // 16 + store.locks.check_effort + self._kept_bytes // BYTES_PER_EFFORT
         yield from draft.commit()
         # As in etcd, the results of an extended transaction have the new revision only from its first write on.
-        early_count = early_count + 1 if is_extended else 0
+        early_count += is_extended
         return _encoded(path, results, [before] * early_count + [store.revision] * (len(results) + 1 - early_count), 0)[0]
 
     def _check_before_running(self, leaves: list[Leaf]) -> list[Selection]:

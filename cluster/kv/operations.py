@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any
+from typing import Any, final
 
 from quorate.cluster.kv.history import HistoryLimits
 from quorate.cluster.kv.locks import Branch
@@ -39,6 +39,7 @@ class Invalid:
         return Refusal(self.status, self.message, self.number)
 
 
+@final
 @dataclass(slots=True)
 class Put:
     code: int
@@ -48,6 +49,7 @@ class Put:
     flags: int = 0
 
 
+@final
 @dataclass(slots=True)
 class Delete:
     """A DELETE or a DELETE_RANGE."""
@@ -59,6 +61,7 @@ class Delete:
     limit: int = 0
 
 
+@final
 @dataclass(slots=True)
 class Selection:
     """A GET, a RANGE or a SELECT."""
@@ -89,6 +92,7 @@ class Condition:
     holds_if_missing: bool
 
 
+@final
 @dataclass(slots=True)
 class Transaction:
     """A TXN, or an EXTENDED_TXN, which has the semantics of etcd's Txn."""

@@ -119,8 +119,8 @@ class PeerInbound(Stream):
         if self.hello is None:
             self._on_hello(frame)
             return
-        match frame:
-            case [2, "m", [str(group), int(crc), bytes(payload), *rest]]:
+        match frame:  # In Python 3.11, the pattern `str(group)` takes several times as long as `str() as group`.
+            case [2, "m", [str() as group, int() as crc, bytes() as payload, *rest]]:
                 sequence = rest[0] if rest and isinstance(rest[0], int) else 0
                 if zlib.crc32(payload) ^ sequence != crc:
                     self._network.corrupt_count += 1
@@ -128,7 +128,7 @@ class PeerInbound(Stream):
                 if sequence > self._sequence:
                     self._sequence = sequence
                 self._receive(self.hello.source, group, decode(payload))
-            case [2, "b", [int(tag), int(crc), bytes(payload)]]:
+            case [2, "b", [int() as tag, int() as crc, bytes() as payload]]:
                 if zlib.crc32(payload) != crc:
                     self._network.corrupt_count += 1
                     raise ProtocolError(f"a heartbeat frame of {len(payload)} bytes from {self.hello.source} has an invalid checksum")
