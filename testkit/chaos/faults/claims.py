@@ -1,6 +1,6 @@
 """Records the active faults that remove a node or damage its data, which the nodes' statuses might not show yet.
 
-A claim is an empty file in the node's folder that is named after the fault's ID. Faults from different processes therefore see each other.
+A claim is an empty file in the node's folder that is named `ID.VERB.fault`. Faults from different processes therefore see each other.
 """
 
 from pathlib import Path
@@ -9,8 +9,6 @@ from typing import NamedTuple
 from quorate.cluster.local import LocalCluster
 from quorate.testkit.chaos.faults.injection import Injection
 
-SUFFIX = ".fault"
-
 
 class Claim(NamedTuple):
     verb: str
@@ -18,11 +16,11 @@ class Claim(NamedTuple):
 
 
 def _files(cluster: LocalCluster, id: str = "*") -> list[Path]:
-    return [path for name in cluster.names for path in cluster.directory.node_path(name).glob(id + SUFFIX)]
+    return [path for name in cluster.names for path in cluster.directory.node_path(name).glob(f"{id}.*.fault")]
 
 
 def active(cluster: LocalCluster) -> list[Claim]:
-    return [Claim(path.stem.rsplit("-", 2)[0], path.parent.name) for path in _files(cluster)]
+    return [Claim(path.name.split(".")[-2], path.parent.name) for path in _files(cluster)]
 
 
 def add(cluster: LocalCluster, injection: Injection) -> list[Claim]:
@@ -32,7 +30,7 @@ def add(cluster: LocalCluster, injection: Injection) -> list[Claim]:
         for name in injection.nodes:
             folder = cluster.directory.node_path(name)
             folder.mkdir(exist_ok=True)  # A node that has never been started has no folder.
-            (folder / (injection.id + SUFFIX)).touch()
+            (folder / f"{injection.id}.{injection.fault.verb}.fault").touch()
     return earlier
 
 

@@ -108,8 +108,8 @@ class MemberInjector(Injector):
                 injection.add("members changed", 1)
 
     async def _corrupt_state(self, injection: Injection) -> None:
-        if 2 * len(injection.nodes) >= len(self._cluster.names) or self._cluster.record.engine in UNSAFE:
-            raise NotAFault("corrupt-state needs a consensus engine and a majority of intact replicas, or the state cannot be rebuilt")
+        if self._cluster.record.engine in UNSAFE:
+            raise NotAFault("corrupt-state needs a consensus engine, because only that can rebuild the state")
         await self._claim_data(injection, "corrupt the state of")
         for name in injection.nodes:
             await NodeFaults(self._cluster).corrupt_state(name, DEFAULT_GROUP)

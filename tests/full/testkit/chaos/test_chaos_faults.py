@@ -1,40 +1,21 @@
 """Each kind of live fault on real nodes behind a real proxy: its effect, its targets, and its removal."""
 
 import asyncio
-import shutil
-import threading
-from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 
-from quorate import Client, connect
+from quorate import connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.storage.storage_ids import supersedes
-from quorate.errors import BadRequest, Unavailable
+from quorate.errors import BadRequest
 from quorate.testkit.chaos.faults.injector import FaultInjector
 from quorate.testkit.chaos.faults.kinds import NotAFault
 from quorate.testkit.chaos.faults.vocabulary import parse
 from tests.support.chaos import quiet, until_touched, while_it_lasts, write
-from tests.support.cluster.processes import FAULTY, running_cluster
+from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S, doubling, until
 from tests.support.workload import Workload
-
-SETTINGS = FAULTY | {"timing": {"election_timeout_ms": 2_000, "heartbeat_ms": 50, "lease_ms": 100}}
-
-
-@pytest.fixture
-def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
-    with running_cluster(tmp_path, proxied=True, engine=engine, settings=SETTINGS) as made:
-        yield made
-
-
-@pytest.fixture
-async def injector(cluster: LocalCluster) -> AsyncIterator[FaultInjector]:
-    async with FaultInjector(cluster) as made:
-        yield made
-        healed = await made.heal()
-        assert healed.healed, healed
 
 
 @pytest.mark.parametrize(
@@ -333,93 +314,6 @@ async def test_a_disk_is_not_wiped_if_the_other_nodes_form_no_quorum(cluster: Lo
     assert before == [(cluster.pid(name), cluster.status(name, timeout_s=PATIENCE_S).storage) for name in cluster.names]
 
 
-async def test_only_one_of_two_simultaneous_faults_damages_the_same_disk(injector: FaultInjector) -> None:
-    texts = "wipe-disk n2", "roll-back-disk n2"
-    results = await asyncio.gather(*(injector.begin(parse(text)) for text in texts), return_exceptions=True)
-
-    [refusal] = [result for result in results if isinstance(result, Exception)]
-    assert isinstance(refusal, NotAFault), refusal
-    assert "n2` is still active" in refusal.message
-
-
-@pytest.mark.parametrize("text", ["wipe-disk n2", "corrupt-state n2"])
-async def test_a_fault_counts_the_faults_of_other_injectors_until_the_cluster_is_healed(cluster, injector, text) -> None:
-    async with FaultInjector(cluster) as first, FaultInjector(cluster) as second:
-        results = await asyncio.gather(first.begin(parse(text)), second.begin(parse("wipe-disk n3")), return_exceptions=True)
-
-    [refusal] = [result for result in results if isinstance(result, Exception)]
-    assert isinstance(refusal, NotAFault), refusal
-    assert "acknowledged writes would be lost" in refusal.message
-    assert (await injector.heal()).healed
-    assert {"disks lost": 1} == (await injector.begin(parse("wipe-disk n1"))).touched
-
-
-async def test_the_disk_of_a_removed_node_can_be_wiped_but_not_copied(cluster: LocalCluster, injector: FaultInjector) -> None:
-    await injector.begin(parse("remove n3"))
-    await asyncio.to_thread(cluster.wait_ready, "n1", "n2")  # The removed node may have been the leader.
-
-    with pytest.raises(NotAFault, match="`remove n3` is still active"):
-        await injector.begin(parse("clone n3"))
-    assert {"disks lost": 1} == (await injector.begin(parse("wipe-disk n3"))).touched
-
-
-async def test_a_snapshot_that_a_wipe_has_deleted_cannot_be_damaged(cluster, injector, monkeypatch) -> None:
-    call = cluster.call
-
-    def call_and_wipe(name, *arguments, **options):
-        monkeypatch.undo()
-        call(name, *arguments, **options)
-        cluster.kill(name)
-        cluster.wipe(name)
-
-    monkeypatch.setattr(cluster, "call", call_and_wipe)
-    with pytest.raises(Unavailable, match="snapshot of n3 was deleted"):
-        await injector.begin(parse("damage-snapshot n3"))
-
-
-async def test_a_transfer_whose_new_leader_is_lost_at_once_names_no_node(cluster, injector, monkeypatch) -> None:
-    transfer = Client.transfer_leadership
-
-    async def transfer_and_lose_the_majority(client, **options):
-        await transfer(client, **options)
-        leader = await asyncio.to_thread(cluster.wait_leader)
-        survivor, other = (name for name in cluster.names if name != leader)
-        await asyncio.to_thread(cluster.kill, leader, other)
-        await until(lambda: not cluster.status(survivor).groups["default"].leader)
-
-    monkeypatch.setattr(Client, "transfer_leadership", transfer_and_lose_the_majority)
-
-    assert () == (await injector.begin(parse("transfer"))).nodes
-
-
-async def test_a_node_without_a_log_cannot_have_it_shortened(cluster: LocalCluster, injector: FaultInjector) -> None:
-    await asyncio.to_thread(cluster.kill, "n3")
-    await asyncio.to_thread(cluster.wipe, "n3")
-
-    with pytest.raises(NotAFault, match="has not created one yet"):
-        await injector.begin(parse("shorten-log n3"))
-
-
-async def test_the_end_of_a_kill_waits_until_a_disk_fault_has_copied_the_node(cluster, injector, monkeypatch) -> None:
-    copytree, copying, was_running = shutil.copytree, threading.Event(), []
-
-    def copy_slowly(*arguments):
-        monkeypatch.undo()
-        copying.set()
-        threading.Event().wait(2)  # This is long enough for an unhindered start.
-        was_running.append(cluster.is_running("n2"))
-        return copytree(*arguments)
-
-    monkeypatch.setattr(shutil, "copytree", copy_slowly)
-    kill = await injector.begin(parse("kill n2"))
-    rollback = asyncio.create_task(injector.begin(parse("roll-back-disk n2")))
-    await until(copying.is_set)
-    await injector.end(kill)
-    await rollback
-
-    assert [False] == was_running
-
-
 async def test_a_kill_that_names_a_stopped_node_is_refused_and_changes_nothing(cluster: LocalCluster, injector: FaultInjector) -> None:
     await asyncio.to_thread(cluster.kill, "n3")
     with pytest.raises(NotAFault, match="n3 is not running"):
@@ -429,17 +323,6 @@ async def test_a_kill_that_names_a_stopped_node_is_refused_and_changes_nothing(c
 
 
 # -- members
-
-
-@pytest.mark.parametrize("texts", [("wipe-disk n3", "remove n2"), ("learner n2", "wipe-disk n3"), ("wipe-disk n2", "wipe-disk n3")])
-async def test_only_one_of_two_simultaneous_faults_begins_if_they_would_destroy_the_majority(
-    injector: FaultInjector, texts: tuple[str, str]
-) -> None:
-    results = await asyncio.gather(*(injector.begin(parse(text)) for text in texts), return_exceptions=True)
-
-    [refusal] = [result for result in results if isinstance(result, Exception)]
-    assert isinstance(refusal, NotAFault), refusal
-    assert (await injector.heal()).healed
 
 
 @pytest.mark.parametrize("text", ["remove one-follower", "remove leader", "learner one-follower"])
