@@ -28,7 +28,7 @@ AUTOMATIC_COUNT_MAX = 4
 REPLAY_FACTOR = 8
 """A snapshot is due once replaying the log would take this many times as long as taking the snapshot.
 
-The replay then takes about as long as the rest of a restart. A lower factor noticeably reduces a saturated node's throughput.
+A higher factor lengthens a restart, and a lower one reduces a saturated node's throughput.
 """
 REPLAY_S_MIN, NODE_REPLAY_S_MIN = 1.0, 4.0
 """The replay time that is not worth a snapshot, for one group and for all groups together."""
