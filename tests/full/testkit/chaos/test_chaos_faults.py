@@ -30,7 +30,7 @@ from tests.support.workload import Workload
         ("tear 5%", "frames torn"),
         ("slicer 64B 100us", "frames sliced"),
         ("limit-data 10kB", "connections closed"),
-        ("reset --after 50ms", "connections reset"),
+        ("reset --after 50ms --link one-follower:leader", "connections reset"),
         ("half-open --link one-follower:leader", "frames dropped"),
         ("black-hole --link one-follower:leader", "frames dropped"),
         ("refuse --link one-follower:leader", "connections reset"),

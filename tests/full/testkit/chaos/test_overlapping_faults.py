@@ -75,11 +75,11 @@ async def test_a_transfer_whose_new_leader_is_lost_at_once_names_no_node(cluster
 
 
 async def test_a_node_without_a_log_cannot_have_it_shortened(cluster: LocalCluster, injector: FaultInjector) -> None:
-    await asyncio.to_thread(cluster.kill, "n3")
-    await asyncio.to_thread(cluster.wipe, "n3")
+    [follower] = (await injector.begin(parse("kill one-follower"))).nodes
+    await asyncio.to_thread(cluster.wipe, follower)
 
     with pytest.raises(NotAFault, match="has not created one yet"):
-        await injector.begin(parse("shorten-log n3"))
+        await injector.begin(parse(f"shorten-log {follower}"))
 
 
 async def test_the_end_of_a_kill_waits_until_a_disk_fault_has_copied_the_node(cluster, injector, monkeypatch) -> None:
