@@ -39,15 +39,15 @@ from soaking import resources
 from soaking.ledgers import CONSUMER_GROUP, SECOND_GROUP, TOPIC
 from soaking.rounds import BUDGET, ApplicationProcess, mixed_workload, scenario_of
 
-SETTINGS = {**FAULTS_ON, "groups": [SECOND_GROUP], "log": {"snapshot_mib": 1, "keep_mib": 1, "segment_mib": 2}}
-"""With a small log, the nodes go through many cycles of snapshots and segments."""
+SETTINGS = {**FAULTS_ON, "groups": [SECOND_GROUP], "log": {"snapshot_mib": 1, "keep_mib": 0, "segment_mib": 2}}
+"""With a small log, the nodes go through many cycles of snapshots and segments.
+
+No entries are kept behind a snapshot, because the quiet groups can take 90 minutes to fill even 1 MiB, which looks like a leak.
+"""
 ROUND_S_MIN = 15.0
 """The shortest fault phase in which a rolling restart fits."""
 SPARED_FROM = 0.05
-"""The fraction of the run after which one node is no longer restarted, because a restart would hide a leak.
-
-A restarted node needs almost an hour to refill the retained logs of the quiet groups, and the second hour of the run is judged.
-"""
+"""The fraction of the run after which one node is no longer restarted, because a restart would hide a leak."""
 NUMBERS_AT_ONCE, NUMBERS_OVER_TIME = 30, 180
 """The member numbers that faults may use from the start, and gradually during the run. A group has only 255 in its lifetime."""
 

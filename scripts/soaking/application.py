@@ -19,6 +19,7 @@ import quorate
 import quorate.sync
 from quorate import Client, QuorateError
 from quorate.transactions import Coordinator
+from quorate.transactions.log import OWN_OUTCOMES_MAX
 from soaking.ledgers import Ledgers
 
 INTERVAL_S = 1.0
@@ -146,6 +147,9 @@ async def main(endpoints: str, *urls: str) -> None:
         ledgers = Ledgers(client, coordinator, urls)
         await ledgers.create()
         async with coordinator:
+            for _ in range(OWN_OUTCOMES_MAX):  # The load would take hours to fill this cache, which looks like a leak.
+                async with coordinator.begin():
+                    pass
             await Application(ledgers, Primitives(client, endpoints)).serve()
 
 
