@@ -365,11 +365,13 @@ def _range(start: object, end: object, limit: object, revision: object, flags: A
 
 def _selection(code: int, arguments: Any) -> Selection:
     match arguments:
-        case [start, end, limit, revision, int() as flags, int() as target, _, _, _, _] if not target or target in SORT_FIELDS:
+        case [start, end, limit, revision, int() as flags, int() as sort_target, _, _, _, _] if (
+            not sort_target or sort_target in SORT_FIELDS
+        ):
             start, end = checked_bound(start), checked_bound(end)
             limit, revision = checked_number(limit, "a limit"), checked_number(revision, "a revision")
             filters = tuple(map(checked_number, arguments[6:], repeat("a revision")))
-            return Selection(code, start, end, limit, revision, flags, False, target, filters if any(filters) else ())
+            return Selection(code, start, end, limit, revision, flags, False, sort_target, filters if any(filters) else ())
     raise bad_request(StoredMessage.INVALID_SELECTION.format())
 
 

@@ -135,11 +135,12 @@ class Evaluator:
             else:
                 raise leaf.refusal()
             results.append((leaf.code, result))
-            early_count += is_extended and not draft.has_changes
+            if is_extended and not draft.has_changes:
+                early_count += 1
             yield OPERATION_EFFORT + len(draft.changes) // 16 + store.locks.check_effort + self._kept_bytes // BYTES_PER_EFFORT
         yield from draft.commit()
         # As in etcd, the results of an extended transaction have the new revision only from its first write on.
-        early_count += is_extended
+        early_count = early_count + 1 if is_extended else 0
         return _encoded(path, results, [before] * early_count + [store.revision] * (len(results) + 1 - early_count), 0)[0]
 
     def _check_before_running(self, leaves: list[Leaf]) -> list[Selection]:

@@ -79,6 +79,7 @@ class Selection:
     """The lowest and highest mod revision, and the lowest and highest create revision. It is empty if there is no filter."""
 
 
+@final
 @dataclass(slots=True)
 class Condition:
     """A comparison that must hold for every key of a range. An empty range counts as one missing key."""

@@ -8,7 +8,7 @@ import pytest
 from quorate.cluster.alarms import AlarmKind
 from quorate.cluster.node.repair import MemberRepair
 from quorate.cluster.peers import witness
-from quorate.cluster.peers.peers import PeerInbound
+from quorate.cluster.peers.inbound import PeerInbound
 from quorate.cluster.storage import directory, recovery
 from quorate.errors import QuorateError
 from quorate.protocols.core import AddLearner

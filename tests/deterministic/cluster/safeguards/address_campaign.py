@@ -2,7 +2,7 @@
 
 from pytest import MonkeyPatch
 
-from quorate.cluster.peers.peers import PeerInbound
+from quorate.cluster.peers.inbound import PeerInbound
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.disk import SimulatedDisk
 from quorate.testkit.node_simulator.host import PEER_PORT, Host

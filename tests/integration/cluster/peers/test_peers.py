@@ -12,7 +12,8 @@ from quorate.cluster.peers.dialing import PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import pack_message
 from quorate.cluster.peers.hello import PROTOCOL_VERSION
-from quorate.cluster.peers.peers import READ_BYTES_MAX, GroupTransport
+from quorate.cluster.peers.inbound import READ_BYTES_MAX
+from quorate.cluster.peers.peers import GroupTransport
 from quorate.cluster.replica.snapshot_transfers import Chunk
 from quorate.cluster.wire.codec import encode
 from quorate.errors import BadRequest
