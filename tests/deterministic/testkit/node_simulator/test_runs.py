@@ -44,6 +44,8 @@ from tests.support.seeds import first_in_gate
 SEEDS = 2
 SEEDS_OF_CAMPAIGN = 17
 """With --all, this many seeds reach every fault and every branch of recovery."""
+CAMPAIGN_TIMEOUT_S = 600
+"""The first test that uses `results` runs all those seeds, which takes minutes on a slow machine."""
 SEEDS_OF_OTHERS = first_in_gate([2, 0, 1])
 """The seeds for each engine except Raft, on which the runtime itself is tested."""
 ABLATED_SEEDS_MAX = 25
@@ -95,12 +97,14 @@ def results(request: pytest.FixtureRequest) -> list[Result]:
     return [run(seed, check=verdict_of) for seed in range(SEEDS_OF_CAMPAIGN if request.config.getoption("--all") else SEEDS)]
 
 
+@pytest.mark.timeout(CAMPAIGN_TIMEOUT_S)
 def test_histories_of_the_runtime_are_accepted(results: list[Result]) -> None:
     assert [] == [(result.violation, result.replay) for result in results if result.violation]
     assert {Validity.VALID} == {result.verdict.answer for result in results if result.verdict is not None}
 
 
 @pytest.mark.full
+@pytest.mark.timeout(CAMPAIGN_TIMEOUT_S)
 def test_the_runs_cover_all_faults_and_recovery_paths(results: list[Result]) -> None:
     """The seeds together must reach every fault, every branch of recovery, and uncertain outcomes."""
     faults, events, operations = Counter[str](), Counter[str](), Counter[str]()
