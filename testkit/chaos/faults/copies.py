@@ -1,6 +1,7 @@
 """Copies the data directory of a node, and then uses the copy as an operator should not: as a clone, or in place of the original.
 
-These functions block, and leave no copy and no extra process behind.
+These functions block, and leave no copy and no extra process behind. A copy's folder is named after the fault's ID, so that the watchdog
+can delete it if this process is killed.
 """
 
 import shutil
@@ -34,9 +35,9 @@ def killed(cluster: LocalCluster, name: str) -> Iterator[Path]:
 
 
 @contextmanager
-def _copy_of(cluster: LocalCluster, name: str) -> Iterator[Path]:
+def _copy_of(cluster: LocalCluster, name: str, id: str) -> Iterator[Path]:
     """Kills a node, copies its directory and starts it again, so that its peers know the copy to be outdated."""
-    with TemporaryDirectory(dir=cluster.directory.node_path(name)) as folder:
+    with TemporaryDirectory(prefix=f"{id}.copy.", dir=cluster.directory.node_path(name)) as folder:
         with killed(cluster, name) as data:
             copy = shutil.copytree(data, Path(folder, "data"))
         cluster.start(name)
@@ -44,16 +45,21 @@ def _copy_of(cluster: LocalCluster, name: str) -> Iterator[Path]:
         yield copy
 
 
-def roll_back_disk(cluster: LocalCluster, name: str) -> None:
+def delete_copies(cluster: LocalCluster, name: str, id: str) -> None:
+    for folder in cluster.directory.node_path(name).glob(f"{id}.copy.*"):
+        shutil.rmtree(folder)
+
+
+def roll_back_disk(cluster: LocalCluster, name: str, id: str) -> None:
     """Leaves the node stopped, with an older copy of its data directory."""
-    with _copy_of(cluster, name) as copy, killed(cluster, name) as data:
+    with _copy_of(cluster, name, id) as copy, killed(cluster, name) as data:
         cluster.wipe(name)
         copy.rename(data)
 
 
-def run_clone(cluster: LocalCluster, name: str) -> str:
+def run_clone(cluster: LocalCluster, name: str, id: str) -> str:
     """Runs a second process with the node's identity at other addresses until it exits, and returns the last line of its log."""
-    with _copy_of(cluster, name) as copy:
+    with _copy_of(cluster, name, id) as copy:
         record, ports = cluster.record, iter(free_ports(4, copy))
         original = record.nodes[name]
         clone = record.nodes[name] = new_node(original.number, ports, join=original.join)

@@ -21,7 +21,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
 from quorate.protocols.core import ForcePrimary as Promotion
 from quorate.testkit.chaos.faults import claims
-from quorate.testkit.chaos.faults.copies import killed, roll_back_disk, run_clone
+from quorate.testkit.chaos.faults.copies import delete_copies, killed, roll_back_disk, run_clone
 from quorate.testkit.chaos.faults.devices import NodeFaults, flip_bit, shorten_log
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import (
@@ -168,10 +168,10 @@ class MemberInjector(Injector):
                     injection.notes.append(f"{name}: truncated {shorten_log(data, rng)}")
                 injection.add("logs shortened", 1)
             case RollBackDisk():
-                roll_back_disk(cluster, name)
+                roll_back_disk(cluster, name, injection.id)
                 injection.add("disks rolled back", 1)
             case Clone():
-                injection.notes.append(f"The clone's last log line: {run_clone(cluster, name)}")
+                injection.notes.append(f"The clone's last log line: {run_clone(cluster, name, injection.id)}")
                 injection.add("clones started", 1)
 
     async def _exits_on_startup(self, name: str) -> bool:
@@ -199,6 +199,7 @@ class MemberInjector(Injector):
                     # The others normally rebuild the node. Where they cannot, as with log shipping, it exits and needs an empty disk.
                     if not await self.start(name) and await self._exits_on_startup(name):
                         await self.start(name)
+                    await finish_in_thread(delete_copies, self._cluster, name, injection.id)
                 case CorruptState():
                     await self.rebuild(name)
                 case Learner():
@@ -290,9 +291,11 @@ class MemberInjector(Injector):
             left = [name for name in voters if name not in absent and name in ready]
             if len(left) <= len(voters) // 2:
                 where = "" if group == DEFAULT_GROUP else f" of group {group}"
+                awaited = f"the end of {' and '.join(f'`{verb} {node}`' for verb, node in others)}" if others else "the other nodes"
                 raise NotAFault(
                     f"cannot {action} {', '.join(names)} now, because acknowledged writes would be lost: the "
-                    f"remaining voters ({', '.join(left) or 'none'}) are not a quorum of the voters {', '.join(voters)}{where}"
+                    f"remaining voters ({', '.join(left) or 'none'}) are not a quorum of the voters {', '.join(voters)}{where}; "
+                    f"wait for {awaited}, or run `quorate chaos heal`"
                 )
 
     def _set_disk_aside(self, name: str) -> None:

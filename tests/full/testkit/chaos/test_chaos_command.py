@@ -135,6 +135,17 @@ async def test_a_node_is_restored_although_the_command_was_killed_during_injecti
     assert (True, [], [], []) == tuple(healed[name] for name in ("healed", "started", "replaced", "rejoined"))
 
 
+@pytest.mark.parametrize("verb", ["clone", "roll-back-disk"])
+async def test_the_copy_of_a_disk_is_deleted_although_the_command_was_killed(terminal: ChaosTerminal, verb: str) -> None:
+    folder = terminal.cluster.directory.node_path("n3")
+    with terminal.begin("chaos", verb, "n3", "--for", "5m") as running:
+        [copy] = await until(lambda: [*folder.glob("*.copy.*/data")], "the disk is being copied")
+        running.kill()
+
+    await until(lambda: not copy.parent.exists(), "the copy is deleted")
+    terminal.cluster.wait_ready("n3")
+
+
 async def test_a_member_votes_again_although_the_command_was_killed_while_it_became_a_learner(terminal: ChaosTerminal) -> None:
     with terminal.begin("chaos", "learner", "n3", "--for", "5m") as running:
         await until(lambda: "n3" not in voters(terminal.cluster), "n3 is taken out", blocking=True)

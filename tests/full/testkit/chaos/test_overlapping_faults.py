@@ -32,6 +32,8 @@ async def test_a_fault_counts_the_faults_of_other_injectors_until_the_cluster_is
     [refusal] = [result for result in results if isinstance(result, Exception)]
     assert isinstance(refusal, NotAFault), refusal
     assert "acknowledged writes would be lost" in refusal.message
+    admitted = "wipe-disk n3" if refusal is results[0] else text
+    assert refusal.message.endswith(f"wait for the end of `{admitted}`, or run `quorate chaos heal`")
     assert (await injector.heal()).healed
     assert {"disks lost": 1} == (await injector.begin(parse("wipe-disk n1"))).touched
 
