@@ -25,11 +25,9 @@ STALL_PER_WAITER_MS = 20
 Scaling the interval keeps the number of reads per waiter independent of the queue's length.
 """
 STALL_ROUND_TRIPS = 8
-"""The minimum interval between stall checks, as a multiple of the last check's duration. A turn takes several round trips, so a busy
-cluster would otherwise look like a stalled queue, and all waiters would add to its load at once.
+"""How long a queue must stand still to count as stalled, as a multiple of the last check's duration. A turn takes several round trips, so a
+busy cluster would otherwise look like a stalled queue, and all waiters would add to its load at once.
 """
-ROUND_TRIP_MS_MAX = 500
-"""The limit on that duration. A slower check has probably waited for a failover, which says nothing about the length of a turn."""
 
 T = TypeVar("T")
 
@@ -67,16 +65,18 @@ async def run_in_turn_unless_stalled(
     interruption = BlockCancellation(may_yield=False)
 
     async def interrupt_on_stall() -> None:
-        timing, interval_ms, first_token = backend.store.timing, STALL_MS, -1
+        timing, interval_ms, first_token, advanced_ms = backend.store.timing, STALL_MS, -1, 0
         with suppress(QuorateError):
             while True:
                 await sleep(timing, interval_ms)
                 asked_ms = timing.now_ms()
                 state = await describe(backend.store, prefix_of(kind, name))
-                if state.first_token == first_token:
+                now_ms, length_ms = timing.now_ms(), STALL_PER_WAITER_MS * state.contender_count
+                if state.first_token != first_token:
+                    first_token, advanced_ms = state.first_token, now_ms
+                elif asked_ms - advanced_ms >= max(length_ms, STALL_ROUND_TRIPS * (now_ms - asked_ms)):
                     break
-                turn_ms, first_token = STALL_ROUND_TRIPS * min(timing.now_ms() - asked_ms, ROUND_TRIP_MS_MAX), state.first_token
-                interval_ms = max(2 * interval_ms, STALL_PER_WAITER_MS * state.contender_count, turn_ms)
+                interval_ms = max(2 * interval_ms, length_ms)
         interruption.interrupt()
 
     async def work_at_head(turn: KeyHandle) -> T:

@@ -296,8 +296,9 @@ async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(mem
     assert 1 == (await memory.store.range(prefix="_quorate/queue-get/")).total
 
 
-async def test_a_slow_cluster_is_not_mistaken_for_a_crashed_process_in_the_line(memory, clock, monkeypatch) -> None:
-    describe, round_trip_s = turns.describe, 0.5
+@pytest.mark.parametrize("round_trip_s", [0.5, 3])
+async def test_a_slow_cluster_is_not_mistaken_for_a_crashed_process_in_the_line(memory, clock, monkeypatch, round_trip_s) -> None:
+    describe = turns.describe
 
     async def describe_slowly(*arguments):
         clock.advance(round_trip_s)
