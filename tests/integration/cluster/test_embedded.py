@@ -123,7 +123,6 @@ def settings_of_process() -> list[object]:
         [signal.getsignal(number) for number in numbers],
         signal.pthread_sigmask(signal.SIG_BLOCK, ()),
         gc.get_threshold(),
-        gc.get_freeze_count(),
         sys.getswitchinterval(),
         resource.getrlimit(resource.RLIMIT_NOFILE),
         type(asyncio.get_event_loop_policy()),
@@ -136,10 +135,10 @@ def internet_sockets() -> list[str]:
     found = []
     for name in os.listdir("/proc/self/fd"):
         try:
-            if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+            if (inode := os.readlink(f"/proc/self/fd/{name}")).startswith("socket:"):
                 with socket.socket(fileno=os.dup(int(name))) as copy:
                     if copy.family != socket.AF_UNIX:
-                        found.append(repr(copy))
+                        found.append(f"{inode} at {copy.getsockname()}")
         except OSError:
             pass  # the folder's own file, which is closed by now
     return found
@@ -149,12 +148,13 @@ async def test_an_embedded_node_opens_no_port_and_changes_no_setting_of_the_proc
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("QUORATE_ENGINE", "zab")
-    settings, sockets = settings_of_process(), internet_sockets()
+    settings, sockets, frozen_count = settings_of_process(), internet_sockets(), gc.get_freeze_count()
     async with embedded(tmp_path / "data") as client:
         status = await client.status()
 
         assert "raft" == status.engine
         assert settings == settings_of_process()
+        assert gc.get_freeze_count() <= frozen_count  # Objects that the test run has frozen can still be freed.
         assert set(internet_sockets()) <= set(sockets)  # The garbage collector may close those of earlier tests.
 
 
