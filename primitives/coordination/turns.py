@@ -25,8 +25,8 @@ STALL_PER_WAITER_MS = 20
 Scaling the interval keeps the number of reads per waiter independent of the queue's length.
 """
 STALL_ROUND_TRIPS = 8
-"""How long a queue must stand still to count as stalled, as a multiple of the last check's duration. A turn takes several round trips, so a
-busy cluster would otherwise look like a stalled queue, and all waiters would add to its load at once.
+"""How long a queue must make no progress to count as stalled, as a multiple of the last check's duration. A turn takes several round trips,
+so a busy cluster would otherwise look like a stalled queue, and all waiters would add to its load at once.
 """
 
 T = TypeVar("T")
