@@ -79,9 +79,10 @@ class TurnSubscription:
             self._timer = self._store.timing.call_later(IDLE_MS, self._end_if_idle)
         else:
             self._reading.cancel()
+            self._reading = None  # A waiter that arrives before the task has ended starts a new subscription.
 
     async def _read(self) -> None:
-        result = None
+        task, result = asyncio.current_task(), None
         try:
             while True:
                 with suppress(Unavailable, NotLeader):  # Retry during an outage. The lease expires if the outage lasts too long.
@@ -89,11 +90,12 @@ class TurnSubscription:
         except QuorateError as error:
             result = DELETED if isinstance(error, LeaseNotFound) else None
         finally:
-            assert self._timer is not None, "the timer is started together with the task"
-            self._timer.cancel()
-            self._reading = None
-            for key in self._waiting:
-                self._resolve(key, result)
+            if self._reading is task:
+                assert self._timer is not None, "the timer is started together with the task"
+                self._timer.cancel()
+                self._reading = None
+                for key in self._waiting:
+                    self._resolve(key, result)
 
     async def _read_from_leader(self) -> None:
         """Subscribes, and processes notifications until the leader ends the subscription."""

@@ -6,12 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate import Busy, Lock, LockLost, Semaphore
+from quorate import Busy, InMemoryBackend, Lock, LockLost, Semaphore
+from quorate.clock import ManualClock
 from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.backends.keys.handover import rpc_methods
 from quorate.primitives.backends.keys.handover.leader import TurnTracker
 from quorate.primitives.backends.keys.handover.rpc_methods import LockMethods
+from quorate.primitives.backends.keys.handover.subscription import IDLE_MS
+from quorate.primitives.backends.keys.recipe import KeyWaiter
 from quorate.primitives.backends.keys.wait_queue import in_order
 from quorate.testkit.engine_simulator.world.network import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
@@ -233,6 +236,30 @@ def test_a_waiter_is_notified_although_its_subscription_arrives_after_the_retry(
         release(holder)
 
         assert cluster.run_until(grant.done, SECOND)
+
+
+async def run_loop(iteration_count):
+    for _ in range(iteration_count):
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("head_start", range(8))
+async def test_a_waiter_that_arrives_as_an_idle_subscription_ends_is_notified(head_start, monkeypatch):
+    """The basic algorithm, in which each waiter reads the whole queue, must not be needed. `head_start` counts event loop iterations."""
+    backend = InMemoryBackend(clock=(clock := ManualClock()))
+    monkeypatch.delattr(KeyWaiter, "_wait_for_turn")
+    first, second = await lock(backend).acquire(), asyncio.create_task(lock(backend).acquire())
+    await run_loop(20)
+    await first.release()
+    holder = await second
+
+    waiter = asyncio.create_task(lock(backend).acquire())
+    await run_loop(head_start)
+    clock.advance(2 * IDLE_MS / 1000)
+    await run_loop(20)
+    await holder.release()
+
+    assert (await waiter).token > holder.token
 
 
 def test_the_next_waiter_acquires_after_a_force_release():
