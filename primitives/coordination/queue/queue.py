@@ -143,11 +143,14 @@ class Queue:
             timeout: The maximum time in seconds to wait for a job. 0 does not wait for a job to arrive, and None waits forever.
 
         Raises:
-            Busy: No job became available before the timeout, or the cluster had not responded by then.
+            Busy: No job became available to this worker before the timeout, or the cluster had not responded by then.
         """
 
         def timed_out() -> Busy:
-            return Busy(f"queue {self.name}: timed out after {timeout} s; no job was available, or the cluster did not respond in time")
+            return Busy(
+                f"queue {self.name}: timed out after {timeout} s; no job was available, another worker was ahead of this one, or the "
+                "cluster did not respond in time"
+            )
 
         async with time_limit(self._store.timing, timeout or None, timed_out):
             while (taken := await self._worker.take(waits=timeout != 0)) is not None:
