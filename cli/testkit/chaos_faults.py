@@ -63,7 +63,10 @@ def command(word: str) -> "Command | None":
         hold: Annotated[bool, typer.Option("--hold", help="Wait until the fault ends, and report what it affected.")] = False,
     ) -> None:
         ttl_s, parsed = units.ttl_s("--for", ttl), parse([verb, *(words or [])])
-        asyncio.run(_inject(invocation.local_cluster(), parsed, ttl_s, seed, hold=hold, json=invocation.json))
+        try:
+            asyncio.run(_inject(invocation.local_cluster(), parsed, ttl_s, seed, hold=hold, json=invocation.json))
+        except asyncio.CancelledError:  # One of the STOP_SIGNALS arrived while the fault was starting or ending.
+            raise KeyboardInterrupt from None
 
     # -h is not an option here, because it could be confused with an argument, as in `clock n3 -1h`.
     settings = {"ignore_unknown_options": True, "help_option_names": ["--help"], "max_content_width": 120}

@@ -146,6 +146,17 @@ async def test_the_copy_of_a_disk_is_deleted_although_the_command_was_killed(ter
     terminal.cluster.wait_ready("n3")
 
 
+async def test_sigterm_ends_a_starting_fault_like_ctrl_c(terminal: ChaosTerminal) -> None:
+    folder = terminal.cluster.directory.node_path("n3")
+    with terminal.begin("chaos", "roll-back-disk", "n3", "--for", "5m") as running:
+        [copy] = await until(lambda: [*folder.glob("*.copy.*/data")], "the disk is being copied")
+        running.terminate()
+
+        assert 130 == running.wait(120)
+    assert not copy.parent.exists()
+    terminal.cluster.wait_ready("n3")
+
+
 async def test_a_member_votes_again_although_the_command_was_killed_while_it_became_a_learner(terminal: ChaosTerminal) -> None:
     with terminal.begin("chaos", "learner", "n3", "--for", "5m") as running:
         await until(lambda: "n3" not in voters(terminal.cluster), "n3 is taken out", blocking=True)
