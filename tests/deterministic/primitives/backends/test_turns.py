@@ -20,6 +20,7 @@ from quorate.testkit.engine_simulator.world.network import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from tests.deterministic.primitives.coordination.simulated_locks import run_locks
+from tests.support.clocks import spin
 from tests.support.seeds import first_in_gate
 
 DELAY_NS = 30 * MILLISECOND
@@ -238,25 +239,20 @@ def test_a_waiter_is_notified_although_its_subscription_arrives_after_the_retry(
         assert cluster.run_until(grant.done, SECOND)
 
 
-async def run_loop(iteration_count):
-    for _ in range(iteration_count):
-        await asyncio.sleep(0)
-
-
 @pytest.mark.parametrize("head_start", range(8))
 async def test_a_waiter_that_arrives_as_an_idle_subscription_ends_is_notified(head_start, monkeypatch):
     """The basic algorithm, in which each waiter reads the whole queue, must not be needed. `head_start` counts event loop iterations."""
     backend = InMemoryBackend(clock=(clock := ManualClock()))
     monkeypatch.delattr(KeyWaiter, "_wait_for_turn")
     first, second = await lock(backend).acquire(), asyncio.create_task(lock(backend).acquire())
-    await run_loop(20)
+    await spin(20)
     await first.release()
     holder = await second
 
     waiter = asyncio.create_task(lock(backend).acquire())
-    await run_loop(head_start)
+    await spin(head_start)
     clock.advance(2 * IDLE_MS / 1000)
-    await run_loop(20)
+    await spin(20)
     await holder.release()
 
     assert (await waiter).token > holder.token
