@@ -228,6 +228,18 @@ def test_a_clone_exits_permanently_and_the_original_stays(is_damaged):
         assert not copy.is_up
 
 
+def test_the_alarm_about_a_clone_expires(monkeypatch):
+    monkeypatch.setattr(witness, "CLONE_ALARM_S", 3.0)
+    with running() as cluster:
+        n1, n2, n3 = cluster.hosts.values()
+        clone(cluster, n2, n2.disk.image()).start()
+        cluster.run_for(2 * SECOND)
+        assert AlarmKind.NODE_CLONED in alarms(n1) | alarms(n3)
+
+        cluster.run_for(2 * SECOND)
+        assert AlarmKind.NODE_CLONED not in alarms(n1) | alarms(n3)
+
+
 @pytest.mark.parametrize("has_run_in_both", [False, True])
 def test_one_disk_from_a_copy_of_the_cluster_does_not_disqualify_the_other_nodes(has_run_in_both):
     with running() as cluster:
