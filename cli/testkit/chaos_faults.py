@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from quorate.testkit.chaos.faults.injector import FaultInjector
 
 TTL = "30s"
-STOP_SIGNALS = existing_signals("SIGTERM", "SIGHUP")
-"""The signals that are handled like Ctrl-C. A foreground command that receives one ends its fault and then exits."""
+STOP_SIGNALS = existing_signals("SIGINT", "SIGTERM", "SIGHUP")
+"""A foreground command that receives one of these signals ends its fault and then exits."""
 
 
 @cache
@@ -109,6 +109,10 @@ async def _inject(cluster: "LocalCluster", fault: Fault, ttl_s: float, seed: int
             if not has_ended and (hold or not injection.ends_itself):
                 await _hold(injector, injection, json=json)
                 has_ended = True
+        except asyncio.CancelledError:
+            state = "will end in the background" if injector.unended else "has ended"
+            output.error_line(f"The command was interrupted, and the fault {state}. Run `quorate status` to check the nodes.")
+            raise
         finally:
             if not injector.unended:
                 guard.release()
@@ -135,7 +139,7 @@ async def _hold(injector: "FaultInjector", injection: "Injection", *, json: bool
 
 @asynccontextmanager
 async def _signals_cancel() -> AsyncIterator[None]:
-    """Makes SIGTERM and SIGHUP cancel the command in the same way as Ctrl-C."""
+    """Makes the STOP_SIGNALS cancel the command. With asyncio's own handler, a second Ctrl-C would break out of the event loop."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
     for number in STOP_SIGNALS:

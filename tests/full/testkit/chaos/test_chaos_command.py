@@ -1,5 +1,6 @@
 """`quorate chaos` as a person types it, on a cluster that `quorate up --proxy --faults` started. However it ends, no fault remains."""
 
+import asyncio
 import json
 import signal
 import subprocess
@@ -153,8 +154,27 @@ async def test_sigterm_ends_a_starting_fault_like_ctrl_c(terminal: ChaosTerminal
         running.terminate()
 
         assert 130 == running.wait(120)
+        assert "the fault has ended" in running.stderr.read()
     assert not copy.parent.exists()
     terminal.cluster.wait_ready("n3")
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+async def test_a_command_that_is_interrupted_again_says_that_its_fault_ends_later(terminal: ChaosTerminal, number: int) -> None:
+    cluster = terminal.cluster
+    with terminal.hold("stop", "n3", "--for", "5m") as running:
+        with cluster.directory.changing():  # This lock keeps the command from starting n3, so the signals arrive during the cleanup.
+            for _ in range(8):
+                running.send_signal(number)
+                await asyncio.sleep(0.25)  # Identical signals that are pending together count as one.
+
+        assert 130 == running.wait(120)
+        [message] = running.stderr.read().splitlines()
+    pid = cluster.pid("n3")
+
+    assert "the fault will end in the background" in message
+    await until(lambda: cluster.pid("n3") != pid and cluster.is_running("n3"), "the watchdog restarts n3")
+    cluster.wait_ready("n3")
 
 
 async def test_a_member_votes_again_although_the_command_was_killed_while_it_became_a_learner(terminal: ChaosTerminal) -> None:
