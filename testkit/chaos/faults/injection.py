@@ -2,10 +2,10 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import ParamSpec, TypeVar
 
+from quorate.tasks import wait_until_done
 from quorate.testkit.chaos.faults.kinds import Fault, Mix, NodeFault
 from quorate.testkit.chaos.faults.vocabulary import NODE_SELECTORS, nodes_in
 
@@ -117,13 +117,8 @@ async def finish(work: Coroutine[object, object, T]) -> T:
     changes to undo.
     """
     task = asyncio.ensure_future(work)
-    try:
-        return await asyncio.shield(task)
-    except asyncio.CancelledError:
-        while not task.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([task])
-        raise
+    await wait_until_done(task)
+    return task.result()
 
 
 async def finish_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
