@@ -2,7 +2,8 @@
 
 - No fault is injected until the cluster is healthy and has acknowledged as many operations as the workload requires.
 - The load stops while the last faults are still active. The cluster is then healed, and only a healed cluster is required to converge.
-- A run always heals the cluster before exiting, even after an error or an interruption.
+- A run always heals the cluster before exiting, even after an error or an interruption. If the run did not start the cluster, it then
+  removes the workload's data.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from typing import TypeVar
 
 from quorate.clock import BootClock, utc_now
 from quorate.errors import QuorateError
+from quorate.tasks import run_to_completion
 from quorate.testkit.chaos import recording
 from quorate.testkit.chaos.checks import resource_growth, snapshot_checks
 from quorate.testkit.chaos.checks.checking import run_checkers
@@ -148,12 +150,13 @@ class ChaosRun:
                 options.directory / HISTORY, now_ns=self.now_ns, model=self._kind.models[0], seed=options.seed, facts=facts
             ) as recorder:
                 self._workload = self._kind(options.scenario.load, cluster.addresses, recorder, self, options.seed)
+                self._workload.owns_cluster = cluster.is_ours
                 async with FaultInjector(cluster.cluster) as injector:
                     self._injector = injector
                     self._fault_plan = FaultPlan(injector, self._observer, cluster.names, self.now_ms, self._report_progress)
                     self._observer.start()
                     try:
-                        await self._run_workload()
+                        await self._run_and_clean_up()
                     finally:
                         await asyncio.shield(self._observer.stop())
                         self._observed.endings = recording.node_exits(
@@ -172,6 +175,24 @@ class ChaosRun:
             raise Broken(f"the cluster is not healthy: {problem}; no faults were injected")
         await self._cluster.keep_frames(self._options.duration_s)
         return await self._cluster.calibration()
+
+    async def _run_and_clean_up(self) -> None:
+        """Runs the workload and then removes its data, however the workload ends."""
+        try:
+            await self._run_workload()
+        finally:
+            self._is_ending = True
+            if not self._workload.owns_cluster:
+                await run_to_completion(self._clean_up())
+
+    async def _clean_up(self) -> None:
+        self._report_progress("removing the run's data")
+        try:
+            await self._workload.clean_up()
+        except QuorateError as error:
+            trouble = f"The run's data was not fully removed: {error.message.rstrip('.')}."
+            self._observed.troubles.append(trouble)
+            self._report_progress(trouble)  # A run that ends while the workload is being entered has no record.
 
     async def _run_workload(self) -> None:
         """Runs the workload through all phases. If an error occurs, it is recorded as evidence for the verdict or as a reason why the run

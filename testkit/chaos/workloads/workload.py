@@ -54,6 +54,12 @@ class Workload(RenamedMembers, ABC):
     """The path of the default scenario file. If it is empty, the user must name a scenario."""
     uses_etcd_port: ClassVar[bool] = False
     """If True, the nodes serve etcd's v3 API, and `addresses` holds the addresses of that API instead of the client addresses."""
+    owns_cluster: bool = True
+    """False if the run did not start the cluster. The run sets this attribute right after it has constructed the workload.
+
+    Such a cluster holds the data of other applications, which may be running. The workload must then change only its own data, must not
+    compact the store, and must remove its data in `clean_up`.
+    """
 
     @classmethod
     def facts(cls) -> Mapping[str, object]:
@@ -100,6 +106,17 @@ class Workload(RenamedMembers, ABC):
 
         Raises:
             QuorateError: The node did not respond.
+        """
+
+    async def clean_up(self) -> None:
+        """Removes everything that the workload has stored in the cluster. The default implementation does nothing.
+
+        The run calls this method once if `owns_cluster` is False, after it has healed the cluster and exited the workload. It also does so
+        if the run was interrupted or `__aenter__` failed, so the method must open its own connections. The call is never cancelled, and
+        must therefore return within a bounded time.
+
+        Raises:
+            QuorateError: Something could not be removed. The message names what is left.
         """
 
     async def inject_faults(self, duration_s: float, report_progress: Callable[[str], None]) -> None:
