@@ -316,6 +316,7 @@ class FaultConfig(Section):
 
     files: bool = Field(default=False, description="keep unsynced writes in memory, so that kill -9 loses them as a power cut would")
     admin: bool = Field(default=False, description="enable the methods that inject disk and clock faults")
+    proxy: Address | None = Field(default=None, description="the control address of the fault proxy, whose faults the node reports")
 
 
 class ServicesConfig(Section):
