@@ -246,7 +246,6 @@ def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
     _wait_ready(cluster, started)
     return {
         "cluster": cluster.record.cluster,
-        "engine": cluster.record.engine,
         "directory": str(cluster.directory.path),
         "endpoints": cluster.endpoints,
         "proxy": cluster.record.proxy.control if cluster.record.proxy is not None else None,
@@ -254,6 +253,7 @@ def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
         "etcdctl": _etcdctl(cluster) if cluster.etcd_endpoints else None,
         "started": started,
         **overview.as_json(view_started(cluster.record)),
+        "engine": cluster.record.engine,
     }
 
 

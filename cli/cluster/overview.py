@@ -13,7 +13,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.clock import sleep_blocking, unix_ms
-from quorate.cluster.overview.diagnosis import describe_state, low_disks, other_groups, store_size
+from quorate.cluster.overview.diagnosis import describe_faults, describe_state, low_disks, other_groups, store_size
 from quorate.cluster.overview.polling import view_endpoints, view_local
 from quorate.cluster.overview.view import View
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -58,7 +58,13 @@ def as_json(view: View) -> dict[str, Json]:
     for node in view.nodes:
         reported: Mapping[str, Json] = asdict(node.reported) if node.reported else {}
         nodes.append({"node": node.name, "client": node.client, "answers": node.reported is not None, "problem": node.problem, **reported})
-    return {"leader": view.leader.name if view.leader else None, "answering": view.answering, "nodes": nodes}
+    return {
+        "leader": view.leader.name if view.leader else None,
+        "answering": view.answering,
+        "engine": view.engine or None,
+        "faults": asdict(faults) if (faults := view.faults) else None,
+        "nodes": nodes,
+    }
 
 
 def renderable(view: View, heading: str, footer: str) -> output.LiveView:
@@ -76,7 +82,10 @@ def show(view: View) -> None:
 
 def _lines(view: View) -> Iterator[str]:
     """Yields the summary lines that are printed below the table."""
+    if view.engine:
+        yield f"Engine: {view.engine}."
     yield describe_state(view)
+    yield from describe_faults(view)
     if groups := other_groups(view):
         yield groups
     yield from low_disks(view)

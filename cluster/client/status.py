@@ -174,6 +174,8 @@ class NodeStatus:
     """False while the node can still be downgraded to an earlier release."""
     alarms: tuple[NodeAlarm, ...] = ()
     """The node's active alarms."""
+    reports_faults: bool = False
+    """True if the node can list injected faults, because it has the setting `faults.admin` or `faults.proxy`."""
 
 
 @dataclass(frozen=True, slots=True)

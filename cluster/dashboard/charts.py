@@ -14,6 +14,8 @@ LATE_SLOTS_MAX = 2
 
 As long as no node is later than this, the charts end at the last time slot that all running nodes have recorded.
 """
+SHOWN_SLOTS_MIN = 15
+"""The shortest time axis, which leaves room for a few labels."""
 
 
 class Series(NamedTuple):
@@ -43,9 +45,16 @@ class Chart(NamedTuple):
     outages: list[Outage]
     series: list[Series]
     limit: int = 0
+    first_index: int = 0
+    """The index at which the time axis starts, so that the data of a new cluster fills the chart."""
 
     def data(self) -> dict[str, object]:
-        return self._asdict() | {"step_ms": SLOT_MS, "series": [each._asdict() for each in self.series]}
+        start = self.first_index
+        return self._asdict() | {
+            "step_ms": SLOT_MS,
+            "series": [each._replace(values=each.values[start:])._asdict() for each in self.series],
+            "outages": [Outage(nodes, first - start, last - start) for nodes, first, last in self.outages],
+        }
 
 
 class Histories:
@@ -101,7 +110,7 @@ class Histories:
             lags.append(Series(node, color, [sum(parts) if parts else None for parts in reported]))
             sizes.append(Series(node, color, [own[slot].store_bytes if slot in own else None for slot in slots]))
         outages = list(_outages(lags))
-        return [
+        charts = [
             Chart("Requests", "per second, across all nodes", "rate", end_ms, outages, requests),
             Chart("Latency", "from arrival to response", "ms", end_ms, outages, latency),
             Chart("Replication lag", "committed entries that a node is missing", "count", end_ms, outages, lags),
@@ -109,6 +118,8 @@ class Histories:
                 "Store size", "relative to the quota" if quota_bytes else "no quota is set", "bytes", end_ms, outages, sizes, quota_bytes
             ),
         ]
+        first_index = min([SLOT_COUNT - SHOWN_SLOTS_MIN, *(index for index, points in enumerate(by_slot) if points)])
+        return [chart._replace(first_index=first_index) for chart in charts]
 
 
 def _outages(by_node: Sequence[Series]) -> Iterator[Outage]:

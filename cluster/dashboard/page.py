@@ -6,23 +6,18 @@ to each user.
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from quorate.cluster.client.probe import call
 from quorate.cluster.dashboard import alarms, layout
 from quorate.cluster.dashboard.alarms import Alarm, GroupSummary
 from quorate.cluster.dashboard.charts import Histories
-from quorate.cluster.node.monitoring.activity import METHOD, Activity
+from quorate.cluster.node.monitoring.activity import Activity
 from quorate.cluster.node.services import StatusLine
-from quorate.cluster.overview.diagnosis import describe_state, spare
-from quorate.cluster.overview.polling import view_endpoints
+from quorate.cluster.overview.diagnosis import describe_faults, describe_state, spare
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
-from quorate.cluster.security.tls.credentials import Credentials
-from quorate.errors import QuorateError
 from quorate.units import format_duration, format_size
 
 BACKUP_AGE_MS_MAX = 26 * 3_600_000
@@ -57,25 +52,6 @@ class NodeRow(NamedTuple):
     sync: str = ""
     uptime: str = ""
     release: str = ""
-
-
-def query_cluster(
-    addresses: Sequence[str], credentials: Credentials, histories: Histories, unix_ms: Callable[[], int]
-) -> tuple[View, ClusterDetails]:
-    """Queries all nodes, and blocks until they have responded or timed out."""
-
-    def ask(node: NodeView) -> Activity | None:
-        try:
-            return Activity.decode(call(node.client, METHOD, credentials=credentials))
-        except (QuorateError, TypeError, ValueError):  # Older releases do not have this method.
-            return None
-
-    view = view_endpoints(addresses, credentials)
-    answering = [node for node in view.nodes if node.reported]
-    asked_ms = unix_ms()
-    with ThreadPoolExecutor(max(1, len(answering))) as pool:
-        activities = {node.name: activity for node, activity in zip(answering, pool.map(ask, answering)) if activity is not None}
-    return view, details_of(view, activities, histories, asked_ms)
 
 
 def details_of(view: View, activities: Mapping[str, Activity], histories: Histories, unix_ms: int) -> ClusterDetails:
@@ -136,6 +112,9 @@ def render(
         notice=notice,
         can_write=left is not None and left >= 0 and not view.refuses_writes and not is_full,
         spare=left,
+        engine=view.engine,
+        faults=view.faults,
+        fault_lines=list(describe_faults(view)),
         leader=leader.name if leader is not None else "",
         since=format_duration(leader.group.leadership_ms if leader is not None and leader.group is not None else 0),
         state=describe_state(view) if view.nodes else "",

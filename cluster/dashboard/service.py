@@ -123,12 +123,15 @@ class DashboardService(Service):
 
     async def _refresh(self) -> _CachedStatus:
         from quorate.cluster.dashboard import charts, page
+        from quorate.cluster.dashboard.members import query_members
 
-        addresses, notice = [], ""
+        members, notice = [], ""
         try:
-            addresses = [member.client_address for member in self.node.replica(DEFAULT_GROUP).core.configuration.members]
+            members = list(self.node.replica(DEFAULT_GROUP).core.configuration.members)
         except QuorateError as error:
             notice = error.message
         self._histories = self._histories or charts.Histories()
-        view, details = await asyncio.to_thread(page.query_cluster, addresses, self.node.credentials, self._histories, self.node.unix_ms)
+        asked_ms = self.node.unix_ms()
+        view, activities = await query_members(self.node, members)
+        details = await asyncio.to_thread(page.details_of, view, activities, self._histories, asked_ms)
         return _CachedStatus(view, details, notice, asyncio.get_running_loop().time() + CACHE_S + CACHE_S_PER_GROUP * len(details.groups))

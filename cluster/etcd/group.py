@@ -1,7 +1,7 @@
 """Linearizable reads and writes on the served group, from any of its members.
 
 A read waits for a read barrier and then uses this node's own store. The leader proposes a write directly. Any other node forwards the write
-through a client of its own (forwarding.py), which applies it exactly once, and responds only when it has applied the write too.
+through its own `MemberClient`, which applies it exactly once, and responds only when it has applied the write too.
 A serializable read on the same node therefore sees every write that the node has acknowledged.
 
 A write is not sent once its call is cancelled. The client may have repeated it on another node, and it would undo that client's next write.
@@ -25,7 +25,6 @@ from quorate.cluster.client.client import Client
 from quorate.cluster.client.writes import LOCKED_BACKOFF_MS
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call, Caller
-from quorate.cluster.etcd.forwarding import MemberClient
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
 from quorate.cluster.etcd.responses import respond_later
@@ -39,6 +38,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.codes import LOCKED, OK, TOO_LARGE
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.decoding import error_of
+from quorate.cluster.node.member_client import MemberClient
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.leader_wait import HOLD_MS_MAX
 from quorate.cluster.replica.pacing import Held

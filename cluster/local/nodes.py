@@ -74,6 +74,8 @@ class NodeProcesses:
             environment = {**environment, "_QUORATE_FIRST_START": "1"}
         elif self._has_only_later_disks(record):
             settings = {**settings, "join": True}
+        if record.proxy is not None:  # An earlier release would also reject the setting faults.proxy.
+            environment = {**environment, "_QUORATE_FAULT_PROXY": record.proxy.control}
         config.write_text(head + tomli_w.dumps(settings), "utf-8", "backslashreplace")
         reap(self._children.pop(name, None))
         return spawn(

@@ -2,7 +2,7 @@
 and stops after them.
 
 Each node is configured with one route per peer. A route is a proxy port that is used only by that node to reach that peer. Only the proxy
-connects to the nodes' real peer addresses.
+and the dashboard connect to the nodes' real peer addresses.
 """
 
 import shutil

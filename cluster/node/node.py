@@ -51,11 +51,11 @@ class Node(WiredNode):
         """True if `run` has returned because the node has lost writes. The caller then runs a new `Node`, which is rebuilt (repair.py)."""
         self.faulty_files: Files | None = None
         self._fault_methods: Mapping[str, Method] = {}
-        if config.faults.files or config.faults.admin:
+        if config.faults.files or config.faults.admin or self.fault_proxy:
             # This is the only place where a node imports the test kit. The import rules in pyproject.toml allow it.
             from quorate.testkit.node_faults.fault_rpc import fault_injection
 
-            self.faulty_files, self._fault_methods = fault_injection(config.faults, self.clock, self.replica)
+            self.faulty_files, self._fault_methods = fault_injection(self)
 
     def identity(self) -> dict[str, object]:
         return status.identity(self)

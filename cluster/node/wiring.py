@@ -81,6 +81,7 @@ class WiredNode(ServingNode):
             own = {group: GroupConfig(machine=service) for group, service in self.service_groups.items()}
             config = config.model_copy(update={"groups": {**config.groups, **own}})
         self.environment = environment
+        self.fault_proxy = config.faults.proxy or environment.fault_proxy
         memory = environment.memory_limits()
         limit = own_limit(config, memory)
         self.budgets = Budgets(Scheduler(environment.work_s), own_memory_bytes(config, memory) or MEMORY_BYTES_MAX)

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import OWN_GROUP
+from quorate.units import format_duration
 
 GROUPS_SHOWN = 8
 """The maximum number of groups that `quorate status` lists for each leader. `--json` lists all groups."""
@@ -113,6 +114,19 @@ def _client_option(view: View, name: str) -> str:
     The result is an empty string for a local cluster, and `--client` with the node's address otherwise.
     """
     return "" if view.is_local else next(f" --client {node.client}" for node in view.nodes if node.name == name)
+
+
+def describe_faults(view: View) -> Iterator[str]:
+    """Yields a sentence for each injected fault and for each lookup that failed, or one that says which faults are known to be absent."""
+    if (faults := view.faults) is None:
+        return
+    for fault in faults.active:
+        left = "until it is healed" if fault.ends_in_ms is None else f"{format_duration(fault.ends_in_ms)} left"
+        yield f"Fault{f' {fault.id}' if fault.id else ''}: {fault.text} ({left})."
+    yield from faults.problems
+    if faults.checked and not faults.active and not faults.problems:
+        *others, last = faults.checked
+        yield f"No {', '.join(others)}{' or ' if others else ''}{last} faults are active."
 
 
 def low_disks(view: View) -> Iterator[str]:

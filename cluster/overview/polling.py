@@ -3,8 +3,9 @@
 The functions block until each node has responded or timed out.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,7 @@ from quorate.cluster.overview.view import NodeView, View
 from quorate.errors import BadRequest, Forbidden, QuorateError
 
 if TYPE_CHECKING:
+    from quorate.cluster.client.status import MemberStatus
     from quorate.cluster.local.directory import ClusterRecord
     from quorate.cluster.security.tls.credentials import Credentials
 
@@ -20,45 +22,72 @@ STATUS_TIMEOUT_S = 1.0
 """The timeout of the status request to each node. All nodes are queried concurrently."""
 SETTLED_WITHIN_S, SETTLING_POLL_S = 2.0, 0.02
 ENDPOINTS_MAX = 64
+WRONG_NODE = "address leads to another node"
 
 
 def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" = None) -> View:
-    """Returns a `View` built by querying the nodes at `endpoints`, and then any other members that those nodes report."""
+    """Returns a `View` built by querying the nodes at `endpoints`, and then any other members that those nodes report.
+
+    Nodes are told apart by name. From here, the address that a member advertises may lead nowhere, or to a different node.
+    """
     queried: dict[str, NodeView] = {}
-    names: dict[str, str] = {}
+    nodes: dict[str, NodeView] = {}
+    members: dict[str, MemberStatus] = {}
     waiting = list(dict.fromkeys(endpoints))
     while waiting and len(queried) < ENDPOINTS_MAX:
+        cluster_ids = {view.reported.cluster_id for view in nodes.values() if view.reported} - {""}
         with ThreadPoolExecutor(max_workers=len(waiting)) as pool:
             for view in pool.map(partial(_query_node, credentials), waiting):
                 queried[view.client] = view
-        known = {view.reported.client_address for view in queried.values() if view.reported}
-        members = [member for view in queried.values() if view.group for member in view.group.members]
-        names.update({member.client_address: member.name for member in members})
-        waiting = [address for address in names if address and address not in queried and address not in known]
-    for view in queried.values():
-        view.name = view.reported.node if view.reported else names.get(view.client, "?")
-    # A node may appear under two addresses: the one at which it was queried, and the one that it advertises.
-    by_name = {
-        view.name if view.name != "?" else view.client: view
-        for view in sorted(queried.values(), key=lambda view: view.reported is not None)
-    }
-    return View(sorted(by_name.values(), key=lambda view: view.name), is_local=False)
+                if view.reported and (not cluster_ids or view.reported.cluster_id in ("", *cluster_ids)):
+                    nodes.setdefault(view.name, view)
+        members = {member.name: member for view in nodes.values() if view.group for member in view.group.members}
+        waiting = sorted({member.client_address for name, member in members.items() if name not in nodes} - {"", *queried})
+    failed = {address: queried[address] for address in endpoints if queried[address].reported is None}
+    unmatched_count = 0
+    for name in sorted(members.keys() - nodes.keys()):
+        advertised = members[name].client_address
+        own = [failed.pop(address) for address in list(failed) if _members_at(address, members.values()) == [name]]
+        unmatched_count += not own
+        view = own[0] if own else queried.get(advertised, NodeView(name, advertised, None, "no answer"))
+        nodes[name] = NodeView(name, view.client, None, view.problem or WRONG_NODE, refusal=view.refusal)
+    strangers = [view for address, view in failed.items() if not _members_at(address, members.values())]
+    if len(strangers) <= unmatched_count:
+        strangers = []  # The missing members account for these endpoints, and have their rows already.
+    return View(sorted([*strangers, *nodes.values()], key=lambda view: view.name), is_local=False)
+
+
+def _members_at(address: str, members: "Collection[MemberStatus]") -> list[str]:
+    """Returns the members that advertise an address, or else the only member that is on the address's host."""
+    host = address.rpartition(":")[0]
+    on_host = [member.name for member in members if host in (member.name, member.peer_address.rpartition(":")[0])]
+    return [member.name for member in members if member.client_address == address] or (on_host if len(on_host) == 1 < len(members) else [])
 
 
 def _query_node(credentials: "Credentials | None", address: str) -> NodeView:
-    from quorate.cluster.client.probe import status
+    from quorate.cluster.client.faults import FAULTS_METHOD, PROXY_TIMEOUT_S, FaultReport
+    from quorate.cluster.client.probe import call, status
+    from quorate.cluster.client.status import decode
 
     try:
-        return NodeView("?", address, status(address, timeout_s=STATUS_TIMEOUT_S, credentials=credentials))
+        reported = status(address, timeout_s=STATUS_TIMEOUT_S, credentials=credentials)
     except (Forbidden, BadRequest) as error:
         return NodeView("?", address, None, "refuses this user", refusal=error)
     except QuorateError as error:
-        return NodeView("?", address, None, _summarize_error(error.message, address))
+        return NodeView("?", address, None, summarize_error(error.message, address))
+    view = NodeView(reported.node, address, reported)
+    if reported.reports_faults:
+        with suppress(QuorateError):  # `View.faults` names a node whose report is missing.
+            response = call(address, FAULTS_METHOD, timeout_s=STATUS_TIMEOUT_S + PROXY_TIMEOUT_S, credentials=credentials)
+            view.faults = decode(FaultReport, response)
+    return view
 
 
-def _summarize_error(message: str, address: str) -> str:
+def summarize_error(message: str, address: str) -> str:
+    """Shortens the error of a request to `address`, so that it fits in a table."""
     for words, short in (
         ("refused the connection", "down"),
+        ("cannot resolve the host name", "unknown host"),
         ("did not respond", "no answer"),
         ("closed the connection without", "closes the connection"),
     ):

@@ -11,6 +11,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import QuorateError
 
 if TYPE_CHECKING:
+    from quorate.cluster.client.faults import FaultReport
     from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 
 LAG_MAX = 1_000
@@ -31,6 +32,7 @@ class NodeView:
     group_name: str = DEFAULT_GROUP
     """The name of the group that `group`, `role` and `leads` refer to."""
     refusal: QuorateError | None = None
+    faults: "FaultReport | None" = None
 
     @property
     def group(self) -> "GroupStatus | None":
@@ -62,6 +64,30 @@ class View:
     @property
     def answering(self) -> int:
         return sum(node.reported is not None for node in self.nodes)
+
+    @property
+    def engine(self) -> str:
+        """The engine that the nodes report. It is empty if no node responds, and lists all engines if the nodes disagree."""
+        return ", ".join(sorted({node.reported.engine for node in self.nodes if node.reported} - {""}))
+
+    @property
+    def faults(self) -> "FaultReport | None":
+        """The injected faults of the whole cluster, or None if no responding node is set up to report any."""
+        from quorate.cluster.client.faults import KINDS, LINK, FaultReport
+
+        if not (reporting := [node for node in self.nodes if node.reported and node.reported.reports_faults]):
+            return None
+        reports = [node.faults for node in reporting if node.faults]
+        # All nodes query the same proxy, so one that has reached it is enough.
+        links = next((report for report in reports if LINK in report.checked), None)
+        active = [fault for report in reports for fault in report.active if fault.kind != LINK or report is links]
+        checked = tuple(kind for kind in KINDS if any(kind in report.checked for report in reports))
+        problems = [] if links else list(dict.fromkeys(problem for report in reports for problem in report.problems))
+        silent = [node.name for node in reporting if node.faults is None]
+        if set(checked) - {LINK}:  # The disk and clock faults of a node that is down have ended with its process.
+            silent += [node.name for node in self.nodes if node.reported is None and node.problem in ("paused", "no answer")]
+        problems += [f"{name} did not report its faults." for name in silent]
+        return FaultReport(tuple(active), checked, tuple(problems))
 
     @property
     def commit(self) -> int:

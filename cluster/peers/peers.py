@@ -365,23 +365,26 @@ class PeerNetwork:
         for link in self.links.values():
             link.dial_now()
 
-    def tunnel_to(self, peer: NodeId) -> Callable[[asyncio.Protocol], Awaitable[None]] | None:
-        """Returns a function that connects a protocol to a peer or to this node, or None if the peer's release has no tunnels."""
-        link = self.links.get(peer)
-        return None if link and 0 < link.protocol < TUNNEL_PROTOCOL_VERSION else partial(self._open_tunnel, peer)
+    def tunnel_to(self, peer: NodeId, *, address: str = "") -> Callable[[asyncio.Protocol], Awaitable[None]] | None:
+        """Returns a function that connects a protocol to a peer or to this node, or None if the peer's release has no tunnels.
 
-    async def _open_tunnel(self, peer: NodeId, protocol: asyncio.Protocol) -> None:
+        A tunnel to a peer takes the path of the open link, unless an `address` is given.
+        """
+        link = self.links.get(peer)
+        return None if link and 0 < link.protocol < TUNNEL_PROTOCOL_VERSION else partial(self._open_tunnel, peer, address)
+
+    async def _open_tunnel(self, peer: NodeId, address: str, protocol: asyncio.Protocol) -> None:
         if peer == self.identity.node and self._server is not None and self._server.sockets:
             host, port, *_ = self._server.sockets[0].getsockname()
             address = join_address(_LOOPBACK_HOSTS.get(host, host), port)
-        elif self.is_up(peer):
+        elif not address:
+            if not self.is_up(peer):
+                raise ConnectionError("its peer port is not connected")
             address = self.links[peer].address
-        else:
-            raise ConnectionError("its peer port is not connected")
         try:
             stream, welcome = await say_hello(self.identity, peer, address, resolve=self.resolve, method="tunnel")
         except OSError as error:
-            raise ConnectionError(f"cannot connect to its peer port {address}: {error!r}") from None
+            raise ConnectionError(f"cannot connect to its peer port {address}: {error!r}") from error
         try:
             self.identity.check_welcome(peer, welcome)
             if stream.is_open:

@@ -1,4 +1,5 @@
 """The RPC methods that chaos runs use to inject disk faults, clock faults and crashes. They are available only if `faults.admin` is set.
+The method that lists the active faults is also available with `faults.proxy` alone.
 
 A fault with a TTL is healed by the node itself, even if the process that injected the fault has exited. A new fault replaces the previous
 fault of the same kind, including its TTL. A request to heal a fault can specify the fault's ID, so that it does not heal a newer fault by
@@ -11,13 +12,14 @@ from dataclasses import asdict, fields
 from random import Random
 
 from quorate.clock import SkewedClock
-from quorate.cluster.config.settings import FaultConfig
+from quorate.cluster.client.faults import CLOCK, DISK, FAULTS_METHOD, ActiveFault, FaultReport
 from quorate.cluster.node.process.termination import kill_self
-from quorate.cluster.replica.replica import Replica
+from quorate.cluster.node.wiring import WiredNode
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.wire.permissions import OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest
+from quorate.testkit.node_faults.active_faults import clock_effects, disk_effects, query_proxy
 from quorate.testkit.node_faults.corrupt_state import state_fault_methods
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 
@@ -28,13 +30,20 @@ REPLY_S = 0.02
 """The delay between responding to a crash request and crashing, so that the event loop can write the response."""
 
 
-def fault_injection(
-    settings: FaultConfig, clock: SkewedClock, replica_of: Callable[[str], Replica]
-) -> tuple[FaultyFiles | None, dict[str, Method]]:
+def fault_injection(node: WiredNode) -> tuple[FaultyFiles | None, dict[str, Method]]:
     """Returns the file layer and the RPC methods that the `faults` section of a node's configuration enables."""
+    settings = node.config.faults
     # FaultyFiles keeps unsynced data in memory, so kill -9 loses the same data as a power failure.
     files = FaultyFiles(RealFiles()) if settings.files else None
-    return files, FaultService(clock, files).methods() | state_fault_methods(replica_of) if settings.admin else {}
+    service = FaultService(node.clock, files)
+
+    async def report() -> object:
+        links = await query_proxy(node.fault_proxy) if node.fault_proxy else FaultReport()
+        own = service.report(node.name) if settings.admin else FaultReport()
+        return asdict(FaultReport(links.active + own.active, links.checked + own.checked, links.problems))
+
+    methods = {FAULTS_METHOD: Method(lambda connection, id: node.answer(connection, id, report()), (), OPERATOR)}
+    return files, methods | service.methods() | state_fault_methods(node.replica) if settings.admin else methods
 
 
 class _Expiry:
@@ -85,6 +94,18 @@ class FaultService:
             "fault_status": Method(self._status, (), OPERATOR),
             "fault_crash": Method(self._crash, (bool, int, int), audited("fault: crash")),
         }
+
+    def report(self, node: str) -> FaultReport:
+        """Describes the active disk and clock faults of this node, whose name is `node`."""
+        devices = {CLOCK: (self._clock_expiry, clock_effects(self._skewed_clock))}
+        if self._faulty_files is not None:
+            devices[DISK] = self._disk_expiry, disk_effects(self._faulty_files.faults)
+        active = [
+            ActiveFault(kind, expiry.fault_id, f"the {kind} of {node} {text}", expiry.left_ms or None)
+            for kind, (expiry, effects) in devices.items()
+            if (text := " and ".join(effects))
+        ]
+        return FaultReport(tuple(active), tuple(devices))
 
     @property
     def _files(self) -> FaultyFiles:

@@ -42,6 +42,8 @@ class FaultTransaction:
     until_ns: int
     resting: set[Pair] = field(default_factory=set)
     """The links that are temporarily open because a time-varying partition, such as `flapping`, is between two cuts."""
+    intermittent: frozenset[Pair] = frozenset()
+    """All links of the time-varying partitions."""
     timers: dict[int, Cancellable] = field(default_factory=dict)
     """The expiry timer, and the timer for the next step of each time-varying partition."""
 
@@ -80,6 +82,7 @@ class FaultTransactions:
         before = self._remove(payload.id)
         self.active[transaction.id] = transaction
         transaction.resting = {pair for schedule in schedules for step in schedule.steps for pair in step.pairs}
+        transaction.intermittent = frozenset(transaction.resting)
         self._begin(transaction, schedules)
         links: list[str] = [network.links[pair].name for pair in faults]
         network.events.add("faults", id=transaction.id, seed=transaction.seed, ttl_s=payload.ttl_s, links=[*links])

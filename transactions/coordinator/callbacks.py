@@ -20,11 +20,12 @@ from aiohttp import ClientError, ClientSession, ClientTimeout, DummyCookieJar, T
 from msgpack import packb, unpackb
 
 from quorate.backoff import Backoff
-from quorate.cluster.client import Client
+from quorate.cluster.client.client import TIMEOUT_S
+from quorate.cluster.node.member_client import MemberClient
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.security.tls.contexts import FileReloader, TlsFiles
 from quorate.cluster.security.tls.credentials import files_of
-from quorate.errors import QuorateError, Unavailable
+from quorate.errors import QuorateError
 from quorate.tasks import cancel_all
 from quorate.transactions.administration import Administration
 from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
@@ -243,11 +244,7 @@ class NodeClients:
     def log(self) -> Administration:
         """Returns the client of the coordinator's log. Raises Unavailable while this node does not know the cluster's members."""
         if self._log is None:
-            members = self._node.replica(GROUP).core.configuration.members
-            addresses = [member.client_address for member in members if member.client_address]
-            if not addresses:
-                raise Unavailable(f"{self._node.name} does not know the members of the cluster yet; retry, or use another node")
-            client = Client(addresses, exactly_once=False, credentials=self._node.credentials)
+            client = MemberClient(self._node, GROUP, {}, TIMEOUT_S, exactly_once=False)
             self._node.start(_keep_open(client))
             self._log = Administration(client)
         return self._log

@@ -80,6 +80,7 @@ async function refresh() {
 // Charts
 
 const HEIGHT = 150, TOP = 8, BOTTOM = 20, LEFT = 58, RIGHT = 6, LETTER_WIDTH = 6.5;
+const LABEL_STEPS_MS = [10000, 20000, 30000, 60000, 120000, 180000], LABEL_WIDTH = 72;
 const COLOR_COUNT = 6;
 const BYTE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 const digits = (value) => value.toLocaleString("en-US", value >= 1000 ? {maximumFractionDigits: 0} : {maximumSignificantDigits: 3});
@@ -122,7 +123,7 @@ function drawChart(element) {
   const x = (index) => LEFT + (width - LEFT - RIGHT) * index / last;
   const y = (value) => HEIGHT - BOTTOM - (HEIGHT - BOTTOM - TOP) * value / (lineCount * step);
   const timeAt = (index) => chart.end_ms - (last - index) * chart.step_ms;
-  const shown = last - (cursor ?? 0);
+  const shown = Math.max(last - (cursor ?? 0), 0);
 
   // The SVG element is reused, because a touch ends when its target is removed.
   const svg = element.querySelector("svg") ?? add(element, "svg", {"aria-hidden": "true"});
@@ -137,11 +138,12 @@ function drawChart(element) {
     rule("grid", line * step);
     add(svg, "text", {x: LEFT - 6, y: y(line * step) + 4, "text-anchor": "end"}, format(line * step, compact));
   }
-  const labelMs = width < 420 ? 180000 : 120000;
+  const labelMs = LABEL_STEPS_MS.find((each) => x(each / chart.step_ms) - LEFT >= LABEL_WIDTH) ?? LABEL_STEPS_MS.at(-1);
+  const labelLength = labelMs < 60000 ? 8 : 5;
   for (let index = 0; index <= last; index += 1) {
-    if (timeAt(index) % labelMs || x(index) > width - 18) continue;
+    if (timeAt(index) % labelMs || x(index) > width - labelLength * LETTER_WIDTH / 2) continue;
     add(svg, "line", {class: "grid", x1: x(index), x2: x(index), y1: TOP, y2: y(0) + 4});
-    add(svg, "text", {x: x(index), y: HEIGHT - 3, "text-anchor": "middle"}, timeOfDay(timeAt(index)).slice(0, 5));
+    add(svg, "text", {x: x(index), y: HEIGHT - 3, "text-anchor": "middle"}, timeOfDay(timeAt(index)).slice(0, labelLength));
   }
   if (chart.limit) {
     rule("limit", chart.limit);

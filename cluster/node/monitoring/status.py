@@ -49,6 +49,7 @@ def status(node: WiredNode) -> dict[str, object]:
         "sync_p99_us": node.opened.recent_syncs.p99_us(node.environment.clock.now_ms()),
         "groups": {name: _group_status(node, replica) for name, replica in node.groups.items()},
         "unknown_groups": list(node.opened.hosting.unknown),
+        "reports_faults": bool(node.config.faults.admin or node.fault_proxy),
         **node.quota.status(),
     }
 

@@ -12,6 +12,8 @@ from quorate.testkit.proxy.transactions import FaultTransaction
 
 US_PER_NS = 1_000
 NOT_RULES = frozenset({"plain", "other"})
+LIMITS = frozenset({"close_after_bytes", "reset_after_ns", "close_after_ns"})
+"""The fields of a fault in which 0 means "at once", and only None means "never"."""
 
 
 def fault_view(fault: Fault) -> dict[str, object]:
@@ -21,7 +23,7 @@ def fault_view(fault: Fault) -> dict[str, object]:
     rule["jitter"] = fault.rule.jitter.value if fault.rule.jitter_ns else None
     rule["only"] = sorted(fault.rule.only)
     mode = "stream" if rule.pop("stream") else "message"
-    return {"mode": mode} | {name: value for name, value in (rule | values).items() if value not in (0, None, False, [])}
+    return {"mode": mode} | {name: value for name, value in (rule | values).items() if value or (name in LIMITS and value is not None)}
 
 
 def link_view(link: Link) -> dict[str, object]:
@@ -64,6 +66,7 @@ def transaction_view(transaction: FaultTransaction, network: ProxyNetwork) -> di
         "ends_in_s": round(max(0, transaction.until_ns - network.timing.now_ns()) / NS_PER_S, 3),
         "links": {network.links[pair].name: fault_view(fault) for pair, fault in transaction.faults.items()},
         "resting": sorted(network.links[pair].name for pair in transaction.resting),
+        "intermittent": sorted(network.links[pair].name for pair in transaction.intermittent),
     }
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from quorate import Lock, connect
 from quorate.cluster.local import LocalCluster
 from quorate.primitives.coordination.lock_status import list_wait_queues
+from quorate.testkit.chaos.faults.links import ProxyClient
 from quorate.transactions import Coordinator
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import running_cluster, wait_complete
@@ -82,3 +83,18 @@ async def test_nodes_of_this_release_and_of_release_0_2_show_each_other(tmp_path
         await until(lambda: all(text in fetch(cluster, name) for name, text in expected.items()), "all are shown", blocking=True)
         await until(lambda: "No recent history from n2, n3." in fetch(cluster, "n1"), "the older nodes are named", blocking=True)
         await until(lambda: "hello" in fetch(cluster, "n1", "/dashboard/keys"), "the key is listed", blocking=True)
+
+
+async def test_the_page_of_an_isolated_node_names_the_fault_and_still_shows_all_nodes(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "cluster", proxied=True) as cluster:
+        cluster.start("n3", environment=install_older_release(tmp_path / "release"))
+        cluster.start("n1", "n2")
+        wait_complete(cluster)
+        async with ProxyClient(cluster.record.proxy.control) as proxy:
+            await proxy.put("alone", {"shape": {"kind": "isolate", "node": "n1"}}, ttl_s=600, seed=0)
+
+        def is_shown() -> bool:
+            page = fetch(cluster, "n1")
+            return 1 == page.count("Fault alone: cut on the links between n1 and the other nodes") and "is not responding" not in page
+
+        await until(is_shown, "the fault is named once", blocking=True)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from msgpack import packb, unpackb
 
-from quorate.cluster.dashboard.charts import Histories, Outage, quantile_ms
+from quorate.cluster.dashboard.charts import SHOWN_SLOTS_MIN, Histories, Outage, quantile_ms
 from quorate.cluster.node.monitoring.activity import (
     LEADER_CHANGES_MS,
     SLOT_COUNT,
@@ -56,6 +56,16 @@ def test_a_node_that_restarts_keeps_what_was_seen_of_it_and_has_a_gap():
 
     assert [7, 7, None, None, 7] == series(histories)["Store size", "n2"][-5:]
     assert [Outage(["n2"], SLOT_COUNT - 3, SLOT_COUNT - 2)] == histories.charts(0)[0].outages
+
+
+def test_the_time_axis_fits_the_age_of_the_cluster():
+    for age, shown in ((2, SHOWN_SLOTS_MIN), (40, 40), (2 * SLOT_COUNT, SLOT_COUNT)):
+        histories, slots = Histories(), range(NOW - age + 1, NOW + 1)
+        histories.update(["n1", "n2"], {"n1": activity("n1", slots)}, NOW * SLOT_MS)
+        drawn = [chart.data() for chart in histories.charts(0)]
+
+        assert {shown} == {len(series["values"]) for chart in drawn for series in chart["series"]}
+        assert [Outage(["n2"], max(0, shown - age), shown - 1)] == drawn[0]["outages"]
 
 
 def test_the_lag_of_a_node_without_history_is_what_its_leader_saw():

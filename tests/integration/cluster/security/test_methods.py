@@ -63,6 +63,7 @@ TABLE = [
     *((OPERATOR, (method,)) for method in ("status", "security", "access_refused", "backup_piece", "fault_status", "finish_upgrade")),
     *((OPERATOR, (method, "none")) for method in ("snapshot", "digest", "backup", "replicas_check", "fault_state")),
     (OPERATOR, ("replica_rebuild", "none", "n9")),
+    (OPERATOR, ("active_faults",)),
     (OPERATOR, ("backup_done",)),
     (OPERATOR, ("dashboard_activity",)),
     (OPERATOR, ("reconfigure", "default", ["remove", "n9"])),

@@ -1,4 +1,4 @@
-"""The client through which a node passes the calls of its etcd port to the other members.
+"""The client through which a node passes calls from its etcd and HTTP ports to the other members.
 
 It reaches each member through a tunnel to the peer port (peers/peers.py), so the nodes need no access to each other's client ports. Only a
 member of an earlier release is reached at its client port.
@@ -17,11 +17,13 @@ from quorate.errors import Unavailable
 class MemberClient(Client):
     """A client whose endpoints are the members that the node knows. It tells them apart by name, because client addresses can be equal."""
 
-    def __init__(self, node: HostingNode, group: str, routes: Mapping[str, str], timeout_s: float) -> None:
+    def __init__(self, node: HostingNode, group: str, routes: Mapping[str, str], timeout_s: float, *, exactly_once: bool = True) -> None:
         self._replicas, self._routes = (node.replica(DEFAULT_GROUP), node.replica(group)), routes
         if not (addresses := self._addresses()):
             raise Unavailable(f"{node.name} does not know the members of the cluster yet")
-        super().__init__(addresses.values(), group=group, timeout=timeout_s, credentials=node.credentials, only_given=True)
+        super().__init__(
+            addresses.values(), group=group, timeout=timeout_s, credentials=node.credentials, only_given=True, exactly_once=exactly_once
+        )
         self._network.tunnel_to = node.peers.tunnel_to
         self._follow_members()
         for replica in self._replicas:

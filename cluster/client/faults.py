@@ -1,0 +1,33 @@
+"""Typed records for the injected faults that a node reports. Only a node whose status has `reports_faults` serves the method."""
+
+from dataclasses import dataclass
+
+FAULTS_METHOD = "active_faults"
+LINK, DISK, CLOCK = KINDS = ("link", "disk", "clock")
+PROXY_TIMEOUT_S = 1.0
+"""How long a node waits for the fault proxy. A caller adds this time to its own timeout."""
+
+
+@dataclass(frozen=True, slots=True)
+class ActiveFault:
+    """One injected fault."""
+
+    kind: str = ""
+    """One of `KINDS`."""
+    id: str = ""
+    """The ID under which the fault was injected. It is empty if the fault has none."""
+    text: str = ""
+    """What the fault does and where, such as "drop 10% on all links between nodes"."""
+    ends_in_ms: int | None = None
+    """The time until the fault expires, or None if it lasts until it is healed."""
+
+
+@dataclass(frozen=True, slots=True)
+class FaultReport:
+    """The faults that one node, or a whole cluster, knows of."""
+
+    active: tuple[ActiveFault, ...] = ()
+    checked: tuple[str, ...] = ()
+    """The kinds of faults that were looked up. Nothing is known about the other kinds."""
+    problems: tuple[str, ...] = ()
+    """A sentence for each lookup that failed."""

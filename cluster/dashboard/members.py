@@ -1,0 +1,104 @@
+"""Queries all members on behalf of the dashboard, with the node's own credentials.
+
+A client address may work only outside the nodes' network, so a member is queried through a tunnel to its peer port. The member's own peer
+address is preferred to a route: through a fault proxy, the page would suffer the faults that it is meant to show. The client address is the
+last resort, and the only way to reach a release without tunnels. Each way verifies that it has reached the right node.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
+from functools import partial
+
+from quorate.cluster.client import probe
+from quorate.cluster.client.connection import Connection
+from quorate.cluster.client.faults import FAULTS_METHOD, PROXY_TIMEOUT_S, FaultReport
+from quorate.cluster.client.status import MemberStatus, NodeIdentity, decode, decode_status
+from quorate.cluster.node.monitoring.activity import METHOD, Activity
+from quorate.cluster.node.services import HostingNode
+from quorate.cluster.overview.polling import ENDPOINTS_MAX, STATUS_TIMEOUT_S, WRONG_NODE, summarize_error
+from quorate.cluster.overview.view import NodeView, View
+from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, NotResolved
+from quorate.errors import QuorateError, Unavailable
+from quorate.protocols.core import Member
+from quorate.tasks import cancel_all
+
+Call = Callable[[str], Awaitable[object]]
+"""Calls a method without parameters on one member."""
+CALL_TIMEOUT_S = STATUS_TIMEOUT_S + PROXY_TIMEOUT_S
+
+
+async def query_members(node: HostingNode, members: Iterable[Member]) -> tuple[View, dict[str, Activity]]:
+    """Returns the status and the recent activity of the given members, and of any others that they report."""
+    views: dict[str, NodeView] = {}
+    activities: dict[str, Activity] = {}
+
+    async def query(member: Member | MemberStatus) -> None:
+        view = views[member.name] = NodeView(member.name, member.client_address, None)
+        with ExitStack() as connections:
+            try:
+                async with asyncio.timeout(STATUS_TIMEOUT_S):
+                    call = await _first_to_connect(_ways(node, member, connections))
+                view.reported = await asyncio.to_thread(decode_status, await call("status"))  # Many groups take long to decode.
+            except (OSError, QuorateError) as error:
+                view.problem = _summarize(error, member.client_address)
+                return
+            with suppress(TimeoutError, QuorateError, TypeError, ValueError):  # Older releases do not have this method.
+                activities[member.name] = Activity.decode(await call(METHOD))
+            if view.reported.reports_faults:
+                with suppress(TimeoutError, QuorateError):  # `View.faults` names a node whose report is missing.
+                    view.faults = decode(FaultReport, await call(FAULTS_METHOD))
+
+    waiting: dict[str, Member | MemberStatus] = {member.name: member for member in members}
+    while waiting and len(views) < ENDPOINTS_MAX:
+        await asyncio.gather(*map(query, waiting.values()))
+        waiting = {each.name: each for view in views.values() if view.group for each in view.group.members if each.name not in views}
+    return View([views[name] for name in sorted(views)], is_local=False), activities
+
+
+def _ways(node: HostingNode, member: Member | MemberStatus, connections: ExitStack) -> Iterator[Awaitable[Call]]:
+    """Yields the attempts to connect to a member, best first."""
+
+    async def through(tunnel: Callable[[asyncio.Protocol], Awaitable[None]]) -> Call:
+        connection = Connection(on_notification=lambda *_: None, on_closed=lambda *_: None)
+        connections.callback(connection.abort, "the dashboard has finished its queries")
+        await tunnel(connection)
+        return lambda method: asyncio.wait_for(connection.call(method, (), 0), CALL_TIMEOUT_S)
+
+    async def at_client_address() -> Call:
+        call = partial(asyncio.to_thread, probe.call, member.client_address, timeout_s=CALL_TIMEOUT_S, credentials=node.credentials)
+        found = decode(NodeIdentity, await call("identity", timeout_s=STATUS_TIMEOUT_S))
+        if found.node != member.name or found.cluster_id not in ("", node.cluster_id):
+            raise Unavailable(WRONG_NODE)
+        return call
+
+    for address in (member.peer_address, ""):
+        if tunnel := node.peers.tunnel_to(member.name, address=address):
+            yield through(tunnel)
+    yield at_client_address()
+
+
+async def _first_to_connect(ways: Iterator[Awaitable[Call]]) -> Call:
+    """Starts the next attempt whenever one fails or is slow. Returns the first success, or raises the error of the first attempt."""
+    attempts: list[asyncio.Task[Call]] = []
+    try:
+        while True:
+            if (way := next(ways, None)) is not None:
+                attempts.append(asyncio.ensure_future(way))
+            if not (running := [each for each in attempts if not each.done()]):
+                return attempts[0].result()
+            done, _ = await asyncio.wait(running, timeout=NEXT_ADDRESS_S, return_when=asyncio.FIRST_COMPLETED)
+            if connected := [each for each in done if each.exception() is None]:
+                return connected[0].result()
+    finally:
+        await cancel_all(*attempts)
+
+
+def _summarize(error: OSError | QuorateError, client_address: str) -> str:
+    if isinstance(error, QuorateError):
+        return summarize_error(error.message, client_address)
+    if isinstance(error.__cause__, ConnectionRefusedError):
+        return "down"
+    if isinstance(error.__cause__, NotResolved):
+        return "unknown host"
+    return "no answer" if isinstance(error, TimeoutError) else str(error)
