@@ -31,7 +31,7 @@ def show(history: "History", verdict: "Verdict") -> None:
         _finding(finding, named)
     _hidden(len(verdict.findings) - FINDINGS_MAX, "more finding")
     output.line()
-    output.line("; ".join(f"{name.replace('_', ' ')} {formatting.fact(fact)}" for name, fact in verdict.facts.items()))
+    output.line("; ".join(f"{formatting.fact_name(name)} {formatting.fact(fact)}" for name, fact in verdict.facts.items()))
     if "cut_off" in history.facts:
         output.line(f"The file is truncated: {formatting.fact(history.facts['cut_off'])}")
 

@@ -37,8 +37,7 @@ PROXY_S = 2.0
 COUNTERS = ("delivered", "dropped", "duplicated", "inverted", "corrupted", "torn", "carried_over", "resets")
 ROLES: Mapping[str, Role] = {"leader": "leader", "follower": "follower", "learner": "learner", "observer": "learner", "failed": "down"}
 CUTTING_FIELDS = ("cut", "black_hole", "half_open", "refuse")
-SLOWING_FIELDS = {"delay_ns", "jitter_ns", "jitter", "bytes_per_s", "slicer", "slow_close_ns"}
-NEUTRAL_FIELDS = {"mode", "only", "first"}
+LOSING_FIELDS = {*CUTTING_FIELDS, "drop_ppm", "corrupt_ppm", "tear_ppm", "close_after_bytes", "reset_after_ns", "close_after_ns"}
 
 
 class NodeConnection:
@@ -252,8 +251,9 @@ def link_state(link: Mapping[str, object]) -> LinkState:
         return "open"
     if any(fault.get(name) for name in CUTTING_FIELDS) and not fault.get("only") and not fault.get("first"):
         return "cut"
-    effects = set(fault) - NEUTRAL_FIELDS
-    return "slow" if effects and effects <= SLOWING_FIELDS else "lossy"
+    if LOSING_FIELDS & fault.keys():
+        return "lossy"
+    return "duplicating" if "duplicate_ppm" in fault else "reordering" if "reorder_ppm" in fault else "slow"
 
 
 def number(value: object) -> int:

@@ -36,7 +36,7 @@ PROBLEMS_MAX = 5
 Ms = float
 Fact = str | int | float
 Role = Literal["leader", "follower", "candidate", "learner", "paused", "down", "unreachable"]
-LinkState = Literal["open", "slow", "lossy", "cut"]
+LinkState = Literal["open", "slow", "reordering", "duplicating", "lossy", "cut"]
 Fate = Literal["delivered", "dropped", "duplicated", "held", "corrupted", "under way"]
 Mode = Literal["stream", "message"]
 _STRICT = ConfigDict(strict=True, extra="forbid", allow_inf_nan=False)

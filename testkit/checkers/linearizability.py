@@ -143,7 +143,7 @@ class _LinearizabilityCheck:
 
     def _counted(self, count: int) -> str:
         operations = len(self._history.operations)
-        return f"{operations:,} operation{'s' * (operations != 1)} in {count:,} partition{'s' * (count != 1)}"
+        return f"{operations:,} operation{'s' * (operations != 1)} in {count:,} independent part{'s' * (count != 1)}"
 
     def _verdict(
         self, answer: Validity, reason: str, count: int, findings: tuple[Finding, ...] = (), more: dict[str, int] | None = None

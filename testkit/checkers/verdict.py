@@ -32,7 +32,7 @@ class Budget:
 
     seconds: float = 60.0
     states_max: int = 3_000_000
-    """The maximum number of search states held in memory at once, across all partitions of the history. A small state takes about 170
+    """The maximum number of search states held in memory at once, across all parts of the history. A small state takes about 170
     bytes.
     """
 
@@ -107,7 +107,7 @@ class Verdict:
     """A sentence that states what was checked, what was found, or which budget ran out."""
     findings: tuple[Finding, ...] = ()
     facts: dict[str, int | float | str] = field(default_factory=dict)
-    """Statistics for display, such as the number of operations, unknown outcomes, partitions, steps and seconds."""
+    """Statistics for display, such as the number of operations, unknown outcomes, independent parts, steps and seconds."""
 
 
 def limit_findings(findings: Iterable[Finding]) -> tuple[Finding, ...]:

@@ -7,6 +7,7 @@ accident.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict, fields
 from random import Random
@@ -26,6 +27,10 @@ from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 TTL_MS_MAX = 3_600_000
 """The maximum TTL of a fault. The fault proxy has the same limit."""
 STALL_MS_MAX = 10_000
+ROUNDING_MS = 1
+"""The offset that rounding alone gives a drifting clock."""
+ENDED_KEPT = 1_000
+"""The number of ended faults whose effects are remembered for each device."""
 REPLY_S = 0.02
 """The delay between responding to a crash request and crashing, so that the event loop can write the response."""
 
@@ -47,23 +52,34 @@ def fault_injection(node: WiredNode) -> tuple[FaultyFiles | None, dict[str, Meth
 
 
 class _Expiry:
-    """Heals a fault when its TTL expires."""
+    """Heals a device's fault when its TTL expires, and records the fault's effects whenever it expires, is healed or is replaced."""
 
     def __init__(self) -> None:
         self._timer: asyncio.TimerHandle | None = None
         self.fault_id = ""
         """The ID of the most recently injected fault."""
+        self._measure: Callable[[], dict[str, int]] | None = None
+        self.effects: dict[str, dict[str, int]] = {}
+        """The effects of the recently ended faults, by ID."""
 
-    def after(self, ttl_ms: int, end: Callable[[], None], fault_id: str = "") -> None:
+    def after(self, ttl_ms: int, end: Callable[[], None], fault_id: str = "", measure: Callable[[], dict[str, int]] | None = None) -> None:
         """Schedules the callback (`end`) to run after `ttl_ms`, and cancels any callback that was scheduled earlier. A TTL of 0 means that
-        the fault never expires.
+        the fault never expires. `measure` returns the effects that the fault has had.
         """
         if not 0 <= ttl_ms <= TTL_MS_MAX:
             raise BadRequest(f"ttl_ms must be from 0 (no expiry) to {TTL_MS_MAX}, got {ttl_ms}")
         if self._timer is not None:
             self._timer.cancel()
-        self.fault_id = fault_id
-        self._timer = asyncio.get_running_loop().call_later(ttl_ms / 1000, end) if ttl_ms else None
+        if self._measure is not None:
+            self.effects[self.fault_id] = self._measure()
+            if len(self.effects) > ENDED_KEPT:
+                del self.effects[next(iter(self.effects))]
+        self.fault_id, self._measure = fault_id, measure
+        self._timer = asyncio.get_running_loop().call_later(ttl_ms / 1000, self.end_now, end) if ttl_ms else None
+
+    def end_now(self, end: Callable[[], None]) -> None:
+        self.after(0, end)
+        end()
 
     @property
     def left_ms(self) -> int:
@@ -125,7 +141,8 @@ class FaultService:
                 raise BadRequest(f"unknown disk fault {name!r}; known faults: {', '.join(sorted(known))}")
             if value is not None and not isinstance(value, int):
                 raise BadRequest(f"the value of the disk fault {name!r} must be a number, got {value!r}")
-        self._disk_expiry.after(ttl_ms, self._heal_disk, fault_id)
+        before = Counter(asdict(files.fault_counts))
+        self._disk_expiry.after(ttl_ms, self._heal_disk, fault_id, lambda: dict(Counter(asdict(files.fault_counts)) - before))
         files.faults = Faults(**requested)  # type: ignore[arg-type]  # The names and types are checked above.
         connection.reply(id, None)
 
@@ -140,19 +157,24 @@ class FaultService:
         run slow.
         """
         clock = self._skewed_clock
-        self._clock_expiry.after(ttl_ms, clock.skew, fault_id)
+        self._clock_expiry.after(
+            ttl_ms, clock.skew, fault_id, lambda: {"skewed": 1} if offset_ms or abs(clock.offset_ms) > ROUNDING_MS else {}
+        )
         clock.skew(offset_ms=offset_ms, drift_ppm=drift_ppm)
         connection.reply(id, None)
 
     def _heal(self, connection: ServerConnection, id: int, disk: bool, clock: bool, fault_id: str) -> None:
-        """Heals the disk, the clock or both. If `fault_id` is not empty, a fault is healed only if it has that ID."""
-        if disk and fault_id in ("", self._disk_expiry.fault_id):
-            self._disk_expiry.after(0, self._heal_disk)
-            self._heal_disk()
-        if clock and fault_id in ("", self._clock_expiry.fault_id):
-            self._clock_expiry.after(0, self._skewed_clock.skew)
-            self._skewed_clock.skew()
-        connection.reply(id, None)
+        """Heals the disk, the clock or both. If `fault_id` is not empty, a fault is healed only if it has that ID.
+
+        The response contains the nonzero effects of the fault with that ID, even if it has ended earlier.
+        """
+        effects: dict[str, int] = {}
+        for is_chosen, expiry, end in ((disk, self._disk_expiry, self._heal_disk), (clock, self._clock_expiry, self._skewed_clock.skew)):
+            if is_chosen:
+                if fault_id in ("", expiry.fault_id):
+                    expiry.end_now(end)
+                effects |= expiry.effects.get(fault_id, {})
+        connection.reply(id, effects)
 
     def _status(self, connection: ServerConnection, id: int) -> None:
         files, clock = self._faulty_files, self._skewed_clock

@@ -5,8 +5,9 @@ nodes. This happens only if both nodes still have the same storage IDs and the s
 not receive messages that were sent before the replacement.
 """
 
+from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from quorate.testkit.proxy.framing import Frame
 
@@ -27,6 +28,12 @@ class FrameInFlight:
     put_ns: int
     due_ns: int
     torn: bool = False
+    sequence: int = 0
+    """The position of the frame among all frames of its link. Unlike `number`, it does not restart with each fault."""
+    effects: Counter[str] = field(default_factory=Counter)
+    """The effects of the fault that decided how this copy is delivered. That fault may have ended by the time of the delivery."""
+    is_reordered: bool = False
+    """True if the fault held this copy back so that later frames would overtake it."""
 
     def lose(self) -> None:
         """Records that this copy will not arrive."""

@@ -4,6 +4,7 @@ The fault applies to every frame from a to b, regardless of which side opened th
 set, so the same seed and the same frames reproduce the same faults.
 """
 
+import itertools
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
@@ -84,6 +85,9 @@ class Link:
         """
         self.policy = DirectedLink(link_key(seed, *pair), self.fault.rule)
         self.counts = LinkCounters()
+        self.effects: Counter[str] = Counter()
+        """What the current fault itself has done, on all of its links. In contrast, `counts` includes events of any cause."""
+        self.sequences = itertools.count()
         self.pipes: list[OpenPipe] = []
         """One pipe for each open connection, oldest first."""
         self.undelivered = UndeliveredFrames()
@@ -97,9 +101,10 @@ class Link:
     def is_open(self) -> bool:
         return self.fault.is_none and not self.layers
 
-    def set(self, fault: Fault, seed: int, by: str) -> None:
+    def set(self, fault: Fault, seed: int, by: str, effects: Counter[str] | None = None) -> None:
         """Sets the fault that applies to all later frames. Earlier frames are still delivered or dropped as was already decided."""
         self.fault, self.seed, self.by = fault, seed, by
+        self.effects = Counter() if effects is None else effects
         self.policy = DirectedLink(link_key(seed, *self.pair), fault.rule)
         self.changed()
 

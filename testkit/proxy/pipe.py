@@ -6,15 +6,17 @@ A pipe decides how each frame is delivered, keeps the frames in flight in a heap
 - A delay does not limit bandwidth, because any number of frames can be in flight, up to `HELD_BYTES_MAX`.
 - In stream mode, data is never reordered or lost, no matter how the faults change. While the link is cut, the closing of a connection is
   delayed too.
+- An event counts among the `effects` of a fault only if that fault caused it. Chaos runs rely on these counts as evidence.
 """
 
 from collections import deque
+from dataclasses import dataclass, replace
 from heapq import heapify, heappop, heappush
 from typing import Protocol
 
 from quorate.clock import Cancellable, PreciseTiming
 from quorate.testkit.engine_simulator.world.directed_link import LOST, DirectedLink
-from quorate.testkit.engine_simulator.world.policy import link_key
+from quorate.testkit.engine_simulator.world.policy import decide, link_key
 from quorate.testkit.proxy.fault import Fault, damaged, slices, tears_at
 from quorate.testkit.proxy.framing import Frame
 from quorate.testkit.proxy.in_flight import FrameInFlight
@@ -30,6 +32,15 @@ LINE_RETRY_NS = 5_000_000
 """The interval between attempts to queue a frame on a bandwidth-limited connection whose queue is full. Reading from the source is paused
 in the meantime.
 """
+DELAY_NS_MIN = 10_000
+"""The shortest delay that counts as an effect. A shorter one is lost in the time that relaying a frame takes."""
+
+
+@dataclass(slots=True)
+class ConnectionLife:
+    """The state that both pipes of a connection share, so that a fault on both directions counts the connection once."""
+
+    is_ended_by_fault: bool = False
 
 
 class Sink(Protocol):
@@ -65,6 +76,7 @@ class Source(Protocol):
 class Pipe:
     def __init__(self, link: Link, timing: PreciseTiming, source: Source, sink: Sink) -> None:
         self.link = link
+        self.life = ConnectionLife()
         self._timing = timing
         self._source, self._sink = source, sink
         self._input: deque[Frame] = deque()
@@ -107,6 +119,7 @@ class Pipe:
         # A connection with its own fault numbers its frames separately.
         alone = self.fault is not link.fault
         self._policy = DirectedLink(link_key(link.seed, *link.pair) ^ self._connection, self.fault.rule) if alone else link.policy
+        self._rule_in_order = replace(self.fault.rule, reorder_ppm=0)
         self._records_decisions = not self.fault.is_none
         """True if each delivery decision is recorded as an event. On a link without faults, frames are only counted, so that they do not
         flood the event log.
@@ -134,7 +147,8 @@ class Pipe:
             now_ns = self._timing.now_ns()
             while self._held:
                 frame = self._held.popleft()
-                self._enter(FrameInFlight(0, frame, frame.data, now_ns, now_ns + self._policy.release(now_ns)))
+                due_ns = now_ns + self._policy.release(now_ns)
+                self._enter(FrameInFlight(0, frame, frame.data, now_ns, due_ns, sequence=next(self.link.sequences)))
         self._pump()
         self._finish_if_done()
 
@@ -154,7 +168,7 @@ class Pipe:
         self._ends = []
         now_ns = self._timing.now_ns()
         if (after_ns := self.fault.reset_after_ns) is not None:
-            self._ends.append(self._timing.call_at(now_ns + after_ns, lambda: self.reset_both("reset by a fault")))
+            self._ends.append(self._timing.call_at(now_ns + after_ns, self._reset_on_schedule))
         if (after_ns := self.fault.close_after_ns) is not None:
             self._ends.append(self._timing.call_at(now_ns + after_ns, self._close_both))
 
@@ -224,12 +238,13 @@ class Pipe:
         if fault.black_hole or fault.half_open:
             self._lost_stream_data = self._lost_stream_data or stream
             link.record_decision(policy.frames, frame, "dropped", LOST)
+            link.effects["dropped"] += 1
             self._drop(frame)
             return True
         if stream and self._held:
             self._hold(frame)
             return True
-        number = policy.frames
+        number, retransmission_count = policy.frames, policy.retransmission_count
         delivery = policy.put(now_ns, frame.kind, frame.term, len(frame.data))
         if stream and not delivery.held and not delivery.delays_ns:
             policy.frames = number
@@ -239,13 +254,17 @@ class Pipe:
         if delivery.held:
             self._hold(frame)
         elif delivery.delays_ns:
+            if policy.retransmission_count > retransmission_count:
+                link.effects["held"] += 1  # A stream does not lose a dropped frame, but holds it until the retransmission.
             self._send(now_ns, number, frame, delivery.delays_ns, delivery.corrupt)
         else:
+            link.effects["dropped"] += 1
             self._drop(frame)
         return True
 
     def _hold(self, frame: Frame) -> None:
         self.link.counts.held += 1
+        self.link.effects["held"] += 1
         self._held.append(frame)
         if frame.tapped_frame is not None:
             frame.tapped_frame.held()
@@ -258,13 +277,14 @@ class Pipe:
         self.queued_bytes -= len(frame.data)
 
     def _send(self, now_ns: int, number: int, frame: Frame, delays_ns: tuple[int, ...], corrupt: bool) -> None:
-        fault, key, counts = self.fault, self._policy.key, self.link.counts
+        fault, key, counts, effects = self.fault, self._policy.key, self.link.counts, self.link.effects
         data, torn = frame.data, False
         if frame.handshake is not None:
             delays_ns = delays_ns[:1]
         else:
             if corrupt:
                 counts.corrupted += 1
+                effects["corrupted"] += 1
                 data = damaged(key, number, data, frame.payload_size, fault)
             if tear := tears_at(key, number, fault, len(data)):
                 data, torn = data[:tear], True
@@ -272,8 +292,18 @@ class Pipe:
             frame.tapped_frame.decided(len(delays_ns), corrupted=corrupt and frame.handshake is None)
         self.queued_bytes += len(data) * len(delays_ns) - len(frame.data)
         counts.duplicated += len(delays_ns) - 1
-        for delay_ns in delays_ns:
-            self._enter(FrameInFlight(number, frame, data, now_ns, now_ns + delay_ns, torn))
+        effects["duplicated"] += len(delays_ns) - 1
+        reorder_ns = self._reorder_ns(number) if fault.rule.reorder_ppm and not fault.rule.stream else 0
+        effects["delayed"] += delays_ns[0] - reorder_ns >= DELAY_NS_MIN
+        sequence = next(self.link.sequences)
+        for index, delay_ns in enumerate(delays_ns):
+            is_reordered = reorder_ns > 0 and index == 0
+            self._enter(FrameInFlight(number, frame, data, now_ns, now_ns + delay_ns, torn, sequence, effects, is_reordered))
+
+    def _reorder_ns(self, number: int) -> int:
+        """Returns the part of a frame's delay that is due to reordering."""
+        delays_ns = decide(self._policy.key, number, self.fault.rule)
+        return delays_ns[0] - decide(self._policy.key, number, self._rule_in_order)[0] if delays_ns else 0
 
     def _enter(self, frame_copy: FrameInFlight) -> None:
         due_ns = frame_copy.due_ns
@@ -314,8 +344,10 @@ class Pipe:
         counts.intended_ns += frame_copy.due_ns - frame_copy.put_ns
         counts.actual_ns += now_ns - frame_copy.put_ns
         counts.late_ns_max = max(counts.late_ns_max, now_ns - frame_copy.due_ns)
-        counts.inverted += frame_copy.number < self._newest
-        self._newest = max(self._newest, frame_copy.number)
+        if frame_copy.sequence < self._newest:
+            counts.inverted += 1
+            frame_copy.effects["inverted"] += frame_copy.is_reordered
+        self._newest = max(self._newest, frame_copy.sequence)
         if fault.close_after_bytes is not None and self._passed_bytes + len(data) > fault.close_after_bytes:
             out.append(data[: max(0, fault.close_after_bytes - self._passed_bytes)])
             self._sink.write(b"".join(out))
@@ -326,6 +358,7 @@ class Pipe:
         if frame_copy.torn:
             out.append(data)
             counts.torn += 1
+            frame_copy.effects["torn"] += 1
             frame_copy.lose()
             self._sink.write(b"".join(out))
             self.reset_both("a frame was torn")
@@ -335,9 +368,12 @@ class Pipe:
         if fault.slicer is None:
             out.append(data)
             return True
-        counts.sliced += 1
+        pieces = slices(self._policy.key, frame_copy.number, fault.slicer, data)
+        if len(pieces) > 1:
+            counts.sliced += 1
+            self.link.effects["sliced"] += 1
         at_ns = now_ns
-        for piece in slices(self._policy.key, frame_copy.number, fault.slicer, data):
+        for piece in pieces:
             self._pieces.append((at_ns, piece))
             self.queued_bytes += len(piece)
             at_ns += fault.slicer.delay_ns
@@ -397,6 +433,7 @@ class Pipe:
         self._shut()
         if self.fault.slow_close_ns:
             self.link.counts.closes += 1
+            self._count_end("closes")
             self._timing.call_at(self._timing.now_ns() + self.fault.slow_close_ns, self._sink.close)
         else:
             self._sink.close()
@@ -413,6 +450,14 @@ class Pipe:
                 frame_copy.lose()
         self.link.counts.dropped += self.link.undelivered.add(self.identity, leaving) if outlive else len(leaving)
 
+    def _count_end(self, effect: str) -> None:
+        self.link.effects[effect] += not self.life.is_ended_by_fault
+        self.life.is_ended_by_fault = True
+
+    def _reset_on_schedule(self) -> None:
+        self._count_end("resets")
+        self.reset_both("reset by a fault")
+
     def reset_both(self, because: str) -> None:
         """Resets both sides of the connection because of a fault."""
         self.link.counts.resets += 1
@@ -421,6 +466,7 @@ class Pipe:
         self._source.reset()
 
     def _close_both(self) -> None:
+        self._count_end("closes")
         self.link.counts.closes += 1
         self.link.events.add("closed", link=self.link.name, because="closed by a fault")
         self._sink.close()

@@ -211,6 +211,7 @@ class Relay:
         forward: Link = route.forward
         self.forward = Pipe(forward, timing, self.near, self.far)
         self.backward = Pipe(route.backward, timing, self.far, self.near)
+        self.backward.life = self.forward.life
         self.near.into = self.far.out_of = self.forward
         self.far.into = self.near.out_of = self.backward
         self._is_accepted = self._is_probe = False

@@ -9,7 +9,7 @@
 """
 
 import asyncio
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -44,11 +44,19 @@ class FaultTransaction:
     """The links that are temporarily open because a time-varying partition, such as `flapping`, is between two cuts."""
     intermittent: frozenset[Pair] = frozenset()
     """All links of the time-varying partitions."""
+    effects: Counter[str] = field(default_factory=Counter)
+    """What this transaction has done to frames and connections."""
     timers: dict[int, Cancellable] = field(default_factory=dict)
     """The expiry timer, and the timer for the next step of each time-varying partition."""
 
     def __repr__(self) -> str:
         return f"<Transaction {self.id} seed={self.seed} links={len(self.faults)} resting={len(self.resting)}>"
+
+
+@dataclass(frozen=True, slots=True)
+class _Ended:
+    how: str
+    effects: Counter[str]
 
 
 class FaultTransactions:
@@ -57,7 +65,7 @@ class FaultTransactions:
         self._find_leader = find_leader
         self.active: dict[str, FaultTransaction] = {}
         """The active transactions by ID, oldest first."""
-        self._ended: OrderedDict[str, str] = OrderedDict()
+        self._ended: OrderedDict[str, _Ended] = OrderedDict()
         self._in_force: dict[Pair, FaultTransaction] = {}
         self._changed = asyncio.Event()
 
@@ -79,6 +87,8 @@ class FaultTransactions:
         for pair in faults:
             if (in_force := self._in_force.get(pair)) is not None and in_force.id != transaction.id:
                 taken.setdefault(in_force.id, []).append(network.links[pair].name)
+        if (renewed := self.active.get(payload.id)) is not None and renewed.faults == faults:
+            transaction.effects = renewed.effects
         before = self._remove(payload.id)
         self.active[transaction.id] = transaction
         transaction.resting = {pair for schedule in schedules for step in schedule.steps for pair in step.pairs}
@@ -134,16 +144,20 @@ class FaultTransactions:
             if id not in self._ended:
                 active_ids = ", ".join(self.active) or "none"
                 raise UnknownTransaction(f"unknown fault transaction {id!r}; active transactions: {active_ids}")
-            return {id: self._ended[id]}
+            return {id: self._ended[id].how}
         chosen = [id] if id is not None else list(self.active)
         for one in chosen:
             self._end(one, "healed")
         await self._network.adjust()
         return dict.fromkeys(chosen, "healed")
 
+    def effects_of(self, id: str) -> dict[str, int]:
+        """Returns the nonzero effects of a transaction that has ended recently."""
+        return dict(+self._ended[id].effects)
+
     def _end(self, id: str, how: str) -> None:
+        self._ended[id] = _Ended(how, self.active[id].effects)
         pairs = self._remove(id)
-        self._ended[id] = how
         self._ended.move_to_end(id)
         while len(self._ended) > ENDED_KEPT:
             self._ended.popitem(last=False)
@@ -178,7 +192,7 @@ class FaultTransactions:
                 link.set(no_fault(link.mode), network.seed, "")
             else:
                 self._in_force[pair] = newest
-                link.set(newest.faults[pair], newest.seed, newest.id)
+                link.set(newest.faults[pair], newest.seed, newest.id, newest.effects)
 
     async def maintain_ports(self) -> None:
         """Starts and stops the ports' listeners whenever a timer changes the faults. This task runs for the lifetime of the proxy."""

@@ -53,6 +53,11 @@ def key(thing: str | bytes | int | None) -> str:
     return "" if thing is None else value(thing)
 
 
+def fact_name(name: str) -> str:
+    """Returns the label of a verdict's statistic. In JSON, a history's independent parts are "partitions", which reads like a fault."""
+    return name.replace("_", " ").replace("partition", "part")
+
+
 def fact(thing: object) -> str:
     """Formats a statistic of a verdict or a metadata value of a history."""
     match thing:

@@ -193,7 +193,7 @@ def _section(checked: CheckedHistory, anchor: str) -> Section:
         functions=_functions(history),
         # A seed is an identifier, so it gets no thousands separators.
         run=[(name, str(fact)) if isinstance(fact, int) else (name, formatting.fact(fact)) for name, fact in history.facts.items()],
-        check=[(name.replace("_", " "), formatting.fact(fact)) for name, fact in verdict.facts.items()],
+        check=[(formatting.fact_name(name), formatting.fact(fact)) for name, fact in verdict.facts.items()],
     )
 
 

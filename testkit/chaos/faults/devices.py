@@ -23,8 +23,15 @@ from quorate.testkit.chaos.faults.kinds import Clock, FailDisk, Fault, FullDisk,
 
 CALL_S = 5.0
 """The request timeout. A node responds within milliseconds unless it is paused or its machine is busy."""
-DISK_COUNTERS = {"slowed": "fsyncs slowed", "failed": "writes refused", "skipped": "fsyncs skipped"}
-"""Maps a node's disk fault counters to their names in `Injection.touched`."""
+EFFECTS: Mapping[type[Fault], Mapping[str, str]] = {
+    SlowDisk: {"slowed": "fsyncs slowed"},
+    StallDisk: {"slowed": "fsyncs slowed"},
+    FullDisk: {"failed": "writes refused"},
+    FailDisk: {"failed": "writes refused"},
+    LyingDisk: {"skipped": "fsyncs skipped"},
+    Clock: {"skewed": "clocks"},
+}
+"""The effect that a node counts for each kind of fault, with its name in `Injection.touched`."""
 STOPPING = {"fail_write", "fail_sync"}
 """The disk fault settings that stop a replica."""
 BITS = 8
@@ -74,11 +81,11 @@ class NodeFaults:
     async def set_clock(self, name: str, *, offset_ms: int, drift_ppm: int, ttl_s: float, by: str) -> None:
         await self._call(name, "fault_clock", offset_ms, drift_ppm, round(ttl_s * 1000), by)
 
-    async def heal(self, name: str, *, disk: bool = True, clock: bool = True, by: str = "") -> None:
+    async def heal(self, name: str, *, disk: bool = True, clock: bool = True, by: str = "") -> object:
         """Ends a node's disk and clock faults. If a fault ID is given (`by`), only that fault is ended, and nothing happens if a newer
-        fault has already replaced that one.
+        fault has already replaced that one. Returns the effects that the node has counted for that fault.
         """
-        await self._call(name, "fault_heal", disk, clock, by)
+        return await self._call(name, "fault_heal", disk, clock, by)
 
     async def crash(self, name: str, *, torn: bool, seed: int, stall_ms: int) -> int:
         """Crashes a node and returns the approximate number of unsynced bytes."""
@@ -121,7 +128,7 @@ class DeviceInjector(Injector):
                 await self._node_faults.set_disk(name, _disk_settings(fault), ttl_s=injection.ttl_s, by=injection.id)
 
     async def take_over(self, injection: Injection) -> None:
-        """Prepares to end a fault that another process started. The fault's effects are counted only from this call onward."""
+        """Prepares to end a fault that another process started."""
         for name in injection.nodes:
             with suppress(Unavailable):
                 await self._note_state(injection, name)
@@ -140,19 +147,15 @@ class DeviceInjector(Injector):
             if identity != self._identity(name):  # The counters of the old process are lost.
                 injection.add("nodes that died with it", 1)
             with suppress(Unavailable):  # A node that is down restarts with healthy devices.
-                await self._end(injection, name, before)
+                await self._end(injection, name)
 
-    async def _end(self, injection: Injection, name: str, before: DeviceState) -> None:
+    async def _end(self, injection: Injection, name: str) -> None:
         is_clock = isinstance(injection.fault, Clock)
-        await self._node_faults.heal(name, disk=not is_clock, clock=is_clock, by=injection.id)
+        effects = await self._node_faults.heal(name, disk=not is_clock, clock=is_clock, by=injection.id)
+        injection._add_effects(effects, EFFECTS[type(injection.fault)], name)
         if is_clock:
-            injection.add("clocks", 1)
             return
         after = await self._node_faults.state(name)
-        for counter, what in DISK_COUNTERS.items():
-            now, then = after.suffered.get(counter, 0), before.suffered.get(counter, 0)
-            if grown := now - then if now >= then else now:  # The counters of a restarted node start at 0.
-                injection.add(what, grown)
         # If a newer fault also stops the replica, the node is restarted when that fault ends.
         if not injection.ends_itself and not STOPPING & after.disk.keys():
             await restart_if_stopped(self._cluster, name)

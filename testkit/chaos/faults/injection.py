@@ -13,7 +13,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 PROXY_COUNTERS = {
-    "delivered": "frames delayed",
+    "delayed": "frames delayed",
     "dropped": "frames dropped",
     "held": "frames held",
     "duplicated": "frames duplicated",
@@ -24,7 +24,7 @@ PROXY_COUNTERS = {
     "closes": "connections closed",
     "resets": "connections reset",
 }
-"""Maps the proxy's counters to their names in `Injection.touched`."""
+"""Maps the effects that the proxy counts to their names in `Injection.touched`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -92,6 +92,14 @@ class Injection:
         :meta private:
         """
         self.touched[what] = self.touched.get(what, 0) + count
+
+    def _add_effects(self, effects: object, names: Mapping[str, str], source: str) -> None:
+        """Adds the effects that the proxy or a node has counted for this fault. `names` maps those of interest to keys of `touched`."""
+        if not isinstance(effects, dict):
+            self.notes.append(f"{source} runs an earlier release, which does not count the effects of a fault; restart it with this one")
+            return
+        for name, what in names.items():
+            self.add(what, effects.get(name, 0))
 
     @property
     def ends_itself(self) -> bool:

@@ -17,7 +17,7 @@ Names = tuple[str, ...]
 ALL_LINKS: Names = ("*",)
 Settings = dict[str, object]
 
-DELIVERED: Names = ("delivered",)
+DELAYED: Names = ("delayed",)
 LOST: Names = ("dropped", "held")
 FORGED = "forged"
 
@@ -64,7 +64,7 @@ class LinkFault(Fault):
 
     @property
     def counters(self) -> Names:
-        """The names of the proxy counters that show this fault's effect. At least one of them increases if the fault has an effect."""
+        """The names of the effects that the proxy counts for this fault. All of them are 0 if the fault has had no effect."""
         return self._counters
 
     def settings(self) -> Settings:
@@ -231,7 +231,7 @@ class Delay(PerLinkFault):
 
     delay_ms: float
     verb: ClassVar[str] = "delay"
-    _counters: ClassVar[Names] = DELIVERED
+    _counters: ClassVar[Names] = DELAYED
 
     def arguments(self) -> str:
         return format_duration(self.delay_ms, "parseable")
@@ -250,7 +250,7 @@ class Jitter(PerLinkFault):
     jitter_ms: float
     distribution: str = "uniform"
     verb: ClassVar[str] = "jitter"
-    _counters: ClassVar[Names] = DELIVERED
+    _counters: ClassVar[Names] = DELAYED
 
     def arguments(self) -> str:
         distribution = "" if self.distribution == "uniform" else f" --dist {self.distribution}"
@@ -338,7 +338,7 @@ class Bandwidth(PerLinkFault):
 
     bytes_per_s: int
     verb: ClassVar[str] = "bandwidth"
-    _counters: ClassVar[Names] = DELIVERED
+    _counters: ClassVar[Names] = DELAYED
 
     def arguments(self) -> str:
         return format_size(self.bytes_per_s, "parseable") + "/s"

@@ -1,8 +1,7 @@
 """Injects link faults through the fault proxy's control API. See docs/reference/fault-proxy-api.md.
 
-Each fault is sent as one proxy transaction, which is a set of link faults that start and end together. A fault's effect is measured as the
-increase in the proxy's counters for the affected links while the fault is active. If two faults overlap, events on their shared links are
-counted for both, although only the newer fault acts on those links.
+Each fault is sent as one proxy transaction, which is a set of link faults that start and end together. The proxy counts the effects of each
+transaction separately, so a fault is never credited with the work of an earlier, later or overlapping one.
 """
 
 import json
@@ -176,13 +175,14 @@ def _link_view(link: Document) -> LinkView:
 class LinkInjector(Injector):
     def __init__(self, proxy: ProxyClient) -> None:
         self._proxy = proxy
-        self._before: dict[str, Mapping[str, LinkView]] = {}
-        """The state of all links at the start of each fault, keyed by fault ID."""
+        self._sent: set[str] = set()
+        """The IDs of the faults that may have reached the proxy."""
 
     async def begin(self, injection: Injection) -> None:
         fault = injection.fault
         assert isinstance(fault, LinkFault), fault
-        self._before[injection.id] = await self._proxy.links()
+        await self._proxy.links()  # If the proxy is unreachable, this fails while there is nothing to heal.
+        self._sent.add(injection.id)
         # The request must not be cancelled. The proxy might still be looking up the leader, and would then start the fault after it had
         # received the request to end the fault.
         begun = await finish(self._proxy.put(injection.id, fault.payload(), ttl_s=injection.ttl_s, seed=injection.seed))
@@ -196,12 +196,9 @@ class LinkInjector(Injector):
     async def end(self, injection: Injection) -> None:
         fault = injection.fault
         assert isinstance(fault, LinkFault), fault
-        before = self._before.pop(injection.id, None)
-        if before is None:
-            return  # The fault was never sent to the proxy.
-        await self._proxy.heal(injection.id, verify=False)
-        after = await self._proxy.links()
-        for counter in fault.counters:
-            grown = [after[link].counts.get(counter, 0) - before[link].counts.get(counter, 0) for link in injection.links]
-            # The counters of a restarted proxy start at 0.
-            injection.add(PROXY_COUNTERS[counter], sum(max(0, count) for count in grown))
+        if injection.id not in self._sent:
+            return
+        self._sent.remove(injection.id)
+        by_id = (await self._proxy.heal(injection.id, verify=False)).get("effects")
+        effects = by_id[injection.id] if isinstance(by_id, dict) else None
+        injection._add_effects(effects, {name: PROXY_COUNTERS[name] for name in fault.counters}, "the fault proxy")

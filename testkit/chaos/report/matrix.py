@@ -13,7 +13,7 @@ from math import ceil
 from quorate.testkit.chaos.record import LinkState, Ms, Reachability, RunRecord
 from quorate.units import format_duration
 
-SEVERITY: dict[LinkState, int] = {"open": 0, "slow": 1, "lossy": 2, "cut": 3}
+SEVERITY: dict[LinkState, int] = {"open": 0, "slow": 1, "reordering": 1, "duplicating": 1, "lossy": 2, "cut": 3}
 MOMENTS_MAX = 4_000
 """The maximum number of link changes shown. Flapping links change thousands of times, which is more than a slider can resolve."""
 

@@ -71,6 +71,7 @@ def render(record: RunRecord) -> str:
     return environment.get_template("run.html").render(
         record=record,
         left_out=formatting.left_out,
+        fact_name=formatting.fact_name,
         fact_text=formatting.fact,
         symbol=SYMBOLS[record.verdict],
         badge=BADGES.get(record.verdict, "unknown"),

@@ -42,11 +42,12 @@ class DirectedLink:
     Frames must be passed to `put` in the order in which they are sent. The fault settings in `rule` can be changed at any time.
     """
 
-    __slots__ = ("_due_ns", "_free_ns", "_passed", "_rule", "frames", "key")
+    __slots__ = ("_due_ns", "_free_ns", "_passed", "_rule", "frames", "key", "retransmission_count")
 
     def __init__(self, key: int, rule: Rule) -> None:
         self.key = key
         self.frames = 0
+        self.retransmission_count = 0
         self._rule = rule
         self._due_ns = 0
         """The arrival time of the last frame of the stream."""
@@ -111,6 +112,7 @@ class DirectedLink:
             if mix(bits, 2 + attempt) % PPM >= rule.drop_ppm:
                 break
             delay += timeout << attempt
+            self.retransmission_count += 1
         self._due_ns = max(self._due_ns + 1, now_ns + delay)
         return self._due_ns - now_ns
 

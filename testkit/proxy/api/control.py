@@ -91,7 +91,7 @@ class Control:
         ended = await self.transactions.heal(payload.id)
         if payload.id is None:
             await self.toxiproxy.reset()
-        answer: dict[str, object] = {"transactions": ended}
+        answer: dict[str, object] = {"transactions": ended, "effects": {id: self.transactions.effects_of(id) for id in ended}}
         if payload.verify:
             ports = list(self.network.ports.values())
             open_ports = [port for port in ports if port.forward.is_open and port.backward.is_open]

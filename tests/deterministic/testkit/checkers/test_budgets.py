@@ -45,7 +45,7 @@ def test_a_timeout_gives_unknown_and_lists_the_undecided_keys() -> None:
     verdict = check_linearizable(History((*hard("h"), *easy("e"))), MODEL, Budget(seconds=10), now_ms=SteppingClock())
 
     assert Validity.UNKNOWN is verdict.answer
-    assert "27 operations in 2 partitions: undecided for key 'h', because a budget ran out" in verdict.reason
+    assert "27 operations in 2 independent parts: undecided for key 'h', because a budget ran out" in verdict.reason
     assert "time: 10 s" in verdict.reason
     assert (1, 1) == (verdict.facts["partitions_valid"], verdict.facts["partitions_open"])
 

@@ -146,3 +146,10 @@ def test_an_invalid_configuration_names_file_and_field(tmp_path, text: str, mess
 
     assert str(path) in raised.value.message
     assert message in raised.value.message
+
+
+async def test_a_connection_that_is_reset_from_both_directions_counts_once(api: Api, timing: VirtualClock) -> None:
+    await api.put("reset", {"links": ["*"], "reset_after_ms": 1})
+    timing.pass_ms(1)
+
+    assert {"reset": {"resets": 6}} == (await api.ask("POST", "/heal", {"id": "reset", "verify": False}))[1]["effects"]
