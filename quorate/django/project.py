@@ -4,6 +4,7 @@ Invariant: importing this module reads no setting and opens nothing. Both object
 on first use after a fork or a change of the configuration.
 """
 
+from collections.abc import Callable
 from typing import Any, Literal
 
 from django.apps import apps
@@ -24,6 +25,7 @@ from quorate.sync.transactions.lifetime import Instance, Lifetime, State
 from quorate.sync.transactions.transaction import Transaction
 from quorate.transactions.api import coordinator_client
 from quorate.transactions.client.context import current
+from quorate.transactions.client.events import TransactionEvent
 
 _made: list[object] = []
 """The asyncio objects that this process has made from the current configuration."""
@@ -106,13 +108,16 @@ class _ProjectCoordinator(Coordinator):
         phases: Literal[2, 3] = 2,
         label: str | None = None,
         idempotency_key: str | None = None,
+        on_event: Callable[[TransactionEvent], object] | None = None,
     ) -> Transaction:
         outer = current.get()
         if is_outermost := outer is None or outer.is_closed:
             for connection in connections.all(initialized_only=True):
                 if is_in_transaction(connection) and not is_in_test_case(connection):
                     raise atomic_block_error("a global transaction cannot begin", connection)
-        begun = self._lifetime.started().begin(timeout=timeout, phases=phases, label=label, idempotency_key=idempotency_key)
+        begun = self._lifetime.started().begin(
+            timeout=timeout, phases=phases, label=label, idempotency_key=idempotency_key, on_event=on_event
+        )
         return _ProjectTransaction(begun) if is_outermost else Transaction(begun)
 
 

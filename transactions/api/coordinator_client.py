@@ -4,6 +4,7 @@ The class starts the background tasks and delegates all other work to the `clien
 """
 
 import asyncio
+import inspect
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
@@ -20,6 +21,7 @@ from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
 from quorate.transactions.arguments import advise, check_number, require
 from quorate.transactions.client.context import SUFFIX_BYTES, TransactionContext, current, current_context
+from quorate.transactions.client.events import Observer, TransactionEvent
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
 from quorate.transactions.client.joining import JoinedTransaction
 from quorate.transactions.client.outcomes import find_outcome
@@ -315,7 +317,13 @@ class Coordinator:
     # Transactions
 
     def begin(
-        self, *, timeout: float = TIMEOUT_S, phases: Literal[2, 3] = 2, label: str | None = None, idempotency_key: str | None = None
+        self,
+        *,
+        timeout: float = TIMEOUT_S,
+        phases: Literal[2, 3] = 2,
+        label: str | None = None,
+        idempotency_key: str | None = None,
+        on_event: Callable[[TransactionEvent], object] | None = None,
     ) -> Transaction:
         """Creates a global transaction, for use as `async with coordinator.begin() as tx:`.
 
@@ -330,6 +338,8 @@ class Coordinator:
             idempotency_key: A text that identifies the request. If a transaction with this key has committed within the last hour, entering
                 the block raises `DuplicateTransaction`. If one is running, entering waits for its outcome. Both texts have at most 100
                 characters.
+            on_event: A function that receives a `TransactionEvent` for each vote, the decision and each finished branch. It runs
+                on the event loop and must not block. A nested block and an empty commit have no events.
 
         Returns:
             The transaction, which is an asynchronous context manager. See `Transaction` for the errors that the block can raise.
@@ -344,7 +354,13 @@ class Coordinator:
         key = "" if idempotency_key is None else check_tag(idempotency_key, "idempotency_key")
         label = key if label is None else check_tag(label, "label")
         key = scoped_key(self._participants.service, key)
-        return Transaction(self._opened(), self._participants, timeout=timeout, phases=phases, label=label, idempotency_key=key)
+        observer = None
+        if on_event is not None:
+            require(callable(on_event) and not inspect.iscoroutinefunction(on_event), "on_event", "a synchronous function", on_event)
+            observer = Observer(on_event)
+        return Transaction(
+            self._opened(), self._participants, timeout=timeout, phases=phases, label=label, idempotency_key=key, observer=observer
+        )
 
     def join(self, header: str) -> JoinedTransaction:
         """Joins a transaction that another process began.

@@ -18,6 +18,7 @@ from quorate import isolation, tracing
 from quorate._renamed import RenamedMembers
 from quorate.errors import BadRequest, Refused
 from quorate.tasks import cancel_all, gather_all
+from quorate.transactions.client.events import Observer
 from quorate.transactions.client.participants import BranchFinisher, Participants
 from quorate.transactions.client.responses import PendingResponse
 from quorate.transactions.commands import LockConflict
@@ -168,6 +169,7 @@ class TransactionContext(RenamedMembers, ABC):
 
     phases = 2
     _span = tracing.NO_SPAN
+    _observer: Observer | None = None
     can_be_decided_here = False
     """True if a local commit can decide the transaction.
 
@@ -557,7 +559,10 @@ class TransactionContext(RenamedMembers, ABC):
                 self._branch_in(open_branch.resource) for open_branch in self.open_branches.values() if open_branch.id not in self.branches
             ]:
                 await self._register(missing)
-            await gather_all([open_branch.prepare(self.ended_by) for open_branch in self.open_branches.values()])
+            votes = [open_branch.prepare(self.ended_by) for open_branch in self.open_branches.values()]
+            if self._observer is not None:
+                votes = [self._observer.vote(each.id, vote) for each, vote in zip(self.open_branches.values(), votes)]
+            await gather_all(votes)
 
     def leftovers(self) -> list[str]:
         """Returns one line of text for each local branch whose changes were not completely undone by the rollback."""

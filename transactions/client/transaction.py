@@ -28,6 +28,7 @@ from quorate.transactions.client.context import (
     error_text,
     local_mode_error,
 )
+from quorate.transactions.client.events import Observer, TransactionEvent
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.responses import OpenBlock, PendingResponse, is_ending, warn_if_response_was_sent
 from quorate.transactions.commands import LockConflict
@@ -82,9 +83,18 @@ class Transaction(TransactionContext):
     """
 
     def __init__(
-        self, log: CoordinatorLog, participants: Participants, *, timeout: float, phases: int, label: str = "", idempotency_key: str = ""
+        self,
+        log: CoordinatorLog,
+        participants: Participants,
+        *,
+        timeout: float,
+        phases: int,
+        label: str = "",
+        idempotency_key: str = "",
+        observer: Observer | None = None,
     ) -> None:
         super().__init__(log, participants, "")
+        self._observer = observer
         self._label = label
         self._idempotency_key = idempotency_key
         self._opening_data: Opening | None = None
@@ -412,6 +422,8 @@ class Transaction(TransactionContext):
             self.log.remember(self.gid, self.outcome)
             return
         self._become(Status.DECIDING)
+        if self._observer is not None:
+            self._observer.notify(TransactionEvent("ready"))
         if deciding is not None:
             await self._decide_by(deciding)
             return
@@ -481,6 +493,8 @@ class Transaction(TransactionContext):
         """
         self._become(Status.COMMITTING if commit else Status.ROLLING_BACK)
         self.outcome = Outcome.COMMITTED if commit else Outcome.ROLLING_BACK
+        if self._observer is not None:
+            self._observer.notify(TransactionEvent("commit" if commit else "rollback"))
         ordered: dict[str, list[Branch]] = {}
         others = []
         for branch in reversed(self.branches.values()):
@@ -556,11 +570,17 @@ class Transaction(TransactionContext):
                 "could not finish a branch; it will be retried", gid=self.gid, branch=branch.id, commit=commit, reason=error_text(error)
             )
             self._results[branch.id] = branch._replace(note=error_text(error))
+            if self._observer is not None:
+                self._observer.notify(TransactionEvent("commit" if commit else "rollback", branch.id, error_text(error)))
             if self._is_in_log:
                 await self.log.failed(self.gid, branch.id, f"{type(error).__name__}: {error_text(error)}")
             return False
         if not commit and (own := self.open_branches.get(branch.id)) is not None and own.work.leftover:
             state, note = BranchState.HEURISTIC, own.work.leftover
+        if self._observer is not None:
+            has_followed = state is (BranchState.COMMITTED if commit else BranchState.ROLLED_BACK)
+            difference = "" if has_followed else note or "the branch did not follow the decision"
+            self._observer.notify(TransactionEvent("commit" if commit else "rollback", branch.id, difference))
         if not commit or state is not BranchState.COMMITTED:
             self._results[branch.id] = branch._replace(state=state, note=note)
         if not commit and (branch.mode == Mode.AT or (state is BranchState.HEURISTIC and self._is_in_log)):

@@ -26,6 +26,7 @@ from quorate.transactions import (
     Refused as Refused,
     RolledBack as RolledBack,
     RollingBack as RollingBack,
+    TransactionEvent as TransactionEvent,
     WriteOutsideAction as WriteOutsideAction,
     allow_writes as allow_writes,
     branch_key as branch_key,

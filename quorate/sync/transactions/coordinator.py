@@ -22,6 +22,7 @@ from quorate.sync.transactions.messages import TopicMessage
 from quorate.sync.transactions.transaction import JoinedTransaction, Transaction, in_transaction
 from quorate.transactions.actions.retries import RetryOptions
 from quorate.transactions.api import coordinator_client as aio
+from quorate.transactions.client.events import TransactionEvent
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CALL_TIMEOUT_S
 from quorate.transactions.topics.client.topics import LEASE_S, WINDOW
@@ -223,7 +224,13 @@ class Coordinator:
     # Transactions
 
     def begin(
-        self, *, timeout: float = aio.TIMEOUT_S, phases: Literal[2, 3] = 2, label: str | None = None, idempotency_key: str | None = None
+        self,
+        *,
+        timeout: float = aio.TIMEOUT_S,
+        phases: Literal[2, 3] = 2,
+        label: str | None = None,
+        idempotency_key: str | None = None,
+        on_event: Callable[[TransactionEvent], object] | None = None,
     ) -> Transaction:
         """Creates a global transaction, for use as `with coordinator.begin() as tx:`.
 
@@ -237,6 +244,8 @@ class Coordinator:
             idempotency_key: A text that identifies the request. If a transaction with this key has committed within the last hour, entering
                 the block raises `DuplicateTransaction`. If one is running, entering waits for its outcome. Both texts have at most 100
                 characters.
+            on_event: A function that receives a `TransactionEvent` for each vote, the decision and each finished branch. It runs
+                in Quorate's background thread and must not block. A nested block and an empty commit have no events.
 
         Returns:
             The transaction, which is a context manager. See `Transaction` for the errors that the block can raise.
@@ -245,7 +254,9 @@ class Coordinator:
             BadRequest: If an argument is invalid, or the coordinator has been closed.
             Unavailable: If this is the coordinator's first use, and the cluster cannot be reached.
         """
-        return Transaction(self._lifetime.started().begin(timeout=timeout, phases=phases, label=label, idempotency_key=idempotency_key))
+        return Transaction(
+            self._lifetime.started().begin(timeout=timeout, phases=phases, label=label, idempotency_key=idempotency_key, on_event=on_event)
+        )
 
     def join(self, header: str) -> JoinedTransaction:
         """Joins a transaction that another process began.

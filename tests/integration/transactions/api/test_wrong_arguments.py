@@ -1,5 +1,6 @@
 """A wrong value for any public argument of either API is refused where it is given, or logged if it used to be accepted."""
 
+import asyncio
 import inspect
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
@@ -65,6 +66,7 @@ RUNNING: dict[str, dict[str, tuple]] = {
         "timeout": (1, nan, "1", None, Logged(-1), Logged(True)),
         "phases": (2, 1, "3"),
         "label": (None, "", 7),
+        "on_event": (None, 7, asyncio.sleep),
         "idempotency_key": (None, "", 0),
     },
     "Coordinator.join": {"header": (GID, None, GID.encode(), "", f"{GID}; left=nan")},
