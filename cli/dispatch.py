@@ -186,6 +186,7 @@ def run(words: Sequence[str], invocation: Invocation | None = None) -> int:
         _check_platform(words)
         try:
             app, here = application_for(words), invocation or Invocation()
+            here.words = tuple(words)
             if not _run_plain(app, words, here):
                 app(args=words, prog_name="quorate", obj=here)
         except SystemExit as end:  # Typer raises SystemExit after a finished command, a usage error and --help.

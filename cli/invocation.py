@@ -54,6 +54,8 @@ class Invocation:
     named_group: str | None = None
     named_credentials: Mapping[str, str] = field(default_factory=dict)
     """The credential options from the command line, keyed by the field names of Credentials."""
+    words: tuple[str, ...] = ()
+    """The arguments of the command line, for advice that repeats the command."""
 
     def narrowed(self, *, endpoints: str | None, data: str | None, timeout: float, json: bool) -> "Invocation":
         """Returns a copy with the subcommand's options applied. If the command line specifies a cluster both before and after the

@@ -162,12 +162,7 @@ def explain(
     from quorate.errors import BadRequest
     from quorate.transactions.at.explanation import explain_statement
 
-    kind, _, where = database.partition(":")
-    address = _address(invocation, kind, where, "the database") if kind in ("env", "file") else database
-    if address == database and (":" in address.rpartition("@")[0].partition("://")[2] or "password=" in address):
-        raise UsageError(
-            "--database must not contain a password, because other users can read the command line; pass env:VARIABLE or file:PATH"
-        )
+    address = read_url(invocation, database, option="--database", name="the database")
     logging.getLogger("sqlglot").setLevel(logging.ERROR)  # The warnings of sqlglot echo the statement, including any control characters.
     try:
         found = asyncio.run(explain_statement(address, statement))
@@ -256,6 +251,18 @@ def outbox(
         raise ExitWith(Exit.NO)
 
 
+def read_url(invocation: Invocation, source: str, *, option: str, name: str) -> str:
+    """Returns the URL that an option gives as env:VARIABLE, as file:PATH or, if it has no password, directly."""
+    kind, _, where = source.partition(":")
+    if kind in ("env", "file"):
+        return _address(invocation, kind, where, name)
+    if ":" in source.rpartition("@")[0].partition("://")[2] or "password=" in source:
+        raise UsageError(
+            f"{option} must not contain a password, because other users can read the command line; pass env:VARIABLE or file:PATH"
+        )
+    return source
+
+
 def _addresses(invocation: Invocation, databases: list[str]) -> dict[str, str]:
     """Returns the database URLs by name, from arguments of the form NAME=env:VARIABLE or NAME=file:PATH."""
     found: dict[str, str] = {}
@@ -275,6 +282,8 @@ def _addresses(invocation: Invocation, databases: list[str]) -> dict[str, str]:
 
 def _address(invocation: Invocation, kind: str, where: str, name: str) -> str:
     """Reads a database URL from an environment variable or a file."""
+    if "://" in where:  # The errors below would print the URL with its password.
+        raise UsageError(f"`{kind}:` must be followed by a name, but got the URL of {name} itself; write env:BANK, not env:$BANK")
     try:
         text = read_text(expand_path(where), bytes_max=SECRET_BYTES_MAX) if kind == "file" else invocation.environment.get(where, "")
     except ValueError as error:

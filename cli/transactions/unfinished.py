@@ -11,6 +11,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.transactions.databases import doctor, explain, outbox, work
 from quorate.cli.transactions.messages import messages_app
+from quorate.cli.transactions.run.command import run
 
 if TYPE_CHECKING:
     from quorate.transactions.administration import Administration
@@ -22,13 +23,14 @@ LIMIT = 100
 LIMIT_MAX = 1_000
 """The maximum number of transactions in one response."""
 
-HELP = """Show and manage unfinished distributed transactions.
+HELP = """Run distributed transactions, and show and manage the unfinished ones.
 
-Without a subcommand, this lists them, most urgent first. For key-value transactions, see `quorate txn`.
+Without a subcommand, this lists the unfinished transactions, most urgent first. For key-value transactions, see `quorate txn`.
 
 Examples:
 
 - `quorate transactions`
+- `quorate transactions run --mode 2pc --demo`
 - `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
 - `quorate transactions find --label "order 7"`
 """
@@ -299,6 +301,7 @@ def resolve(
     invocation.report({"gid": gid, "branch": branch, "note": note}, f"branch {printable(branch)} is resolved")
 
 
+transactions_app.command("run")(run)
 transactions_app.command("doctor")(doctor)
 transactions_app.command("work")(work)
 transactions_app.command("explain")(explain)

@@ -1,0 +1,73 @@
+"""A database as a participant: an XA branch in two-phase and three-phase commit, and local transactions in TCC and sagas.
+
+Only this module needs the `transactions` extra.
+"""
+
+from typing import Any
+
+from sqlalchemy import CursorResult, Result, event, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from quorate.cli.transactions.run.participant import Participant
+from quorate.cli.transactions.run.plan import Mode
+from quorate.cli.transactions.run.timeline import CHECK, WORK, reason_of
+from quorate.cluster.client import Client
+from quorate.text import counted
+from quorate.transactions import Coordinator, Refused, Transaction
+from quorate.transactions.actions.actions import XaAction
+
+
+class DatabaseParticipant(Participant):
+    """Runs the statements of each phase as an action or one of its handlers."""
+
+    def declare(self, coordinator: Coordinator, client: Client) -> None:
+        own = self._own = self._plan.servers[self.name]
+        prepares = self._plan.mode.prepares
+        database = coordinator.database(self.name, own.url, mode="xa" if prepares else "local")
+        action = self._action = database.action(self.execute if prepares else self.apply)
+        self._timeline.names[self.name if prepares else f"{action.name}.1"] = self.name
+        if isinstance(action, XaAction):
+            action.check(self._check)
+        else:
+            action.is_ordered = self._plan.mode is Mode.SAGA
+            action.confirm(lambda session: _execute_all(session, own.confirm))
+            action.cancel(lambda session: _execute_all(session, own.cancel))
+
+    async def work(self, transaction: Transaction) -> None:
+        await (self._action() if self._plan.mode.prepares else self._timeline.vote(self.name, self._action()))
+
+    async def execute(self, session: AsyncSession) -> str:
+        """Runs the statements in an XA branch, whose `before_commit` listeners run when it is prepared."""
+        await self._timeline.step(WORK, self.name, _execute_all(session, self._own.do))
+        event.listen(session.sync_session, "before_commit", lambda _: self._refuse_if_asked())
+        return ""
+
+    async def apply(self, session: AsyncSession) -> str:
+        """Runs the statements in a local transaction that commits at once."""
+        self._refuse_if_asked()
+        return await _execute_all(session, self._own.do)
+
+    async def _check(self, session: AsyncSession) -> bool:
+        await self._timeline.step(CHECK, self.name, self._can_commit(session))
+        return True
+
+    async def _can_commit(self, session: AsyncSession) -> str:
+        self._refuse_if_asked()
+        for query in self._own.check or ["SELECT 1"]:
+            if not (await _execute(session, query)).scalar():
+                raise Refused(f"`{' '.join(query.split())}` did not return true")
+        return f"{counted(len(self._own.check), 'condition')} met" if self._own.check else "the database responds"
+
+
+async def _execute_all(session: AsyncSession, statements: list[str]) -> str:
+    results = [await _execute(session, statement) for statement in statements]
+    return ", ".join(counted(max(0, each.rowcount), "row") for each in results if isinstance(each, CursorResult))
+
+
+async def _execute(session: AsyncSession, statement: str) -> Result[Any]:
+    try:
+        return await session.execute(text(statement.replace(":", r"\:")))  # An unescaped colon would begin a parameter.
+    except DBAPIError as error:
+        cause = error.orig or error
+        raise Refused(reason_of(cause.__cause__ or cause)) from error
