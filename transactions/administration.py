@@ -1,6 +1,6 @@
 """An administrative client for the coordinator. It lists unfinished transactions, retries branches and resolves heuristic outcomes."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import NamedTuple
 
 from quorate.errors import BadRequest, Refused
@@ -19,7 +19,7 @@ from quorate.transactions.encoding import Done, ResultTag
 from quorate.transactions.errors import DuplicateTransaction, Outcome
 from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, CoordinatorLog, check_same_service
 from quorate.transactions.owners import gid_suffix, plain_name, scoped_key
-from quorate.transactions.records import Branch, describe_row
+from quorate.transactions.records import Branch, TransactionRecord, describe_row
 from quorate.transactions.status_report import StatusReport
 from quorate.transactions.verdicts import wait_for_verdict
 
@@ -88,11 +88,20 @@ class Administration(CoordinatorLog):
             return plain_name(name) in (found := plain_name(branch.action), found.partition(".")[2])  # The database's name is optional.
 
         gids: list[str] = []
+        async for each in self.unfinished(timeout=timeout):
+            if len(gids) >= limit:
+                break
+            if any(is_call(branch) for branch in each.open_branches if branch.action):
+                gids.append(each.gid)
+        return {gid: await self.current_outcome(gid, timeout=timeout) for gid in gids}
+
+    async def unfinished(self, *, timeout: float = CALL_TIMEOUT_S) -> AsyncIterator[TransactionRecord]:
+        """Yields all unfinished transactions, ordered by gid."""
         after = ""
-        while len(gids) < limit and (page := (await self._ask(ListUnfinished(after, PAGE_COUNT), timeout)).transactions):
-            gids += [each.gid for each in page if any(is_call(branch) for branch in each.open_branches if branch.action)]
+        while page := (await self._ask(ListUnfinished(after, PAGE_COUNT), timeout)).transactions:
+            for each in page:
+                yield each
             after = page[-1].gid
-        return {gid: await self.current_outcome(gid, timeout=timeout) for gid in gids[:limit]}
 
     async def _labels(self, query: GetLabels | FindLabel, timeout: float) -> Mapping[str, str]:
         result = await self._ask(query, timeout)

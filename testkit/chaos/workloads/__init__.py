@@ -13,12 +13,31 @@ ETCD = "etcd"
 """The name of the workload that needs the `etcd` extra, and is therefore imported only when it is requested."""
 
 
+def available() -> dict[str, type]:
+    """Returns the workload classes by name, except that of `ETCD`."""
+    from quorate.cluster.node.services import installed_services
+    from quorate.testkit.chaos.workloads import load, primitives
+    from quorate.testkit.chaos.workloads.transactions import bank, lists, modes
+
+    found: dict[str, type] = {
+        KEYS: load.KeysWorkload,
+        "locks": primitives.LocksWorkload,
+        "semaphores": primitives.SemaphoresWorkload,
+        "queues": primitives.QueuesWorkload,
+        "transactions": bank.BankWorkload,
+        "transactions-3pc": modes.ThreePhaseWorkload,
+        "transactions-tcc": modes.TccWorkload,
+        "transactions-lists": lists.ListsWorkload,
+    }
+    for service in installed_services().values():
+        found |= service.workloads()
+    return found
+
+
 def named(name: str) -> "type[Workload]":
     """Returns the workload class with the given name. For an unknown name, raises BadRequest with a list of the available workloads."""
     from quorate.cluster.etcd.service import MISSING_EXTRA, has_extra
-    from quorate.cluster.node.services import installed_services
-    from quorate.testkit.chaos.workloads import load, primitives, workload
-    from quorate.testkit.chaos.workloads.transactions import bank, lists
+    from quorate.testkit.chaos.workloads import workload
 
     if name == ETCD:
         if not has_extra():
@@ -26,16 +45,7 @@ def named(name: str) -> "type[Workload]":
         from quorate.testkit.chaos.workloads.etcd import EtcdWorkload
 
         return EtcdWorkload
-    found: dict[str, type] = {
-        KEYS: load.KeysWorkload,
-        "locks": primitives.LocksWorkload,
-        "semaphores": primitives.SemaphoresWorkload,
-        "queues": primitives.QueuesWorkload,
-        "transactions": bank.BankWorkload,
-        "transactions-lists": lists.ListsWorkload,
-    }
-    for service in installed_services().values():
-        found |= service.workloads()
+    found = available()
     if name not in found:
         raise BadRequest(f"unknown workload {name!r}; the available workloads are {', '.join(sorted([*found, ETCD]))}")
     if not issubclass(found[name], workload.Workload):

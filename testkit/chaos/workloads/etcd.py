@@ -9,11 +9,11 @@
 """
 
 import asyncio
-import secrets
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import cycle
 from random import Random
 
 from quorate.cluster.etcd import status
@@ -25,7 +25,8 @@ from quorate.cluster.security.tls.credentials import Credentials, files_of
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import Unavailable
 from quorate.testkit.chaos.scenario import Load
-from quorate.testkit.chaos.workloads.load import CONNECT_S, COUNTER_SHARE, HOT, PREFIX, READ_S, round_at
+from quorate.testkit.chaos.workloads.leftovers import keep_trying, new_run_id, run_prefix
+from quorate.testkit.chaos.workloads.load import CONNECT_S, COUNTER_SHARE, HOT, READ_S, round_at
 from quorate.testkit.chaos.workloads.meter import OperationMeter
 from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock
 from quorate.testkit.checkers.histories.history import Outcome
@@ -44,6 +45,8 @@ PROGRESS_S = 0.25
 """The interval at which a watcher requests a progress notification."""
 SUBSCRIPTION_S = 1.0, 5.0
 """The range of the time after which a watcher moves to the next node even without a fault, so that every run resumes many watches."""
+DELETE_S = 5.0
+"""The timeout of one attempt to delete the run's keys. The next attempt goes to another node."""
 COMPACTION_S = 5.0
 COMPACTION_LAG_COUNT = 3
 """The number of compaction intervals for which a revision is kept. Watchers resume within that time, so few gaps are excused."""
@@ -62,7 +65,7 @@ class EtcdWorkload(ClientTasks):
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
-        self.prefix = f"{PREFIX}{secrets.token_hex(4)}/"
+        self.prefix = run_prefix(new_run_id())
         """The prefix of all keys in this run."""
         self._credentials = Credentials.from_environment()
         files = files_of(self._credentials)
@@ -131,9 +134,25 @@ class EtcdWorkload(ClientTasks):
         for client in self._clients:
             client.close()
 
+    async def clean_up(self) -> None:
+        start, end = commands.prefix(self.prefix.encode())
+        names = cycle(self._addresses)
+
+        async def delete() -> None:
+            client = self._client(next(names))
+            try:
+                await client.call("DeleteRange", pb.DeleteRangeRequest(key=start, range_end=end), timeout_s=DELETE_S)
+            except RpcError as error:
+                raise Unavailable(error.message) from None
+            finally:
+                client.close()
+
+        await keep_trying(f"the keys under {self.prefix}", delete)
+
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
         stopping = self._driver.stopping
-        yield self._compact(stopping)
+        if self.owns_cluster:
+            yield self._compact(stopping)
         yield from (watcher.work(stopping) for watchers in self._watchers.values() for watcher in watchers)
         yield from (worker.work(self.turns(worker.rng)) for worker in self._workers)
 

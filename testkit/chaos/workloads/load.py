@@ -6,13 +6,12 @@
   extra version.
 - Every value is unique, so the history shows which write each read observed.
 - The keys of each run have a unique prefix, so a run on a shared cluster never reads or overwrites the keys of other runs or users.
-- The store is compacted during the run (see `compaction`). Otherwise the nodes' memory would grow with the old revisions of these keys.
+- If the run started the cluster, it compacts the store (see `compaction`). On another cluster, that would destroy the user's history.
 - Every `ROUND_S` seconds, all clients switch to new keys, and the old keys are read again only at the end. The switch is needed because the
   checker's memory use grows with the square of the number of operations on one key.
 """
 
 import asyncio
-import secrets
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from random import Random
 
@@ -21,6 +20,7 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.checks.compaction import Compactor
 from quorate.testkit.chaos.scenario import Load
+from quorate.testkit.chaos.workloads.leftovers import delete_keys, new_run_id, remove, run_prefix
 from quorate.testkit.chaos.workloads.meter import OperationMeter
 from quorate.testkit.chaos.workloads.naive import NaiveClient
 from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock
@@ -30,8 +30,6 @@ from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Verdict
 
 HOT = "hot"
-PREFIX = "chaos/"
-"""The key prefix that all runs share."""
 ROUND_S = 20
 """The interval at which clients switch to new keys. During one interval, the hot key receives a few thousand operations."""
 COUNTER_SHARE = 0.25
@@ -54,8 +52,8 @@ class KeysWorkload(ClientTasks):
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
-        self.prefix = f"{PREFIX}{secrets.token_hex(4)}/"
-        """The prefix of all keys in this run. It is not derived from the seed, because a run may be repeated on the same cluster."""
+        self.prefix = run_prefix(new_run_id())
+        """The prefix of all keys in this run."""
         self._clients: list[Client] = []
         self._workers: list[_Worker] = []
         self.compactor: Compactor
@@ -85,8 +83,12 @@ class KeysWorkload(ClientTasks):
         for client in self._clients:
             await client.close()
 
+    async def clean_up(self) -> None:
+        await remove(f"the keys under {self.prefix}", self._addresses, lambda client: delete_keys(client, self.prefix))
+
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
-        yield self.compactor.work(self._driver.stopping)
+        if self.owns_cluster:
+            yield self.compactor.work(self._driver.stopping)
         count = len(self._addresses)
         for number in range(self._load.clients):
             if number == len(self._workers):

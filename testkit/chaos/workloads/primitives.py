@@ -14,14 +14,18 @@ from collections import Counter
 from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
 from random import Random
+from typing import ClassVar
 
 from quorate.cluster.client import Client
-from quorate.errors import QuorateError, Unavailable
-from quorate.primitives.backends.interface import Backend
+from quorate.cluster.client.lease import LeaseRequest
+from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MAX, CHOSEN_LEASE_ID_MIN
+from quorate.errors import LeaseNotFound, QuorateError, Unavailable
+from quorate.primitives.backends.interface import PREFIX, Backend
 from quorate.primitives.coordination.locks import Lock, Semaphore
 from quorate.primitives.coordination.queue import Queue
 from quorate.primitives.errors import Busy
 from quorate.testkit.chaos.scenario import Load
+from quorate.testkit.chaos.workloads.leftovers import delete_keys, new_run_id, remove, run_prefix
 from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
@@ -35,17 +39,32 @@ PUT_SHARE = 0.45
 """The fraction of queue requests that enqueue a job. Dequeues outnumber enqueues, so that a queue stays short and is sometimes empty."""
 
 
+class _LeaseTrackingClient(Client):
+    """A client that chooses the IDs of its leases and lists them, so that even a lease whose grant was not answered can be revoked."""
+
+    def __init__(self, endpoints: list[str], lease_ids: list[int]) -> None:
+        super().__init__(endpoints, only_given=True)
+        self._lease_ids = lease_ids
+
+    def lease(self, *, ttl: float, id: int = 0, timeout: float | None = None) -> LeaseRequest:
+        self._lease_ids.append(id or CHOSEN_LEASE_ID_MIN + secrets.randbelow(CHOSEN_LEASE_ID_MAX - CHOSEN_LEASE_ID_MIN))
+        return super().lease(ttl=ttl, id=self._lease_ids[-1], timeout=timeout)
+
+
 class PrimitivesWorkload(ClientTasks):
     """The base class of the workloads that exercise locks, semaphores or queues. `load.keys` is the number of distinct primitives that the
     clients use.
     """
 
+    kind: ClassVar[str]
+    """The kind of primitive, as it appears in the primitive's keys."""
     stop_grace_s = 4.0  # A client that waits for a lock whose holder is partitioned must wait for the lock's TTL.
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
-        # The prefix is not derived from the seed, because a run may be repeated on the same cluster.
-        self._prefix = f"chaos/{secrets.token_hex(4)}/"
+        self._prefix = run_prefix(new_run_id())
+        self._lease_ids: list[int] = []
+        """The IDs of the leases that were requested from a cluster that the run did not start."""
         self._entered = AsyncExitStack()
         self._backends: dict[str, Client | Backend] = {}
         """One backend per node, keyed by node name. Each backend tries its own node first."""
@@ -53,7 +72,8 @@ class PrimitivesWorkload(ClientTasks):
         self._rngs = [Random(f"{seed}/client {number}") for number in range(load.clients)]
 
     def _connect(self, address: str) -> AbstractAsyncContextManager[Client | Backend]:
-        return Client([address, *self._addresses.values()], only_given=True)
+        endpoints = [address, *self._addresses.values()]
+        return Client(endpoints, only_given=True) if self.owns_cluster else _LeaseTrackingClient(endpoints, self._lease_ids)
 
     async def __aenter__(self) -> "PrimitivesWorkload":
         async with AsyncExitStack() as entered:
@@ -67,6 +87,18 @@ class PrimitivesWorkload(ClientTasks):
             await self.stop()
         finally:
             await self._entered.aclose()
+
+    async def clean_up(self) -> None:
+        prefix = f"{PREFIX}{self.kind}/{self._prefix}"
+
+        async def removal(client: Client) -> None:
+            await delete_keys(client, prefix)
+            while self._lease_ids:  # A closing client leaves the leases of its earlier connections to expire.
+                with suppress(LeaseNotFound):
+                    await client.revoke_lease(self._lease_ids[-1])
+                self._lease_ids.pop()
+
+        await remove(f"the keys under {prefix} and their leases", self._addresses, removal)
 
     @abstractmethod
     async def _use(self, on: Client | Backend, number: int, process: RecordedProcess, timeout_s: float) -> None:
@@ -99,6 +131,7 @@ class LocksWorkload(PrimitivesWorkload):
     """A workload in which clients acquire a lock, hold it briefly, and record the fencing token that they received."""
 
     models = ("lock",)
+    kind = "lock"
 
     @classmethod
     def facts(cls) -> Mapping[str, object]:
@@ -121,6 +154,7 @@ class SemaphoresWorkload(PrimitivesWorkload):
     """A workload in which clients acquire one of a semaphore's `PERMITS` permits and release it shortly afterwards."""
 
     models = ("semaphore",)
+    kind = "semaphore"
 
     @classmethod
     def facts(cls) -> Mapping[str, object]:
@@ -153,6 +187,7 @@ class QueuesWorkload(PrimitivesWorkload):
     """
 
     models = ("queue",)
+    kind = "queue"
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)

@@ -1,17 +1,21 @@
-"""A bank application that claims to commit its prepared branches but never does. FAULT selects what it does instead."""
+"""A bank application without one of the safeguards of its commit protocol. FAULT selects the defect."""
 
 import os
 from collections.abc import Mapping
 
 import uvloop
 
+from quorate.errors import Unavailable
 from quorate.testkit.chaos.workloads.transactions.application import Application, main
 from quorate.transactions.api.declared_database import Database
-from quorate.transactions.resources import BranchId, BranchResult
+from quorate.transactions.resources import BranchId, BranchResult, Operation
+from quorate.transactions.sql import database as sql
 from quorate.transactions.sql.database import SqlDatabase
 
 
 class FaultyDatabase(SqlDatabase):
+    """Claims to commit its prepared branches but never does."""
+
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         if not commit:
             return await super().finish(branch, commit=False, details=details)
@@ -24,12 +28,26 @@ class FaultyDatabase(SqlDatabase):
         return {}
 
 
+def faulty_admit(insert, written_by, branch: BranchId, operation: Operation, admit=sql.admit) -> bool:
+    """Replaces the barrier that decides whether a phase of TCC runs."""
+    match os.environ["FAULT"], operation:
+        case "cancels without a try", Operation.CANCEL:
+            return True
+        case ("skips cancel", Operation.CANCEL) | ("skips confirm", Operation.CONFIRM):
+            return False
+        case "cannot confirm", Operation.CONFIRM:
+            raise Unavailable("the confirm phase is broken")
+    return admit(insert, written_by, branch, operation)
+
+
 class FaultyApplication(Application):
     def database(self, name: str, url: str) -> Database:
         database = super().database(name, url)
-        database._resource = self.tx._participants.resources[name] = FaultyDatabase(name, url)
+        if database.mode == "xa":
+            database._resource = self.tx._participants.resources[name] = FaultyDatabase(name, url)
         return database
 
 
 if __name__ == "__main__":
+    sql.admit = faulty_admit
     uvloop.run(main(FaultyApplication))

@@ -8,27 +8,36 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from quorate import connect
 from quorate.clock import BootClock
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.process import node_command
+from quorate.errors import BadRequest
 from quorate.inputs.values import merged
 from quorate.testkit.chaos import scenario_files
 from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
 from quorate.testkit.chaos.run import ChaosRun, RunOptions
 from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads import named
-from quorate.testkit.chaos.workloads.transactions.bank import ADDRESSES, BankWorkload
+from quorate.testkit.chaos.workloads.transactions.bank import ADDRESSES, SQLITE, BankWorkload
 from quorate.testkit.chaos.workloads.transactions.lists import ListsWorkload
+from quorate.testkit.chaos.workloads.transactions.modes import TccWorkload, ThreePhaseWorkload
 from quorate.testkit.chaos.workloads.transactions.workload import TransactionsWorkload
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
+from quorate.transactions.administration import Administration
+from quorate.transactions.owners import handlers_of
+from quorate.transactions.records import Mode
 from tests.support.cluster.processes import running_cluster
 from tests.support.databases import PostgreSQL, Server, running
 from tests.support.runs import require_passed, until_acknowledged
 from tests.support.waiting import PATIENCE_S, until
 
 LOAD = Load(clients=6, rate=200, timeout_s=3.0)
+needs_postgresql = pytest.mark.skipif(
+    PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql"
+)
 
 
 @pytest.fixture
@@ -89,19 +98,90 @@ class FaultyBank(BankWorkload):
         return {"postgresql": ""}
 
 
-@pytest.mark.skipif(PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql")
+class FaultyThreePhase(FaultyBank, ThreePhaseWorkload):
+    pass
+
+
+@needs_postgresql
+@pytest.mark.parametrize("kind", [FaultyBank, FaultyThreePhase])
 @pytest.mark.parametrize(
     ("fault", "found"),
     [("forgets", "prepared in postgresql"), ("rolls back", " but not in postgresql")],
 )
 async def test_a_participant_that_disobeys_the_decision_is_detected(
-    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, fault: str, found: str
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, kind: type[BankWorkload], fault: str, found: str
 ) -> None:
     monkeypatch.setenv("FAULT", fault)
-    audit, _ = await business(FaultyBank, cluster, transactions=10)
+    audit, _ = await business(kind, cluster, transactions=10)
 
     assert Validity.INVALID is audit.answer
     assert found in audit.reason
+
+
+class FaultyTcc(TccWorkload):
+    program = FaultyBank.program
+
+    @classmethod
+    def databases(cls) -> dict[str, str]:
+        return dict.fromkeys(SQLITE, "")
+
+
+@pytest.mark.parametrize(
+    ("fault", "found"),
+    [
+        ("cancels without a try", "the total balance is"),
+        ("skips cancel", "has a reservation of"),
+        ("skips confirm", "was acknowledged but did not take effect"),
+    ],
+)
+async def test_a_defect_in_the_phases_of_tcc_is_detected(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, fault: str, found: str
+) -> None:
+    monkeypatch.setenv("FAULT", fault)
+    monkeypatch.setattr("quorate.testkit.chaos.workloads.transactions.bank.OVERDRAFT_SHARE", 0.5)
+    audit, history = await business(FaultyTcc, cluster, transactions=20)
+
+    assert Validity.INVALID is audit.answer
+    assert any(found in finding.message for finding in audit.findings), audit
+    assert fault == "skips cancel" or Validity.INVALID is history.answer  # A credit that stays reserved is in no balance.
+
+
+@needs_postgresql
+@pytest.mark.parametrize(
+    ("name", "branch", "refusal"),
+    [
+        ("transactions", (2, Mode.XA), "Overdrawn"),
+        ("transactions-3pc", (3, Mode.XA), "has_funds returned false"),
+        ("transactions-tcc", (2, Mode.ACTION, "confirm", "cancel"), "Overdrawn"),
+    ],
+)
+async def test_each_bank_uses_the_protocol_of_its_name(
+    cluster: LocalCluster, tmp_path: Path, name: str, branch: tuple[object, ...], refusal: str
+) -> None:
+    """The coordinator's log shows the phases and the kind of the branches, and the history shows which step refuses an overdraft."""
+    clock, seen, path = BootClock(), [], tmp_path / "history.jsonl"
+    addresses = {node: cluster.client_address(node) for node in cluster.names}
+    with Recorder(path, now_ns=clock.now_ns) as recorder:
+        async with connect(cluster.endpoints) as client, named(name)(LOAD, addresses, recorder, clock, 5) as workload:
+
+            async def has_evidence() -> bool:
+                async for transaction in Administration(client).unfinished():
+                    seen.extend((transaction.phases, each.mode, *handlers_of(each.action)) for each in transaction.branches)
+                return len(seen) >= 100 and refusal in path.read_text()
+
+            workload.start()
+            await until(has_evidence, f"branches in the log, and {refusal!r} in the history")
+
+    assert {branch} == set(seen)
+
+
+async def test_without_a_database_server_tcc_uses_sqlite_and_3pc_is_refused(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(BankWorkload, "databases", dict)
+    audit, history = await business(TccWorkload, cluster, transactions=50, disturbed_s=6)
+
+    assert (Validity.VALID, Validity.VALID, "sqlite1, sqlite2") == (audit.answer, history.answer, audit.facts["places"]), audit
+    with pytest.raises(BadRequest, match="needs PostgreSQL or MariaDB"):
+        await business(ThreePhaseWorkload, cluster, transactions=1)
 
 
 class GivenDatabase(BankWorkload):

@@ -61,7 +61,7 @@ class Bank:
         """The transaction ID of the transfer."""
         self.tx = Coordinator(client)
         self._accounts = [self._open(each) for each in books]
-        self._audit = Audit(client, books, {name: cluster.client_address(name) for name in cluster.names})
+        self._audit = Audit(client, books)
 
     def _open(self, books: DatabaseLedger) -> DatabaseAccounts:
         database = self.tx.database(books.name, books.url, mode="xa")

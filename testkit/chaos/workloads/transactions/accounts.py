@@ -7,13 +7,16 @@ receipts to determine where a transfer took effect.
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Collection
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from quorate.errors import Refused
+from quorate.transactions.resources import BranchId
 
 ACCOUNT_COUNT = 8
 """The number of accounts per participant. With this many accounts, some transfers conflict, but most do not."""
 OPENING_BALANCE = 1_000
+
+CommitMode = Literal["2pc", "3pc", "tcc"]
 
 
 class Overdrawn(Refused):
@@ -26,9 +29,10 @@ class BankConfig(NamedTuple):
     endpoints: list[str]
     databases: dict[str, str]
     """The database URLs by name. They contain passwords, so they are never passed on a command line."""
-    groups: list[str]
-    prefix: str
-    """The prefix of all keys."""
+    groups: dict[str, str]
+    """The replication group that stores each participant that consists of keys, by the participant's name."""
+    run_id: str
+    mode: CommitMode
 
     def to_json(self) -> str:
         return json.dumps(self._asdict())
@@ -74,12 +78,12 @@ class Ledger(ABC):
     async def forget(self, receipts: Collection[int]) -> None: ...
 
     @abstractmethod
-    async def prepared(self, coordinator: str) -> list[str]:
+    async def prepared(self, coordinator: str) -> list[BranchId]:
         """Returns the prepared branches that are waiting for a decision from the given coordinator."""
 
     @abstractmethod
     async def locked(self) -> str:
-        """Returns a description of a lock that blocks writes to an account, or an empty string if no account is locked.
+        """Returns a description of a lock or a reservation on an account, or an empty string if no account is locked.
 
         Raises QuorateError if the participant does not respond.
         """

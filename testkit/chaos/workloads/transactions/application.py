@@ -12,6 +12,7 @@ import json
 import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -20,7 +21,8 @@ import uvloop
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, QuorateError
 from quorate.testkit.chaos.workloads.transactions.accounts import Accounts, BankConfig
-from quorate.testkit.chaos.workloads.transactions.groups import GroupAccounts, GroupLists
+from quorate.testkit.chaos.workloads.transactions.groups import GroupAccounts, GroupLists, place_prefix
+from quorate.testkit.chaos.workloads.transactions.ownership import declared_name, marked_id
 from quorate.transactions.api.coordinator_client import Coordinator
 
 if TYPE_CHECKING:
@@ -36,22 +38,23 @@ class Application:
 
     def __init__(self, bank: BankConfig) -> None:
         self._client = Client(bank.endpoints, only_given=True)
-        self.tx = Coordinator(self._client)
+        self._mode = bank.mode
+        self.tx = Coordinator(self._client, service=f"chaos-{bank.run_id}", make_id=partial(marked_id, bank.run_id))
         self._participants: dict[str, Accounts] = {}
         for name, url in bank.databases.items():
             from quorate.testkit.chaos.workloads.transactions.databases import (
                 DatabaseAccounts,  # SQLAlchemy need not be installed if there is no database.
             )
 
-            self._participants[name] = DatabaseAccounts(self.database(name, url))
+            self._participants[name] = DatabaseAccounts(self.database(declared_name(bank.run_id, name), url))
         self._lists: dict[str, GroupLists] = {}
-        for group in bank.groups:
-            keys = self.tx.keys(group)
-            self._participants[group] = GroupAccounts(keys, bank.prefix)
-            self._lists[group] = GroupLists(keys, bank.prefix)
+        keys = {group: self.tx.keys(group) for group in dict.fromkeys(bank.groups.values())}
+        for place, group in bank.groups.items():
+            self._participants[place] = GroupAccounts(keys[group], place_prefix(bank.run_id, place))
+            self._lists[place] = GroupLists(keys[group], place_prefix(bank.run_id, place))
 
     def database(self, name: str, url: str) -> "Database":
-        return self.tx.database(name, url, mode="xa")
+        return self.tx.database(name, url, mode="local" if self._mode == "tcc" else "xa")
 
     async def run(self, requests: asyncio.StreamReader) -> None:
         async with AsyncExitStack() as running:
@@ -74,7 +77,7 @@ class Application:
                     await asyncio.sleep(RETRY_DELAY_S)
 
     async def _handle(self, id: int, function: str, arguments: Sequence[Any], timeout: float) -> None:
-        transaction = self.tx.begin(timeout=timeout)
+        transaction = self.tx.begin(timeout=timeout, phases=3 if self._mode == "3pc" else 2)
         result: object = None
         try:
             async with transaction:

@@ -1,30 +1,28 @@
 """Checks the invariants that hold at quiescence: every transaction has finished at every participant, and money is conserved.
 
-The audit never relies on the coordinator alone. The receipts in the databases and groups show where a transfer took effect.
+The audit never relies on the coordinator alone. The receipts in the databases and groups show where a transfer took effect. The
+transactions of other applications are ignored.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from msgpack import packb, unpackb
-
 from quorate.cluster.client import Client
+from quorate.cluster.client.replicas import check_replicas
 from quorate.errors import QuorateError, Unavailable
-from quorate.testkit.chaos.observe import NodeConnection
 from quorate.testkit.chaos.workloads.transactions.accounts import ACCOUNT_COUNT, OPENING_BALANCE, Ledger
+from quorate.testkit.chaos.workloads.transactions.ownership import belongs_to, unfinished_of
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess
 from quorate.transactions.administration import Administration
-from quorate.transactions.commands import Query
-from quorate.transactions.records import GROUP
 
 POLL_S = 0.2
 SHOWN_MAX = 5
 """The maximum number of unfinished transactions that an audit message lists."""
-DIGEST_ATTEMPTS = 50
-DIGEST_MS_MAX = 10_000
+COMPARISON_ATTEMPTS = 20
+"""How often the replicas of a group are compared before the audit gives up on a node that does not take part."""
 
 
 @dataclass(slots=True)
@@ -68,12 +66,12 @@ class Transfer:
 class Audit:
     """Audits all participants that hold accounts."""
 
-    def __init__(self, client: Client, ledgers: Sequence[Ledger], addresses: Mapping[str, str]) -> None:
-        """Creates an audit. `addresses` maps each node name to its client address."""
+    def __init__(self, client: Client, ledgers: Sequence[Ledger], run_id: str = "") -> None:
+        """Creates an audit of one run's transactions, or of all transactions if `run_id` is empty."""
         self._client = client
         self._log = Administration(client)
         self._ledgers = ledgers
-        self._addresses = addresses
+        self._run_id = run_id
 
     async def unfinished(self, within_s: float) -> str:
         """Waits until every transaction has ended and no branch is prepared.
@@ -97,13 +95,12 @@ class Audit:
     async def _left(self) -> str:
         if not self._log.id:
             await self._log.open()
-        answer = unpackb(await self._client.group(GROUP).query(packb((Query.LIST, "", SHOWN_MAX)), timeout=5))
-        if answer[1]:
-            survey = await self._log.status(limit=SHOWN_MAX)
-            described = [f"{each.transaction.gid} waits for {each.waits_for} ({each.reason})" for each in survey.shown]
-            return f"{survey.total} transactions: {'; '.join(described)}"
+        if own := await unfinished_of(self._run_id, self._log):
+            shown = [each for transaction in own[:SHOWN_MAX] for each in (await self._log.status(gid=transaction.gid, limit=1)).shown]
+            described = [f"{each.transaction.gid} waits for {each.waits_for} ({each.reason})" for each in shown]
+            return f"{len(own)} transactions: {'; '.join(described)}"
         for ledger in self._ledgers:
-            if branches := await ledger.prepared(self._log.id):
+            if branches := [each for each in await ledger.prepared(self._log.id) if belongs_to(self._run_id, each.gid)]:
                 return (
                     f"{len(branches)} branches are prepared in {ledger.name}, but the coordinator has no open transactions: {branches[0]}"
                 )
@@ -138,21 +135,15 @@ class Audit:
         """Returns a description of each replication group whose state differs between nodes. Raises Unavailable if the states cannot be
         compared.
         """
-        connections = {name: NodeConnection(address) for name, address in self._addresses.items()}
-        try:
-            return [problem for group in groups if (problem := await _difference(group, connections))]
-        finally:
-            for connection in connections.values():
-                connection.close()
+        return [problem for group in groups if (problem := await self._difference(group))]
 
-
-async def _difference(group: str, connections: Mapping[str, NodeConnection]) -> str:
-    for _ in range(DIGEST_ATTEMPTS):
-        described = await asyncio.gather(*(each.ask("digest", group, within_ms=DIGEST_MS_MAX) for each in connections.values()))
-        found = {name: each for name, each in zip(connections, described) if isinstance(each, dict)}
-        if len({each["index"] for each in found.values()}) == 1:
-            digests = {name: str(each["digest"])[:12] for name, each in found.items()}
-            differ = len(set(digests.values())) > 1
-            return f"the nodes have different states for group {group} at the same index: {digests}" if differ else ""
-        await asyncio.sleep(POLL_S)
-    raise Unavailable(f"cannot compare the nodes' states in group {group}, because the nodes never reached the same log index")
+    async def _difference(self, group: str) -> str:
+        # The leader compares the replicas at one log index, which works even while other applications are writing.
+        for _ in range(COMPARISON_ATTEMPTS):
+            report = await check_replicas(self._client, group)
+            if report.result == "equal":
+                return ""
+            if report.result == "diverged":
+                return f"the nodes have different states for group {group} at index {report.index}: {report.detail}"
+            await asyncio.sleep(POLL_S)
+        raise Unavailable(f"cannot compare the nodes' states in group {group}: {report.detail}")

@@ -12,14 +12,15 @@ from contextlib import AsyncExitStack
 from importlib.util import find_spec
 from itertools import count
 from random import Random
+from tempfile import TemporaryDirectory
+from typing import ClassVar
 
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.scenario import Load
-from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, BankConfig, account_names
+from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, account_names
 from quorate.testkit.chaos.workloads.transactions.audit import Transfer
-from quorate.testkit.chaos.workloads.transactions.groups import GroupLedger
 from quorate.testkit.chaos.workloads.transactions.processes import ApplicationProcess
-from quorate.testkit.chaos.workloads.transactions.workload import GROUPS, TransactionsWorkload
+from quorate.testkit.chaos.workloads.transactions.workload import TransactionsWorkload
 from quorate.testkit.chaos.workloads.workload import Clock
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
@@ -27,9 +28,11 @@ from quorate.testkit.checkers.verdict import Verdict
 
 ADDRESSES = {"postgresql": "QUORATE_CHAOS_POSTGRESQL", "mariadb": "QUORATE_CHAOS_MARIADB"}
 """The environment variables that can hold the URL of a database on a server that is already running."""
-READ_SHARE = 0.04
-"""The fraction of requests that read, and therefore lock, the balances of all accounts."""
+SQLITE = ("sqlite1", "sqlite2")
+"""The names of the databases that are temporary SQLite files."""
 AMOUNT_MAX = 50
+OVERDRAFT_SHARE, OVERDRAFT_AMOUNT = 0.05, 1_000_000
+"""The fraction of transfers that no account can afford, and their amount. They make a participant vote no even without a fault."""
 ROUND_S = 12.0
 """The interval between audits during the fault phase. The load pauses for each audit."""
 QUIESCENCE_TIMEOUT_S = 20.0
@@ -54,6 +57,8 @@ class BankWorkload(TransactionsWorkload):
     """Transfers money between accounts in different participants, and audits the accounts at quiescent points."""
 
     models = ("bank",)
+    read_share: ClassVar[float] = 0.04
+    """The fraction of requests that read, and therefore lock, the balances of all accounts."""
 
     @classmethod
     def databases(cls) -> dict[str, str]:
@@ -61,7 +66,7 @@ class BankWorkload(TransactionsWorkload):
 
     @classmethod
     def facts(cls) -> Mapping[str, object]:
-        places = [*cls.databases(), *GROUPS]
+        places = [*cls.databases(), *cls.groups]
         return {"initial": tuple((account, OPENING_BALANCE) for place in places for account in account_names(place))}
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
@@ -71,13 +76,13 @@ class BankWorkload(TransactionsWorkload):
         self._numbers = count(1)
         self._audits = {"passed": 0, "not reached": 0}
 
-    async def _open(self, running: AsyncExitStack) -> BankConfig:
-        bank = BankConfig(list(self._addresses.values()), await self._open_databases(running), GROUPS, self._prefix)
-        self._ledgers += [GroupLedger(group, self._client, self._prefix) for group in GROUPS]
+    async def _open(self, running: AsyncExitStack) -> Mapping[str, str]:
+        urls = await self._open_databases(running)
+        await super()._open(running)
         for ledger in self._ledgers:
             running.push_async_callback(ledger.close)
             await ledger.open()
-        return bank
+        return urls
 
     async def _open_databases(self, running: AsyncExitStack) -> dict[str, str]:
         """Starts the database servers if needed, and returns the URL of a dedicated database on each server."""
@@ -86,7 +91,10 @@ class BankWorkload(TransactionsWorkload):
             from quorate.testkit.chaos.workloads.transactions.databases import DatabaseLedger
             from quorate.testkit.databases import servers
 
-            if not address:
+            is_given = bool(address)
+            if name in SQLITE:
+                address = f"sqlite+aiosqlite:///{running.enter_context(TemporaryDirectory(prefix='quorate-chaos-'))}/{name}.db"
+            elif not is_given:
                 server = servers.KINDS[name]
                 context = servers.running(server)
                 started = await asyncio.to_thread(context.__enter__)
@@ -94,20 +102,21 @@ class BankWorkload(TransactionsWorkload):
                 self._servers[name] = started
                 address = started.url("", started.drivers[0])
             ledger = DatabaseLedger(name, address)
-            if name not in self._servers:
+            if is_given:
                 running.push_async_callback(ledger.drop)
             self._ledgers.append(ledger)
             found[name] = ledger.url
         return found
 
     async def _request(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
-        return await (self._read(application, process) if rng.random() < READ_SHARE else self._move(application, process, rng))
+        return await (self._read(application, process) if rng.random() < self.read_share else self._move(application, process, rng))
 
     async def _move(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
         """Requests a transfer. Returns False if its outcome is not known yet."""
         places = rng.sample([ledger.name for ledger in self._ledgers], 2)
         source, target = (rng.choice(account_names(place)) for place in places)
-        transfer = Transfer(next(self._numbers), source, target, rng.randint(1, AMOUNT_MAX))
+        amount = OVERDRAFT_AMOUNT if rng.random() < OVERDRAFT_SHARE else rng.randint(1, AMOUNT_MAX)
+        transfer = Transfer(next(self._numbers), source, target, amount)
         self._transfers.append(transfer)
         process.invoke("transfer", None, (source, target, transfer.amount))
         transfer.outcome, reason = await self._ask(
@@ -154,6 +163,7 @@ class BankWorkload(TransactionsWorkload):
             self._audits["not reached"] += 1
             return f"quiescence was not reached within {within_s:g} s: {left}"
         try:
+            await self._record_balances()
             problems = await self._audit.check(self._transfers)
         except QuorateError as error:
             self._audits["not reached"] += 1
@@ -163,7 +173,24 @@ class BankWorkload(TransactionsWorkload):
         self._problems += problems
         return "; ".join(problems[:3])
 
+    async def _record_balances(self) -> None:
+        """Records a read at quiescence, from which the `bank` check verifies every balance even if the clients never read."""
+        process = self._recorder.client()
+        process.invoke("read")
+        try:
+            balances = [await ledger.balances() for ledger in self._ledgers]
+        except BaseException as error:
+            process.fail(str(error))
+            raise
+        process.ok(tuple(pair for each in balances for pair in each.items()))
+
     def verdicts(self) -> Sequence[Verdict]:
-        places = ", ".join(ledger.name for ledger in self._ledgers)
-        facts: dict[str, int | float | str] = {"places": places, **{f"quiet moments {how}": count for how, count in self._audits.items()}}
-        return self._verdicts(f"every transfer between {places} was atomic, and nothing is left prepared or locked.", facts)
+        places = self._places
+        facts: dict[str, int | float | str] = {
+            "mode": self.mode,
+            "places": places,
+            **{f"quiet moments {how}": count for how, count in self._audits.items()},
+        }
+        return self._verdicts(
+            f"every {self.mode.upper()} transfer between {places} was atomic, and nothing is left prepared or locked.", facts
+        )

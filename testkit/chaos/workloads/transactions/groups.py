@@ -6,8 +6,10 @@ from collections.abc import Collection
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.results import KeyLocked
+from quorate.testkit.chaos.workloads.leftovers import run_prefix
 from quorate.testkit.chaos.workloads.transactions.accounts import OPENING_BALANCE, Accounts, Ledger, Overdrawn, account_names
 from quorate.transactions.client.keys import GroupKeys, Keys
+from quorate.transactions.resources import BranchId
 
 WRITE_S = 2.0
 """The timeout of a non-transactional write to an account."""
@@ -15,6 +17,11 @@ LOCK_PROBE_ATTEMPTS, LOCK_PROBE_INTERVAL_S = 10, 0.2
 """How often and at what interval a write is attempted to find out whether an account is locked. The account counts as locked if a lock
 causes every attempt to be rejected.
 """
+
+
+def place_prefix(run_id: str, place: str) -> str:
+    """Returns the prefix of one participant's keys. Several participants can share a group."""
+    return f"{run_prefix(run_id)}{place}/"
 
 
 def account_key(prefix: str, account: str) -> str:
@@ -64,9 +71,10 @@ class GroupLists:
 
 
 class GroupLedger(Ledger):
-    def __init__(self, group: str, client: Client, prefix: str) -> None:
-        self.name = group
-        self._client = client.group(group)
+    def __init__(self, name: str, client: Client, prefix: str) -> None:
+        """Creates a ledger in the replication group that `client` addresses."""
+        self.name = name
+        self._client = client
         self._prefix = prefix
 
     async def open(self) -> None:
@@ -86,9 +94,9 @@ class GroupLedger(Ledger):
         if receipts:
             await self._client.delete_range(receipt_key(self._prefix, min(receipts)), receipt_key(self._prefix, max(receipts) + 1))
 
-    async def prepared(self, coordinator: str) -> list[str]:
-        branches = await GroupKeys(self.name, lambda: self._client).prepared()
-        return [str(branch) for branch in branches if branch.coordinator == coordinator]
+    async def prepared(self, coordinator: str) -> list[BranchId]:
+        branches = await GroupKeys(self._client.group_name, lambda: self._client).prepared()
+        return [branch for branch in branches if branch.coordinator == coordinator]
 
     async def locked(self) -> str:
         for account, balance in (await self.balances()).items():

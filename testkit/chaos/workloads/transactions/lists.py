@@ -4,12 +4,9 @@ Each list reveals the order of its appends. From the reads, `quorate verify` det
 """
 
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
 from random import Random
 
 from quorate.testkit.chaos.scenario import Load
-from quorate.testkit.chaos.workloads.transactions.accounts import BankConfig
-from quorate.testkit.chaos.workloads.transactions.groups import GroupLedger
 from quorate.testkit.chaos.workloads.transactions.processes import ApplicationProcess
 from quorate.testkit.chaos.workloads.transactions.workload import GROUPS, TransactionsWorkload
 from quorate.testkit.chaos.workloads.workload import Clock
@@ -38,10 +35,6 @@ class ListsWorkload(TransactionsWorkload):
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
         self._step_count = 0
-
-    async def _open(self, running: AsyncExitStack) -> BankConfig:
-        self._ledgers += [GroupLedger(group, self._client, self._prefix) for group in GROUPS]
-        return BankConfig(list(self._addresses.values()), {}, GROUPS, self._prefix)
 
     async def _request(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
         steps: list[Step] = []
@@ -80,7 +73,7 @@ class ListsWorkload(TransactionsWorkload):
         return ""
 
     def verdicts(self) -> Sequence[Verdict]:
-        return self._verdicts("every transaction has ended, and nothing is left prepared.", {"places": ", ".join(GROUPS)})
+        return self._verdicts("every transaction has ended, and nothing is left prepared.", {"places": self._places})
 
 
 def _list(age: int, number: int) -> str:

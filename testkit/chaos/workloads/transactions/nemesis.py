@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import TYPE_CHECKING
 
+from quorate.tasks import run_to_completion
 from quorate.testkit.chaos.record import FaultBand
 from quorate.testkit.chaos.workloads.transactions.processes import ApplicationProcess
 
@@ -56,13 +57,13 @@ class Nemesis:
         start_ms = self._begin(what := f"application {application.name}", for_s, is_kill=is_kill)
         try:
             if is_kill:
-                await application.kill()
+                await run_to_completion(application.kill())
             else:
                 application.pause()
             await asyncio.sleep(for_s)
         finally:
             if is_kill:
-                await asyncio.shield(application.start())
+                await run_to_completion(application.start())
             else:
                 application.resume()
             self._end(what, start_ms, is_kill=is_kill)
@@ -70,10 +71,10 @@ class Nemesis:
     async def _fault_server(self, name: str, server: "Server", for_s: float, *, is_kill: bool) -> None:
         start_ms = self._begin(what := f"database {name}", for_s, is_kill=is_kill)
         try:
-            await asyncio.to_thread(server.kill if is_kill else server.pause)
+            await run_to_completion(asyncio.to_thread(server.kill if is_kill else server.pause))
             await asyncio.sleep(for_s)
         finally:
-            await asyncio.shield(asyncio.to_thread(server.start if is_kill else server.resume))
+            await run_to_completion(asyncio.to_thread(server.start if is_kill else server.resume))
             self._end(what, start_ms, is_kill=is_kill)
 
     def _begin(self, what: str, for_s: float, *, is_kill: bool) -> float:

@@ -3,10 +3,10 @@
 - Application processes are killed, but the clients that record the history are not. A client records each transaction before the
   transaction begins, so none is missing from the history.
 - At the end, every transaction must have finished at every participant, and all nodes must have the same state.
+- On a cluster without the second group, the default group stores the keys of both participants.
 """
 
 import asyncio
-import secrets
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -18,17 +18,22 @@ from quorate.cluster.client import Client
 from quorate.cluster.local.directory import Settings
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import Unavailable
+from quorate.tasks import run_to_completion
 from quorate.testkit.chaos.record import FaultBand
 from quorate.testkit.chaos.scenario import Load
-from quorate.testkit.chaos.workloads.transactions.accounts import BankConfig, Ledger
+from quorate.testkit.chaos.workloads.leftovers import delete_keys, new_run_id, remove, run_prefix
+from quorate.testkit.chaos.workloads.transactions.accounts import BankConfig, CommitMode, Ledger
 from quorate.testkit.chaos.workloads.transactions.audit import Audit
+from quorate.testkit.chaos.workloads.transactions.groups import GroupLedger, place_prefix
 from quorate.testkit.chaos.workloads.transactions.nemesis import Nemesis
+from quorate.testkit.chaos.workloads.transactions.ownership import belongs_to, end_transactions
 from quorate.testkit.chaos.workloads.transactions.processes import ApplicationProcess
 from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorder
 from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
 from quorate.transactions import errors
+from quorate.transactions.administration import Administration
 from quorate.transactions.records import GROUP
 
 if TYPE_CHECKING:
@@ -44,7 +49,8 @@ commit decision.
 """
 IDLE_S = 0.05
 """How long a client sleeps when no application is ready."""
-PREFIX = "chaos/"
+DRAIN_S_MAX = 40.0
+"""How long the applications may take to finish their transactions before they are stopped. It exceeds the coordinator's longest backoff."""
 MODEL = "transactions"
 
 
@@ -57,7 +63,9 @@ class TransactionsWorkload(ClientTasks):
     scenario = str(Path(__file__).with_name("transactions.yaml"))
     program: ClassVar[str] = "quorate.testkit.chaos.workloads.transactions.application"
     """The module that application processes run."""
-
+    mode: ClassVar[CommitMode] = "2pc"
+    groups: ClassVar[Sequence[str]] = GROUPS
+    """The participants that consist of keys. Each is named after the replication group that stores it if the cluster has that group."""
     finished_within_s: ClassVar[float] = 90.0
     """The time allowed at the end of the run for all transaction branches to finish. It must cover the interval between attempts to reach
     an unavailable database, which can be up to 30 seconds.
@@ -66,7 +74,9 @@ class TransactionsWorkload(ClientTasks):
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
         self._client = Client(list(addresses.values()), only_given=True)
-        self._prefix = f"{PREFIX}{secrets.token_hex(4)}/"
+        self._run_id = new_run_id()
+        self._stored_in: dict[str, str] = {}
+        """The replication group that stores each of `groups` in this cluster."""
         self._running = AsyncExitStack()
         self._servers: dict[str, Server] = {}
         """The database servers that the run started, keyed by database name."""
@@ -81,9 +91,19 @@ class TransactionsWorkload(ClientTasks):
         self._is_complete = False
         """True once the final audit has produced a result."""
 
-    @abstractmethod
-    async def _open(self, running: AsyncExitStack) -> BankConfig:
-        """Creates the resources that the applications use, and fills `_ledgers`."""
+    async def _open(self, running: AsyncExitStack) -> Mapping[str, str]:
+        """Creates the resources that the applications use, and fills `_ledgers`. Returns the URLs of the databases by name."""
+        self._ledgers += self._group_ledgers(self._client)
+        return {}
+
+    def _group_ledgers(self, client: Client) -> list[GroupLedger]:
+        return [GroupLedger(place, client.group(group), place_prefix(self._run_id, place)) for place, group in self._stored_in.items()]
+
+    @property
+    def _places(self) -> str:
+        """The names of the participants, for the verdict."""
+        moved = {place: f"{place} (in the {group} group)" for place, group in self._stored_in.items() if place != group}
+        return ", ".join(moved.get(ledger.name, ledger.name) for ledger in self._ledgers)
 
     @abstractmethod
     async def _request(self, application: ApplicationProcess, process: RecordedProcess, rng: Random) -> bool:
@@ -101,25 +121,50 @@ class TransactionsWorkload(ClientTasks):
     async def __aenter__(self) -> "TransactionsWorkload":
         async with AsyncExitStack() as running:
             await running.enter_async_context(self._client)
-            bank = await self._open(running)
-            self._audit = Audit(self._client, self._ledgers, self._addresses)
-            folder = Path(self._recorder.path).parent if self._recorder.path is not None else None
-            for name in [*(f"a{number}" for number in range(1, APPLICATION_COUNT + 1)), "worker"]:
-                log = folder / f"application-{name}.log" if folder is not None else None
-                application = ApplicationProcess(name, self.program, bank, log)
-                self._applications.append(application)
-                running.push_async_callback(application.kill)
-                await application.start()
+            # An interrupted step could start a server or write a key after the cleanup.
+            await run_to_completion(self._set_up(running))
             for application in self._applications:
                 await application.wait_ready()
             self._running = running.pop_all()
         return self
 
+    async def _set_up(self, running: AsyncExitStack) -> None:
+        hosted = (await self._client.status()).groups
+        self._stored_in = {place: place if place in hosted else DEFAULT_GROUP for place in self.groups}
+        bank = BankConfig(list(self._addresses.values()), dict(await self._open(running)), self._stored_in, self._run_id, self.mode)
+        self._audit = Audit(self._client, self._ledgers, self._run_id)
+        folder = Path(self._recorder.path).parent if self._recorder.path is not None else None
+        for name in [*(f"a{number}" for number in range(1, APPLICATION_COUNT + 1)), "worker"]:
+            log = folder / f"application-{name}.log" if folder is not None else None
+            application = ApplicationProcess(name, self.program, bank, log)
+            self._applications.append(application)
+            running.push_async_callback(application.kill)
+            await application.start()
+
     async def __aexit__(self, *_: object) -> None:
         try:
             await self.stop()
+            if not self.owns_cluster and not self._is_complete:
+                await self._audit.unfinished(DRAIN_S_MAX)  # `clean_up` ends or reports whatever remains.
         finally:
             await self._running.aclose()
+
+    async def clean_up(self) -> None:
+        prefix = run_prefix(self._run_id)
+
+        async def removal(client: Client) -> None:
+            # The transactions end first, because a branch that commits later would write its keys again.
+            if GROUP in (await client.status()).groups:
+                log = Administration(client)
+                await log.open()
+                await end_transactions(self._run_id, log)
+                for ledger in self._group_ledgers(client):
+                    if left := [each for each in await ledger.prepared(log.id) if belongs_to(self._run_id, each.gid)]:
+                        raise Unavailable(f"branch {left[0]} is still prepared")
+            for group in set(self._stored_in.values()):
+                await delete_keys(client.group(group), prefix)
+
+        await remove(f"the run's transactions and the keys under {prefix}", self._addresses, removal)
 
     # Load
 
@@ -187,7 +232,7 @@ class TransactionsWorkload(ClientTasks):
             if not self._problems:
                 raise Unavailable(message)
         else:
-            self._problems += await self._audit.disagreement([GROUP, SECOND_GROUP])
+            self._problems += await self._audit.disagreement([GROUP, *dict.fromkeys(self._stored_in.values())])
         self._is_complete = True
 
     def _verdicts(self, valid_reason: str, facts: dict[str, int | float | str]) -> Sequence[Verdict]:

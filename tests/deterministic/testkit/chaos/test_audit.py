@@ -75,7 +75,7 @@ def test_an_interrupted_audit_can_be_repeated(bank) -> None:
     for prefix in ("", "second/"):
         do(cluster, client.put(receipt_key(prefix, 1), ""))
     second.name, locked = "second", second.locked
-    audit, transfers = Audit(client, [first, second], {}), [Transfer(1, "default.0", "second.0", 0, Outcome.OK)]
+    audit, transfers = Audit(client, [first, second]), [Transfer(1, "default.0", "second.0", 0, Outcome.OK)]
 
     async def unreachable():
         second.locked = locked
