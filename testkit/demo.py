@@ -1,19 +1,22 @@
-"""Support for the demonstration programs in scripts/: a temporary cluster, argument parsing, tables and exit codes."""
+"""Support for the demonstration programs in scripts/: a temporary cluster, argument parsing, waits, tables and exit codes."""
 
 import argparse
 import asyncio
 import sys
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 
 from quorate.cluster.local import LocalCluster
-from quorate.errors import QuorateError
+from quorate.errors import QuorateError, Unavailable
 
 T = TypeVar("T")
 INTERRUPTED_EXIT_CODE = 130
+WAIT_S_MAX = 120.0
+"""Far longer than any step of a demonstration takes, even on a busy machine."""
+POLL_S = 0.02
 
 
 @contextmanager
@@ -42,6 +45,19 @@ def run(program: Coroutine[object, object, T], *, error_exit_code: int = 1) -> T
     except QuorateError as error:
         sys.stderr.write(f"error: {error.message}\n")
         sys.exit(error_exit_code)
+
+
+async def until(condition: Callable[[], bool | Awaitable[bool]], what: str) -> None:
+    """Polls `condition` until it holds. After `WAIT_S_MAX`, raises `Unavailable` with a message that ends in "waiting for `what`"."""
+    try:
+        async with asyncio.timeout(WAIT_S_MAX):
+            while True:
+                result = condition()
+                if await result if isinstance(result, Awaitable) else result:
+                    return
+                await asyncio.sleep(POLL_S)
+    except TimeoutError:
+        raise Unavailable(f"timed out after {WAIT_S_MAX:g} s waiting for {what}") from None
 
 
 def table(*rows: Sequence[str]) -> None:

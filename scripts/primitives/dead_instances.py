@@ -17,7 +17,7 @@ from dns.asyncresolver import Resolver
 from dns.resolver import Cache
 
 from quorate import Client, DnsServer, Instance, Registration, ServiceClient, connect
-from quorate.testkit.demo import temporary_cluster
+from quorate.testkit.demo import temporary_cluster, until
 
 TTLS_S = (0, 5, 30)
 LIVING, DYING = "127.0.0.1", "127.0.0.2"
@@ -45,6 +45,7 @@ class CallerStats:
 
     def __init__(self) -> None:
         self.last = 0.0
+        self.resolved: set[str] = set()
         self.failed_count = self.call_count = 0
         self.refused: list[float] = []
 
@@ -60,8 +61,9 @@ async def query_dns(server: DnsServer, name: str, delay_s: float, measured: Call
     resolver.port = int(port)
     resolver.cache = Cache()
     while True:
-        for record in await resolver.resolve(f"{name}.internal", "A"):
-            measured.record_target(record.to_text())
+        measured.resolved = {record.to_text() for record in await resolver.resolve(f"{name}.internal", "A")}
+        for host in measured.resolved:
+            measured.record_target(host)
         await asyncio.sleep(CALL_INTERVAL_S)
 
 
@@ -104,10 +106,11 @@ async def measure(endpoints: str, trials: int) -> None:
         callers = [asyncio.create_task(call_service(client, "ttl0-0", by_service))]
         for place, (name, ttl) in enumerate(names.items()):
             callers.append(asyncio.create_task(query_dns(server, name, (place % trials) / trials * ttl, by_dns[name])))
-        await asyncio.sleep(max(TTLS_S))
+        await asyncio.sleep(max(TTLS_S))  # This spreads the ages of the cached records evenly.
+        await until(lambda: all(DYING in each.resolved for each in by_dns.values()), "every caller to resolve both instances")
         killed = perf_counter()
         dying.kill()
-        await asyncio.sleep(max(TTLS_S) + 12)
+        await until(lambda: all(DYING not in each.resolved for each in by_dns.values()), "every cache to drop the dead instance")
         for task in callers:
             task.cancel()
         await asyncio.gather(*callers, return_exceptions=True)

@@ -15,8 +15,9 @@ from time import perf_counter
 
 from quorate import Client, Lock, connect
 from quorate.cluster.local import LocalCluster
+from quorate.primitives.backends.keys.backend import backend_of
 from quorate.testkit.closed_loop import Driver, longest_gap_ms
-from quorate.testkit.demo import temporary_cluster
+from quorate.testkit.demo import temporary_cluster, until
 
 TTL_S = 2.0
 AROUND_S = 1.0
@@ -43,7 +44,11 @@ async def kill_holder(endpoints: str) -> float:
         await holder.stdout.readline()
         async with connect(endpoints) as client:
             waiting = asyncio.create_task(Lock("held", on=client).acquire())
-            await asyncio.sleep(AROUND_S)
+
+            async def is_waiting() -> bool:
+                return len(await backend_of(client).contenders("lock", "held")) == 2
+
+            await until(is_waiting, "the second client to join the lock's queue")
             killed = perf_counter()
             holder.kill()
             grant = await waiting
@@ -66,14 +71,20 @@ async def kill_leader(cluster: LocalCluster) -> tuple[float, float]:
         async with Lock("handed over", on=client):
             pass
 
+    async def run_load() -> None:
+        """Waits for a new grant and a new write, because a gap is measured between two successes."""
+        counts = [(driver, len(list(driver.spans()))) for driver in (grants, writes)]
+        await asyncio.sleep(AROUND_S)
+        await until(lambda: all(len(list(driver.spans())) > count for driver, count in counts), "a grant and a write")
+
     async with connect(cluster.endpoints) as one, connect(cluster.endpoints) as other, connect(cluster.endpoints) as writer:
         grants.start(grants.repeat(map(take, repeat(client))) for client in (one, other))
         writes.start([writes.repeat(iter(lambda: writer.put("key", "value"), None))])
-        await asyncio.sleep(AROUND_S)
+        await run_load()
         leader = (await one.status()).node
         await asyncio.to_thread(cluster.kill, leader)
         await one.put("replaced", "")
-        await asyncio.sleep(AROUND_S)
+        await run_load()
         await asyncio.gather(grants.stop(), writes.stop())
     await asyncio.to_thread(cluster.start, leader)
     await asyncio.to_thread(cluster.wait_ready)

@@ -1,13 +1,14 @@
 """The setup of the transaction demos: a private PostgreSQL server with two databases, a three-node cluster, and a naive coordinator.
 
-Each database has an `account` table with one row and a balance of 1,000. Preparing a transaction in the `shop` database is slowed down,
-which leaves time to inject a fault after `bank` has voted and before `shop` has.
+Each database has an `account` table with one row and a balance of 1,000. A demo can hold back the vote of the `shop` database, in order
+to inject a fault after `bank` has voted and before `shop` has.
 """
 
 import asyncio
 import time
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 
 import asyncpg
 
@@ -16,28 +17,33 @@ from quorate.testkit import demo
 from quorate.testkit.databases.servers import PostgreSQL, Server, running
 
 BALANCE = 1_000
-VOTE_S = 0.5
-"""How long the `shop` database takes to prepare a transaction, and therefore to cast its two-phase commit vote."""
+VOTE_LOCK = 1
+"""The advisory lock that the `shop` database waits for before it prepares or commits an update."""
 TABLE = f"""
     CREATE TABLE account(id INT PRIMARY KEY, balance INT NOT NULL CHECK (balance >= 0), held INT NOT NULL DEFAULT 0 CHECK (held >= 0));
     INSERT INTO account VALUES (1, {BALANCE})
 """
 SLOW_VOTE = f"""
-    CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep({VOTE_S}); RETURN NULL; END';
+    CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS
+        'BEGIN PERFORM pg_advisory_lock_shared({VOTE_LOCK}); PERFORM pg_advisory_unlock_shared({VOTE_LOCK}); RETURN NULL; END';
     CREATE CONSTRAINT TRIGGER slow_vote AFTER UPDATE ON account DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION pause()
 """
-"""A deferred trigger that slows down PREPARE TRANSACTION."""
+"""A deferred trigger that runs during PREPARE TRANSACTION or COMMIT."""
+HELD_VOTES = f"pg_locks WHERE locktype = 'advisory' AND objid = {VOTE_LOCK} AND NOT granted"
 UPDATE = "UPDATE account SET balance = balance + {} WHERE id = 1"
 
 
-async def naive_payment(bank: str, shop: str, cents: int, *, service_s: float = 0) -> None:
-    """Runs two-phase commit without a log: prepares both branches and then commits both. It waits `service_s` seconds before preparing."""
+async def naive_payment(bank: str, shop: str, cents: int, *, service: Callable[[], Awaitable[None]] | None = None) -> None:
+    """Runs two-phase commit without a log: prepares both branches and then commits both. It calls `service` before preparing."""
     branches = {uuid.uuid4().hex: await asyncpg.connect(address) for address in (bank, shop)}
     for connection, change in zip(branches.values(), (-cents, cents)):
         await connection.execute(f"BEGIN; {UPDATE.format(change)}")
-    await asyncio.sleep(service_s)
+    if service is not None:
+        await service()
     await asyncio.gather(*(connection.execute(f"PREPARE TRANSACTION '{name}'") for name, connection in branches.items()))
-    await asyncio.gather(*(connection.execute(f"COMMIT PREPARED '{name}'") for name, connection in branches.items()))
+    commits = [asyncio.create_task(connection.execute(f"COMMIT PREPARED '{name}'")) for name, connection in branches.items()]
+    await asyncio.wait(commits)  # A failure is reported only after the other branch has committed.
+    await asyncio.gather(*commits)
     await asyncio.gather(*(connection.close() for connection in branches.values()))
 
 
@@ -87,10 +93,39 @@ class BankAndShop:
     async def prepared_count(self, database: str) -> int:
         return await self.query(f"SELECT count(*) FROM pg_prepared_xacts WHERE database = '{database}'")
 
+    async def _until_count(self, rows: str, count: int, what: str) -> None:
+        async def is_reached() -> bool:
+            return await self.query(f"SELECT count(*) FROM {rows}") == count
+
+        await demo.until(is_reached, what)
+
     async def has_voted(self, database: str) -> None:
         """Waits until a transaction is prepared in the database."""
-        while not await self.prepared_count(database):  # noqa: ASYNC110  (the event is in a database)
-            await asyncio.sleep(0.01)
+        await self._until_count(f"pg_prepared_xacts WHERE database = '{database}'", 1, f"the vote of {database}")
+
+    async def has_finished(self) -> None:
+        """Waits until no transaction is prepared in either database."""
+        await self._until_count("pg_prepared_xacts", 0, "the end of the prepared transactions")
+
+    @asynccontextmanager
+    async def holding_shop(self) -> AsyncIterator[None]:
+        """Keeps `shop` from preparing or committing an update until the block ends."""
+        connection = await asyncpg.connect(self.shop)
+        try:
+            await connection.execute(f"SELECT pg_advisory_lock({VOTE_LOCK})")
+            yield
+        finally:
+            await connection.close()
+
+    async def shop_is_held(self) -> None:
+        """Waits until `holding_shop` is blocking a transaction."""
+        await self._until_count(HELD_VOTES, 1, "shop to prepare or commit")
+
+    async def fail_shop(self) -> None:
+        """Makes the PREPARE TRANSACTION or COMMIT that `holding_shop` blocks fail."""
+        await self.shop_is_held()
+        await self.execute(f"SELECT pg_cancel_backend(pid) FROM {HELD_VOTES}")
+        await self._until_count(HELD_VOTES, 0, "shop to fail")
 
     async def cut_off(self, database: str) -> None:
         """Makes the database refuse new connections, and terminates its existing ones."""
@@ -102,6 +137,10 @@ class BankAndShop:
 
     async def balances(self) -> tuple[int, int]:
         return await self.query("SELECT balance FROM account", "bank"), await self.query("SELECT balance FROM account", "shop")
+
+    async def row_state(self) -> str:
+        """Returns "locked" if a transaction holds the database's lock on the account row in `bank`, and otherwise "free"."""
+        return "free" if await self.query("SELECT count(*) FROM (SELECT FROM account FOR UPDATE SKIP LOCKED) free", "bank") else "locked"
 
     async def wait_for_row(self, timeout_s: float) -> str:
         """Updates the account row in `bank` from a separate connection, as another customer would. Returns the time taken, formatted for
@@ -118,12 +157,12 @@ class BankAndShop:
             await connection.close()
 
 
-def run(about: str | None, program: Callable[[BankAndShop, float], Awaitable[None]], *, seconds: float) -> None:
+def run(about: str | None, program: Callable[..., Awaitable[None]], **defaults: float) -> None:
     """Sets up the databases and the cluster, and runs `program`.
 
-    `seconds` is the default value of --seconds, which sets the duration of the script's wait or fault.
+    Each keyword argument is the default of an option, such as --seconds. `program` receives a `BankAndShop` and the options' values.
     """
-    options = demo.argument_parser(about, seconds=float(seconds)).parse_args()
+    options = demo.argument_parser(about, **{name: float(value) for name, value in defaults.items()}).parse_args()
 
     async def main() -> None:
         with (
@@ -132,6 +171,6 @@ def run(about: str | None, program: Callable[[BankAndShop, float], Awaitable[Non
         ):
             setup = BankAndShop(server, cluster)
             await setup.create()
-            await program(setup, options.seconds)
+            await program(setup, **vars(options))
 
     demo.run(main())

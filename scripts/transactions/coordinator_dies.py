@@ -57,10 +57,11 @@ async def coordinator_dies(setup: BankAndShop, seconds: float) -> None:
     for name, arguments in ("naive", ("", setup.bank, setup.shop)), ("quorate", (setup.cluster.endpoints, *urls)):
         await setup.reset()
         async with coordinator:  # This stands in for another process of the same service.
-            process = await asyncio.create_subprocess_exec(sys.executable, "-c", PAY, *arguments, cwd=Path(__file__).parent)
-            await setup.has_voted("bank")
-            process.kill()
-            await process.wait()
+            async with setup.holding_shop():
+                process = await asyncio.create_subprocess_exec(sys.executable, "-c", PAY, *arguments, cwd=Path(__file__).parent)
+                await setup.has_voted("bank")
+                process.kill()
+                await process.wait()
             if name == "quorate":
                 await kill_leader(setup)
             waited = await setup.wait_for_row(seconds if name == "naive" else FINISHED_WITHIN_S)

@@ -3,8 +3,8 @@
 A payment updates a row and then calls a slow service. Meanwhile, another customer tries to update the same row. Sample output:
 
     PAYMENT    ANOTHER CUSTOMER WAITS  OUTCOME
-    naive      3.41 s                  committed
-    timeout=1  0.90 s                  rolled back
+    naive      2.98 s                  committed
+    timeout=1  0.97 s                  rolled back
     phases=3   0.00 s                  committed
     TCC        0.00 s                  committed
 
@@ -20,12 +20,10 @@ from bank_and_shop import UPDATE, BankAndShop, naive_payment, run
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.testkit.demo import table
+from quorate.testkit.demo import table, until
 from quorate.transactions import Coordinator, RolledBack, Transaction
 
 DEADLINE_S = 1
-BEGINNING_S = 0.1
-"""How long the payment takes to update the row."""
 
 
 async def add(session: AsyncSession, cents: int) -> None:
@@ -41,22 +39,28 @@ async def long_locks(setup: BankAndShop, seconds: float) -> None:
     change = coordinator.database("bank", setup.url("bank"), mode="xa").action(add)
     reserve = coordinator.database("reservations", setup.url("bank"), mode="local").action(add)
     reserve.cancel(refund)
+    service_called = asyncio.Event()
+
+    async def slow_service() -> None:
+        service_called.set()
+        await asyncio.sleep(seconds)
 
     async def pay(begun: AbstractAsyncContextManager[Transaction], action: Callable[[int], Awaitable[None]]) -> None:
         async with begun:
             await action(-100)
-            await asyncio.sleep(seconds)
+            await slow_service()
 
     rows = [("PAYMENT", "ANOTHER CUSTOMER WAITS", "OUTCOME")]
     async with coordinator:
         for name, payment in {
-            "naive": lambda: naive_payment(setup.bank, setup.shop, 100, service_s=seconds),
+            "naive": lambda: naive_payment(setup.bank, setup.shop, 100, service=slow_service),
             f"timeout={DEADLINE_S}": lambda: pay(coordinator.begin(timeout=DEADLINE_S), change),
             "phases=3": lambda: pay(coordinator.begin(phases=3), change),
             "TCC": lambda: pay(coordinator.begin(), reserve),
         }.items():
+            service_called.clear()
             paying = asyncio.create_task(payment())
-            await asyncio.sleep(BEGINNING_S)
+            await until(lambda paying=paying: service_called.is_set() or paying.done(), "the payment to call the service")
             waited = await setup.wait_for_row(2 * seconds + 5)
             try:
                 await paying

@@ -1,7 +1,6 @@
 """Demonstrates a problem of two-phase commit: a participant votes yes and is then unavailable in phase two.
 
-The `bank` database votes and then refuses connections for a while. The `shop` database commits. Sample output, some time after `bank` has
-recovered:
+The `bank` database votes and then refuses connections for a while. The `shop` database commits. Sample output, after `bank` has recovered:
 
     COORDINATOR  BANK   SHOP   PREPARED IN BANK
     before       1,000  1,000  0
@@ -13,6 +12,7 @@ the log, so any process that can reach the database applies it.
 """
 
 import asyncio
+import logging
 from contextlib import suppress
 
 import asyncpg
@@ -40,16 +40,20 @@ async def second_phase(setup: BankAndShop, seconds: float) -> None:
     for name in "naive", "quorate":
         await setup.reset()
         async with coordinator:
-            paying = asyncio.create_task(pay() if name == "quorate" else naive_payment(setup.bank, setup.shop, 100))
-            await setup.has_voted("bank")
-            await setup.cut_off("bank")
+            async with setup.holding_shop():
+                paying = asyncio.create_task(pay() if name == "quorate" else naive_payment(setup.bank, setup.shop, 100))
+                await setup.has_voted("bank")
+                await setup.cut_off("bank")
             with suppress(asyncpg.PostgresError, asyncpg.InterfaceError):
                 await paying
+            await asyncio.sleep(seconds)  # This is the length of the outage.
             await setup.restore("bank")
-            await asyncio.sleep(seconds)
+            if name == "quorate":
+                await setup.has_finished()
             rows.append(await state(name))
     table(*rows)
 
 
 if __name__ == "__main__":
+    logging.disable(logging.WARNING)  # The coordinator warns about each retry during the outage.
     run(__doc__, second_phase, seconds=3)

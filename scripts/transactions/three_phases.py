@@ -37,7 +37,7 @@ def show(title: str, phases: int, point: str, act: Callable[[CommitSimulation], 
     print("\n".join(f"  {line}" for line in world.log))
     outcomes = {state for state in states.values() if state.is_final}
     waiting = [name for name, state in states.items() if not state.is_final]
-    verdict = "they disagree" if len(outcomes) > 1 else f"{', '.join(waiting)} wait and hold their locks" if waiting else "all agree"
+    verdict = "they disagree" if len(outcomes) > 1 else f"blocked with locks held: {', '.join(waiting)}" if waiting else "all agree"
     print(f"  => {verdict}")
 
 
