@@ -1,1 +1,1 @@
-"""Private PostgreSQL and MariaDB servers for tests and measurements."""
+"""Private PostgreSQL, MariaDB, Redis and ZooKeeper servers for tests, demonstrations and measurements."""

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from quorate.cluster.local.ports import free_ports
+from quorate.testkit.databases.lock_servers import PlainServer
 from tests.support.databases import RUN, Server, running
-from tests.support.lock_servers import PlainServer
 
 __all__ = ["NatsServer", "RabbitMQServer", "nats_server", "rabbitmq_server"]
 

@@ -13,6 +13,7 @@ import pytest
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
+from quorate.testkit.databases.lock_servers import PlainServer
 from quorate.transactions import Outbox, OutboxMessage
 from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.relay import RelaySettings
@@ -21,7 +22,6 @@ from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.databases import Server, running
-from tests.support.lock_servers import PlainServer
 from tests.support.transactions.outbox.backlog import send, until_empty
 from tests.support.transactions.sql.ledger import Ledger, on, spend
 from tests.support.waiting import PATIENCE_S, until
