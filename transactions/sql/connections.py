@@ -4,6 +4,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy import event
@@ -170,14 +171,17 @@ class Connections:
     @asynccontextmanager
     async def control(self) -> AsyncIterator[AsyncConnection]:
         """Yields a connection for statements outside any application transaction, and translates errors into QuorateErrors."""
+        options: dict[str, Any] = {**self.dialect.control_options, CONTROL_OPTION: True}
         async with AsyncExitStack() as cleanup:
             connection = await self._connect_for_control(cleanup)
             try:
                 async with asyncio.timeout(CONTROL_TIMEOUT_S):
-                    await connection.execution_options(**self.dialect.control_options, **{CONTROL_OPTION: True})
-                    with suppress(DBAPIError):  # If the server has restarted, this makes SQLAlchemy notice and reconnect.
+                    await connection.execution_options(**options)
+                    with suppress(DBAPIError):  # If the server has restarted, this makes SQLAlchemy notice.
                         self.location = await connection.run_sync(locate)
                     await connection.rollback()
+                    if connection.invalidated:
+                        await connection.execution_options(**options)  # This reconnects, and restores autocommit mode.
                     if self.check_each is not None:
                         await self.check_each(connection)
                     yield connection
