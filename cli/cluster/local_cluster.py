@@ -265,7 +265,7 @@ def _wait_ready(cluster: "LocalCluster", started: Sequence[str]) -> None:
 
 def _next_steps(path: Path, cluster: "LocalCluster", invocation: Invocation) -> str:
     default = Invocation(environment=invocation.environment).directory()
-    where = "" if path == default else f" --data {_short(path)}"
+    where = "" if path == default else f" --data {shlex.quote(_short(path))}"
     variables = {"QUORATE_ENDPOINTS": cluster.endpoints, **cluster.credentials.as_environment()}
     elsewhere = "To connect from other programs on this machine: export " + " ".join(
         f"{name}={shlex.quote(value)}" for name, value in variables.items()

@@ -10,6 +10,7 @@ that time, a copy of the packet can still be replayed to a different member. The
 
 import hmac
 import os
+import shlex
 from base64 import b64decode
 from collections.abc import Callable
 from contextlib import suppress
@@ -105,7 +106,7 @@ def _read_keys(path: str | os.PathLike[str]) -> list[bytes]:
     try:
         with open(expand_path(path), "rb") as file:
             if permissions_of_others(os.fstat(file.fileno()).st_mode) & 0o006:
-                raise BadRequest(f"the key file {path} is accessible to all users; run `chmod 600 {path}`")
+                raise BadRequest(f"the key file {path} is accessible to all users; run `chmod 600 {shlex.quote(str(expand_path(path)))}`")
             text = read_lines(BytesIO(read_bytes(file, bytes_max=TEXT_BYTES_MAX)), line_length_max=TEXT_BYTES_MAX, errors="replace")
             lines = [line.partition("#")[0].strip().encode() for line in text]
     except ValueError as error:

@@ -10,6 +10,7 @@ Existing files are never overwritten. The new files are kept only if all of them
 
 import os
 import secrets
+import shlex
 import ssl
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -75,7 +76,8 @@ def create(
     files = _files(directory, pairs)
     if taken := [path for path in files if path.exists()]:
         raise BadRequest(
-            f"{taken[0]} already exists and will not be overwritten; to renew it, specify a new directory and --signed-by {source}"
+            f"{taken[0]} already exists and will not be overwritten; to renew it, specify a new directory and "
+            f"--signed-by {shlex.quote(str(source))}"
         )
     directory.mkdir(parents=True, exist_ok=True)
     written: list[Path] = []

@@ -5,6 +5,7 @@ Loading a mismatched key would break the context, and there is no way to remove 
 """
 
 import os
+import shlex
 import ssl
 import stat
 from collections.abc import Callable, Iterator
@@ -64,7 +65,7 @@ class TlsFiles(NamedTuple):
                 with chain.for_openssl(chain.leaf_first()) as chain_file, keys.for_openssl(keys.of_kind(KEY)) as key_file:
                     context.load_cert_chain(chain_file, key_file, password=_refuse_passphrase)
                 if permissions_of_others(key.stat().st_mode) & stat.S_IROTH:
-                    raise BadRequest(f"the key {key} is world-readable: run `chmod o-r {key}`")
+                    raise BadRequest(f"the key {key} is world-readable: run `chmod o-r {shlex.quote(str(key))}`")
         return context
 
 

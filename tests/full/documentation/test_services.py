@@ -3,14 +3,13 @@ says.
 """
 
 import os
-import re
 import tomllib
 
 import aiohttp
 
 from quorate import connect
 from tests.support.documentation.pages import blocks, page
-from tests.support.documentation.tours import Tour, steps, tour
+from tests.support.documentation.tours import Tour, exported, steps, tour
 from tests.support.packages import install
 
 __all__ = ["tour"]
@@ -24,7 +23,7 @@ async def test_the_counter_of_the_page_works_as_shown(tour: Tour) -> None:
     (tour.folder / "follow.py").write_text(programs["follow.py"], "utf-8")
     tour.environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(tour.folder), os.environ.get("PYTHONPATH"))))
 
-    tour.environment.update(re.findall(r"export (\w+)=(\S+)", tour.run(start)))
+    tour.environment.update(exported(tour.run(start)))
     for step in steps(text):
         if not step.program:
             assert step.output == tour.run(step.command), step.command

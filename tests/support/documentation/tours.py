@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Collection, Iterator
@@ -68,11 +69,17 @@ def shape(output: str) -> list[list[str]]:
     return [line.split() for line in output.splitlines()]
 
 
+def exported(output: str) -> dict[str, str]:
+    """Returns the variables of the `export` commands in a command's output, as a shell would read them."""
+    return dict(word.split("=", 1) for line in re.findall(r"export (\w+=.*)", output) for word in shlex.split(line))
+
+
 class Tour:
     """A folder, and an environment in which `quorate` is this checkout's and its local cluster is the test's own."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self.timeout_s = COMMAND_S
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self.environment = os.environ | {
             "PATH": path,
@@ -85,7 +92,7 @@ class Tour:
 
     def run(self, command: str, *, codes: Collection[int] = (0, 1)) -> str:
         done = subprocess.run(
-            ["bash", "-c", command], cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=COMMAND_S
+            ["bash", "-c", command], cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=self.timeout_s
         )
         if done.returncode in (Exit.UNAVAILABLE, Exit.UNCERTAIN) and done.returncode not in codes:
             raise TimedOut(f"{command} gave up: {done.stdout}{done.stderr}")
@@ -101,7 +108,7 @@ class Tour:
                 continue
             output = self.run(step.command)
             command_count += 1
-            self.environment.update(re.findall(r"export (\w+)=(\S+)", output))
+            self.environment.update(exported(output))
             compared = shape if step.varies else str
             assert compared(step.output) == compared(output), f"{step.command} printed\n{output}\ninstead of\n{step.output}"
         assert command_count, f"{name} has no commands"
