@@ -6,6 +6,7 @@ continuously, one write at a time. Afterwards, every acknowledged write is read 
 
 import asyncio
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -81,6 +82,7 @@ async def crash_under_writes(cluster: LocalCluster) -> None:
     written: list[tuple[str, float]] = []
     async with connect(cluster.endpoints, timeout=DEADLINE_S) as client:
         writing = asyncio.create_task(write_continuously(client, written))
+        await wait_for_writes(written, more_than=0, writing=writing)
         await asyncio.sleep(BEFORE_S)
         killed = time.perf_counter()
         os.kill(pid, signal.SIGKILL)
@@ -123,7 +125,7 @@ async def wait_for_writes(written: list[tuple[str, float]], *, more_than: int, w
         if writing.done():
             writing.result()
         if time.perf_counter() > deadline:
-            raise SystemExit(f"quickstart: no write succeeded within {DEADLINE_S:g} s after the leader was killed")
+            raise SystemExit(f"quickstart: no write succeeded within {DEADLINE_S:g} s")
         await asyncio.sleep(0.005)
 
 
@@ -146,13 +148,26 @@ def main() -> int:
     except KeyboardInterrupt:
         return 130
     finally:
-        if finished and keep:
-            narrate("The cluster is still running. Run the first command to use it, and the second to remove it:")
-            print(f"export QUORATE_LOCAL={demo.directory} PATH={QUORATE.parent}:$PATH\nquorate down --wipe --yes")
-        else:
+        if not (finished and keep):
             clean_up(demo)
-    narrate("Next, try the lock and the transaction in README.md.")
+    suggest_next_steps(demo.directory if keep else None)
     return 0
+
+
+def suggest_next_steps(kept: Path | None) -> None:
+    """Prints commands that work in the caller's shell, in which this script's environment may not be active."""
+    export = f'export PATH={shlex.quote(str(QUORATE.parent))}:"$PATH"'
+    if kept is None:
+        narrate("To use `quorate` and its Python environment in this shell, run:")
+        print(export)
+        narrate("Then start a cluster of your own, and run the `export` command that it prints:")
+        print("quorate up --detach")
+    else:
+        narrate("The cluster is still running. To use it, `quorate` and its Python environment in this shell, run:")
+        endpoints = LocalCluster.open(kept, attached=False).endpoints
+        print(f"{export} QUORATE_LOCAL={shlex.quote(str(kept))} QUORATE_ENDPOINTS={endpoints}")
+    narrate("Next, try the lock and the transaction in README.md, or a topic of docs/start/tour.md. Afterwards, stop the cluster:")
+    print("quorate down" if kept is None else f"quorate down --wipe --yes --data {shlex.quote(str(kept))}")
 
 
 def clean_up(demo: Demo) -> None:
