@@ -14,6 +14,7 @@ import typer
 
 from quorate.cli.application import add_plugins, app
 from tests.support.documentation.pages import PAGES, blocks, page
+from tests.support.documentation.topics import TOPICS
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
@@ -98,6 +99,7 @@ def typed(line: str) -> Iterator[list[str]]:
 
 
 def shell_lines() -> Iterator[str]:
+    yield from (topic.command for topic in TOPICS if topic.command.startswith("quorate "))
     for path in PAGES:
         for block in blocks(path.read_text("utf-8"), "sh", "console", ""):
             for line in re.sub(r"\\\n\s*", "", block.body).splitlines():
