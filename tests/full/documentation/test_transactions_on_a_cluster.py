@@ -16,10 +16,11 @@ from sqlalchemy import text
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.ports import free_ports
 from quorate.transactions import Coordinator
+from tests.full.transactions.web_service import WebService
 from tests.support.cluster.processes import running_cluster
 from tests.support.databases import PostgreSQL, Server, mariadb, postgresql, running
-from tests.support.documentation.examples import ON_A_CLUSTER, SERVICES
-from tests.support.documentation.pages import page, rows
+from tests.support.documentation.examples import COMMAND_LINE, ON_A_CLUSTER, SERVICES, TCC, XA
+from tests.support.documentation.pages import blocks, page, rows
 from tests.support.documentation.programs import play
 from tests.support.documentation.tours import Tour, steps
 from tests.support.waiting import wait_until
@@ -57,6 +58,36 @@ def test_a_program_on_a_cluster_prints_what_the_page_shows(name: str, tour: Tour
     tour.environment["SHOP"] = asyncio.run(new_account(mariadb, "asyncmy"))
 
     play(tour, page(name))
+
+
+@pytest.fixture
+async def empty_databases(tour: Tour, postgresql: Server, mariadb: Server) -> None:
+    """Sets the variables that the XA guide exports, with the drivers that it names."""
+    for variable, kind, driver in re.findall(r"export (\w+)=(\w+)\+(\w+):", page(XA)):
+        server = {"postgresql": postgresql, "mariadb": mariadb}[kind]
+        tour.environment[variable] = server.url(await server.new_database(), driver)
+
+
+@pytest.mark.parametrize("name", [XA, TCC])
+@pytest.mark.usefixtures("empty_databases")
+def test_a_guide_commits_and_rolls_back_twice_from_its_text_alone(name: str, tour: Tour) -> None:
+    play(tour, page(name))
+    play(tour, page(name))
+
+    outcomes = {tuple(re.findall(r"^(committed|rolled back):", step.output, re.MULTILINE)) for step in steps(page(name)) if step.output}
+    assert {("committed", "rolled back")} == outcomes
+
+
+@pytest.mark.usefixtures("empty_databases")
+async def test_the_examples_of_the_command_line_guide_commit(tour: Tour) -> None:
+    [port] = free_ports(1, tour.folder)
+    examples = [block.body.replace("localhost:8080", f"127.0.0.1:{port}") for block in blocks(page(COMMAND_LINE), "sh")]
+    play(tour, page(XA))
+
+    async with WebService().listen(port):
+        printed = [await asyncio.to_thread(tour.run, example) for example in examples]
+
+    assert {"committed"} == {each.split()[-1] for each in printed}
 
 
 def test_a_service_takes_part_as_the_page_shows(tour: Tour) -> None:

@@ -49,8 +49,9 @@ EMBEDDED = (
     *(f"docs/guides/transactions/{name}.md" for name in ("overview", "at", "tcc", "saga", "messages", "outbox", "databases")),
 )
 """Pages whose programs need no server."""
+XA, TCC, COMMAND_LINE = (f"docs/guides/transactions/{name}.md" for name in ("xa", "tcc", "command-line"))
 ON_A_CLUSTER = (
-    "docs/guides/transactions/xa.md",
+    COMMAND_LINE,
     "docs/guides/transactions/keys.md",
     "docs/guides/sync.md",
     "docs/guides/transactions/sync.md",
@@ -58,4 +59,4 @@ ON_A_CLUSTER = (
 SERVICES = "docs/guides/transactions/across-services.md"
 FLASK, FASTAPI = "docs/guides/frameworks/flask.md", "docs/guides/frameworks/fastapi.md"
 CELERY, TICKET_SHOP = "docs/guides/frameworks/celery.md", "examples/tickets/README.md"
-PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, SERVICES, FLASK, FASTAPI, CELERY, TICKET_SHOP)
+PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, XA, SERVICES, FLASK, FASTAPI, CELERY, TICKET_SHOP)

@@ -11,4 +11,5 @@ def play(tour: Tour, text: str) -> None:
         elif step.varies:
             assert shape(step.output) == shape(tour.run(step.command)), step.command
         else:
-            assert step.output == tour.run(step.command), step.command
+            output = tour.run(step.command)
+            assert step.output == output, f"{step.command} printed\n{output}"
