@@ -1,7 +1,7 @@
 """Runs or recovers the transaction of a plan, and follows it in the coordinator's log until it has ended.
 
-Invariant: the exit code is 0 or 1 only if the log shows that every branch has followed the decision. Otherwise, the last line names the
-command that continues from there.
+Invariant: the exit code is 0 or 1 only if the log shows that every branch has followed the decision. If one is unfinished, the last line
+names the command that continues from there.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from quorate.cli.transactions.run.timeline import Report, Timeline, reason_of
 from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import QuorateError, Refused
-from quorate.transactions import Coordinator, Outcome
+from quorate.transactions import Coordinator, NotJoined, Outcome
 from quorate.transactions.administration import Administration
 from quorate.transactions.records import AS_DECIDED, BranchState, State, TransactionRecord
 from quorate.transactions.status_report import participant
@@ -38,6 +38,8 @@ class Execution:
         self._demo: Demo | None = None
         self._outcome = Outcome.UNKNOWN
         self._reason = ""
+        self._has_outside_work = False
+        """True if a service accepted its request without joining. The log knows nothing of that work, so the rollback has missed it."""
         self._obstacle = "the coordinator did not respond"
         """Why the transaction is not known to have ended."""
 
@@ -62,6 +64,8 @@ class Execution:
                 raise
         if plan.crash_at:
             output.error_line(f"warning: the transaction did not reach --crash-at {plan.crash_at}")
+        if self._has_outside_work:
+            self._outcome = Outcome.MIXED
         if has_ended:
             timeline.line("outcome", "", self._outcome.value, self._reason, finished=True, next=None)
             return EXITS.get(self._outcome, Exit.UNCERTAIN)
@@ -91,6 +95,7 @@ class Execution:
         except Exception as error:  # A driver can raise any error, and the outcome must be reported all the same.
             if not has_begun:
                 raise
+            self._has_outside_work = isinstance(error, NotJoined)
             if transaction.outcome is not Outcome.UNDECIDED:
                 self._reason = reason_of(error).removeprefix(f"transaction {transaction.gid} was rolled back: ")
         self._outcome = transaction.outcome

@@ -28,7 +28,7 @@ class GroupParticipant(Participant):
     async def _can_commit(self) -> str:
         self._refuse_if_asked()
         await self._compare()
-        return f"{counted(len(self._own.expected), 'condition')} met"
+        return f"{counted(len(self._own.expected), 'condition')} met" if self._own.expected else "there is no --expect to check"
 
     async def _compare(self) -> None:
         for key, value in self._own.expected.items():

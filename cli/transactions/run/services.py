@@ -16,7 +16,7 @@ from quorate.cli.transactions.run.participant import Participant
 from quorate.cli.transactions.run.plan import Mode
 from quorate.cluster.client import Client
 from quorate.errors import Refused, Uncertain
-from quorate.transactions import Coordinator, Transaction
+from quorate.transactions import Coordinator, NotJoined, Transaction
 from quorate.transactions.client.joining import invite
 from quorate.transactions.header import HEADER
 
@@ -55,7 +55,7 @@ class ServiceParticipant(Participant):
         if not response.is_success:
             raise Refused(response.description)
         if response.vote is None:
-            raise Refused(f"{self.name} did not join the transaction, so anything that it changed remains; it needs the middleware")
+            raise NotJoined(f"{self.name} did not join the transaction, so anything that it changed remains; it needs the middleware")
         self._count_vote(self._transaction, response.vote, response.status)
         return response.description
 
