@@ -8,7 +8,6 @@ last resort, and the only way to reach a release without tunnels. Each way verif
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
-from functools import partial
 
 from quorate.cluster.client import probe
 from quorate.cluster.client.connection import Connection
@@ -66,8 +65,10 @@ def _ways(node: HostingNode, member: Member | MemberStatus, connections: ExitSta
         return lambda method: asyncio.wait_for(connection.call(method, (), 0), CALL_TIMEOUT_S)
 
     async def at_client_address() -> Call:
-        call = partial(asyncio.to_thread, probe.call, member.client_address, timeout_s=CALL_TIMEOUT_S, credentials=node.credentials)
-        found = decode(NodeIdentity, await call("identity", timeout_s=STATUS_TIMEOUT_S))
+        async def call(method: str, timeout_s: float = CALL_TIMEOUT_S) -> object:
+            return await asyncio.to_thread(probe.call, member.client_address, method, timeout_s=timeout_s, credentials=node.credentials)
+
+        found = decode(NodeIdentity, await call("identity", STATUS_TIMEOUT_S))
         if found.node != member.name or found.cluster_id not in ("", node.cluster_id):
             raise Unavailable(WRONG_NODE)
         return call

@@ -27,10 +27,10 @@ def spare(view: View) -> int | None:
 
 
 def _quorum_nodes(view: View) -> set[str]:
-    """Returns the nodes that count towards a quorum. Such a node responds, has caught up, and has the storage id that the
-    cluster expects.
+    """Returns the nodes that count towards a quorum. Such a node responds, reaches the leader, has caught up, and has the storage id
+    that the cluster expects.
     """
-    left_out = {*(node.name for node in view.nodes if view.lost_disk(node) or node.role == "failed"), *view.behind}
+    left_out = {*(node.name for node in view.nodes if view.lost_disk(node) or node.role == "failed"), *view.behind, *view.cut_off}
     return {node.name for node in view.nodes if node.reported is not None and node.name not in left_out}
 
 
@@ -65,6 +65,9 @@ def describe_state(view: View) -> str:
         )
     for name, lag in behind.items():
         text += f" {name} is responding, but is {lag:,} entries behind, and does not count until it has caught up."
+    for name in view.cut_off:
+        if name not in behind:
+            text += f" {name} is responding, but has no contact with the leader."
     if outside := [node.name for node in view.nodes if members and node.name not in members and node.reported]:
         text += f" Not a member: {', '.join(outside)} (`quorate member add {outside[0]}{_client_option(view, outside[0])}`)."
     return f"{text} {_remedy(view)}" if any(node.reported is None for node in view.nodes) else text

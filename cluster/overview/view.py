@@ -131,6 +131,15 @@ class View:
                     behind[node.name] = lag
         return {name: lag for name, lag in behind.items() if lag > 0}
 
+    @property
+    def cut_off(self) -> list[str]:
+        """The voters that respond, but neither follow the leader nor have been heard by it recently."""
+        if (leader := self.leader) is None:
+            return []
+        unheard = {name for name, member in self.members.items() if member.voter and member.active is False}
+        working = [node for node in self.nodes if node.name in unheard and node.role != "failed" and not self.lost_disk(node)]
+        return [node.name for node in working if node.group and node.group.leader != leader.name]
+
     def _copies(self, group: str) -> "list[GroupStatus]":
         return [node.reported.groups[group] for node in self.nodes if node.reported and group in node.reported.groups]
 

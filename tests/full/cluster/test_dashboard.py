@@ -98,3 +98,4 @@ async def test_the_page_of_an_isolated_node_names_the_fault_and_still_shows_all_
             return 1 == page.count("Fault alone: cut on the links between n1 and the other nodes") and "is not responding" not in page
 
         await until(is_shown, "the fault is named once", blocking=True)
+        await until(lambda: "<b>0</b> more can fail" in fetch(cluster, "n1"), "the isolated node does not count", blocking=True)

@@ -158,6 +158,16 @@ def test_learners_are_named() -> None:
     )
 
 
+def test_an_isolated_voter_does_not_count_although_it_is_not_behind() -> None:
+    leader = NodeView("n1", "", reported("n1", "leader", members=(*MEMBERS[:2], replace(MEMBERS[2], active=False))))
+    isolated = NodeView("n3", "", NodeStatus(node="n3", groups={"default": GroupStatus(role="candidate", applied=10)}))
+
+    assert describe_state(view(leader, node("n2"), isolated)).endswith(
+        "0 more can fail. n3 is responding, but has no contact with the leader."
+    )
+    assert describe_state(view(leader, node("n2"), node("n3"))).endswith("1 more can fail.")
+
+
 def test_json_contains_the_status_of_every_node() -> None:
     shown = json.loads(json.dumps(as_json(view(node("n1", "leader"), silent("n2")))))
 
