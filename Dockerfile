@@ -2,9 +2,10 @@
 #   docker build --network=host -t quorate .
 FROM python:3.11-slim-bookworm
 
-# The node runs as an unprivileged user who owns only the data directory. A named volume inherits this owner.
+# The node runs as an unprivileged user who owns only the data directories. A named volume inherits this owner.
+# The Compose files keep the data of each engine in /engines/ENGINE, which for the default engine leads to /data.
 RUN useradd --system --uid 10001 --home-dir /data --shell /usr/sbin/nologin quorate \
- && mkdir /data && chown quorate:quorate /data \
+ && mkdir /data /engines && ln -s /data /engines/raft && chown quorate:quorate /data /engines \
  && python -m venv /opt/quorate
 ENV PATH=/opt/quorate/bin:$PATH PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 
@@ -19,6 +20,7 @@ print(*project['dependencies'], *project['optional-dependencies']['etcd'], sep='
 COPY . ./
 # Git on Windows checks out a symbolic link as a text file that holds the link's target.
 RUN cp --remove-destination docs/operations/runbooks.md cluster/dashboard/templates/runbooks.md \
+ && install -D --mode=644 docker-compose.proxy.toml /etc/quorate/proxy.toml \
  && pip wheel --no-deps --wheel-dir wheel . && pip install --no-deps wheel/*.whl && rm -rf /build/*
 
 WORKDIR /data

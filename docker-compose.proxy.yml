@@ -17,6 +17,14 @@ x-node: &node
 # A node connects to each peer through the proxy's port for that pair (routes). Clients use the proxy's published ports.
 x-environment: &environment
   QUORATE_CLUSTER: compose
+  QUORATE_ENGINE: ${QUORATE_ENGINE:-raft}
+  # Each engine has its own directory. In the image, /engines/raft is a link to /data.
+  QUORATE_DATA: /engines/${QUORATE_ENGINE:-raft}
+  QUORATE_FAULTS__PROXY: proxy:8474
+  QUORATE_FAULTS__FILES: "true"
+  QUORATE_FAULTS__ADMIN: "true"
+  # Commands inside the containers use these addresses.
+  QUORATE_ENDPOINTS: proxy:7001,proxy:7002,proxy:7003
   # TLS and users are off, because only these containers and this machine can reach the nodes. See docs/operations/security.md.
   QUORATE_INSECURE: "true"
   QUORATE_MEMBERS: >-
@@ -36,7 +44,7 @@ services:
       QUORATE_CLIENT__ADVERTISE: 127.0.0.1:${QUORATE_PORT_1:-7001}
       QUORATE_ROUTES: '{"n2": "proxy:9012", "n3": "proxy:9013"}'
     networks: ["only-n1"]
-    volumes: ["n1:/data"]
+    volumes: ["n1:/data", "n1-engines:/engines"]
 
   n2:
     <<: *node
@@ -47,7 +55,7 @@ services:
       QUORATE_CLIENT__ADVERTISE: 127.0.0.1:${QUORATE_PORT_2:-7002}
       QUORATE_ROUTES: '{"n1": "proxy:9021", "n3": "proxy:9023"}'
     networks: ["only-n2"]
-    volumes: ["n2:/data"]
+    volumes: ["n2:/data", "n2-engines:/engines"]
 
   n3:
     <<: *node
@@ -58,7 +66,7 @@ services:
       QUORATE_CLIENT__ADVERTISE: 127.0.0.1:${QUORATE_PORT_3:-7003}
       QUORATE_ROUTES: '{"n1": "proxy:9031", "n2": "proxy:9032"}'
     networks: ["only-n3"]
-    volumes: ["n3:/data"]
+    volumes: ["n3:/data", "n3-engines:/engines"]
 
   proxy:
     <<: *image
@@ -91,3 +99,6 @@ volumes:
   n1:
   n2:
   n3:
+  n1-engines:
+  n2-engines:
+  n3-engines:

@@ -1,21 +1,35 @@
-# A three-node cluster that this machine reaches on 127.0.0.1:7001, :7002 and :7003.
-#   docker-compose up --build --detach     (or: docker compose up ...)
-#   quorate --endpoints 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003 status
-# The data survives `down` and `up`. `down --volumes` deletes it.
+# Three nodes with a fault proxy between them. Clients use 127.0.0.1:7001 to :7003, and the dashboard is at http://127.0.0.1:7201/.
+#   QUORATE_ENGINE=zab docker compose up --build --detach     (or: docker-compose ...; the default engine is raft)
+#   quorate --compose status
+#   quorate --compose chaos run leader-kill-loop
+# The data of each engine survives `down`, `up` and a change of the engine. `down --volumes` deletes all of it.
 # To serve etcd's API too, add the options --file docker-compose.yml --file docker-compose.etcd.yml.
 version: "3.8"
 
-x-node: &node
+x-image: &image
   image: ${QUORATE_IMAGE:-quorate:local}
   pull_policy: never
   restart: "no"
-  stop_grace_period: 20s
 
-# Peers reach a node by its service name. Clients run outside the containers, so they use the published addresses.
+x-node: &node
+  <<: *image
+  stop_grace_period: 20s
+  depends_on: [proxy]
+
+# A node connects to each peer through the proxy's port for that pair (routes). Clients on this machine use the published addresses.
 x-environment: &environment
   QUORATE_CLUSTER: compose
+  QUORATE_ENGINE: ${QUORATE_ENGINE:-raft}
+  # Each engine has its own directory. In the image, /engines/raft is a link to /data.
+  QUORATE_DATA: /engines/${QUORATE_ENGINE:-raft}
+  QUORATE_FAULTS__PROXY: proxy:8474
+  QUORATE_FAULTS__FILES: "true"
+  QUORATE_FAULTS__ADMIN: "true"
+  # Commands inside the containers use these addresses.
+  QUORATE_ENDPOINTS: n1:7001,n2:7001,n3:7001
   # TLS and users are off, because only these containers and this machine can reach the nodes. See docs/operations/security.md.
   QUORATE_INSECURE: "true"
+  QUORATE_HTTP__SHOW_KEYS: always
   QUORATE_MEMBERS: >-
     {"n1": {"number": 1, "peer": "n1:7101", "client": "127.0.0.1:${QUORATE_PORT_1:-7001}"},
      "n2": {"number": 2, "peer": "n2:7101", "client": "127.0.0.1:${QUORATE_PORT_2:-7002}"},
@@ -24,15 +38,14 @@ x-environment: &environment
 services:
   n1:
     <<: *node
-    # Only one service builds the shared image, because parallel builds of one tag fail.
-    build: {context: ., network: host}
     environment:
       <<: *environment
       QUORATE_NODE: n1
       QUORATE_PEER__ADVERTISE: n1:7101
       QUORATE_CLIENT__ADVERTISE: 127.0.0.1:${QUORATE_PORT_1:-7001}
-    ports: ["127.0.0.1:${QUORATE_PORT_1:-7001}:7001"]
-    volumes: ["n1:/data"]
+      QUORATE_ROUTES: '{"n2": "proxy:9012", "n3": "proxy:9013"}'
+    ports: ["127.0.0.1:${QUORATE_PORT_1:-7001}:7001", "127.0.0.1:${QUORATE_HTTP_PORT_1:-7201}:7201"]
+    volumes: ["n1:/data", "n1-engines:/engines"]
 
   n2:
     <<: *node
@@ -41,8 +54,9 @@ services:
       QUORATE_NODE: n2
       QUORATE_PEER__ADVERTISE: n2:7101
       QUORATE_CLIENT__ADVERTISE: 127.0.0.1:${QUORATE_PORT_2:-7002}
-    ports: ["127.0.0.1:${QUORATE_PORT_2:-7002}:7001"]
-    volumes: ["n2:/data"]
+      QUORATE_ROUTES: '{"n1": "proxy:9021", "n3": "proxy:9023"}'
+    ports: ["127.0.0.1:${QUORATE_PORT_2:-7002}:7001", "127.0.0.1:${QUORATE_HTTP_PORT_2:-7202}:7201"]
+    volumes: ["n2:/data", "n2-engines:/engines"]
 
   n3:
     <<: *node
@@ -51,10 +65,27 @@ services:
       QUORATE_NODE: n3
       QUORATE_PEER__ADVERTISE: n3:7101
       QUORATE_CLIENT__ADVERTISE: 127.0.0.1:${QUORATE_PORT_3:-7003}
-    ports: ["127.0.0.1:${QUORATE_PORT_3:-7003}:7001"]
-    volumes: ["n3:/data"]
+      QUORATE_ROUTES: '{"n1": "proxy:9031", "n2": "proxy:9032"}'
+    ports: ["127.0.0.1:${QUORATE_PORT_3:-7003}:7001", "127.0.0.1:${QUORATE_HTTP_PORT_3:-7203}:7201"]
+    volumes: ["n3:/data", "n3-engines:/engines"]
+
+  proxy:
+    <<: *image
+    # Only one service builds the shared image, because parallel builds of one tag fail.
+    build: {context: ., network: host}
+    command: ["proxy", "/etc/quorate/proxy.toml"]
+    healthcheck:
+      test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/8474; printf "GET /ports HTTP/1.0\r\n\r\n" >&3; grep -q "200 OK" <&3']
+      interval: 2s
+      timeout: 3s
+      start_period: 10s
+      retries: 3
+    ports: ["127.0.0.1:${QUORATE_CONTROL:-8474}:8474"]
 
 volumes:
   n1:
   n2:
   n3:
+  n1-engines:
+  n2-engines:
+  n3-engines:

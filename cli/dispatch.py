@@ -77,7 +77,7 @@ callbacks, prompts or environment variables.
 COMPLETION = "_QUORATE_COMPLETE"
 """The environment variable that a shell sets to request completions."""
 ROOT_SWITCHES = ("--version", "--help", "-h", "--install-completion", "--show-completion")
-"""The options of `quorate` itself that take no value."""
+"""The options of `quorate` itself that take the place of a subcommand."""
 
 
 def _show_version(asked: bool) -> None:
@@ -111,6 +111,16 @@ def quorate(
         str | None,
         typer.Option("--data", "-d", metavar="DIR", help="The directory of the local cluster. May also be given after the subcommand."),
     ] = None,
+    compose: Annotated[
+        bool,
+        typer.Option("--compose", help="Use the running Docker Compose project. May also be given after the subcommand."),
+    ] = False,
+    proxy: Annotated[
+        str | None,
+        typer.Option(
+            "--proxy", metavar="HOST:PORT", help="For `chaos`: the control address of the fault proxy of the cluster at --endpoints."
+        ),
+    ] = None,
     group: Annotated[
         str | None,
         typer.Option("--group", "-g", metavar="NAME", help="The replication group to use. Default: $QUORATE_GROUP, or the default group."),
@@ -134,6 +144,7 @@ def quorate(
     if not isinstance(context.obj, Invocation):
         context.obj = Invocation()
     context.obj.endpoints, context.obj.data, context.obj.named_group = endpoints, data, group
+    context.obj.compose, context.obj.proxy = compose, proxy
     given = {
         "authority": authority,
         "certificate": certificate,
@@ -211,13 +222,14 @@ def _run_plain(app: typer.Typer, words: Sequence[str], invocation: Invocation) -
     """Runs one of `PLAIN_COMMANDS` directly, if Typer is not needed to convert the arguments. Returns True if the command was run."""
     if not words or words[0] not in PLAIN_COMMANDS or COMPLETION in os.environ:
         return False
-    command = typer.main.get_group(app).commands[words[0]]
+    root = typer.main.get_group(app)
+    command = root.commands[words[0]]
     function = next(info.callback for info in app.registered_commands if info.name == words[0])
     assert function is not None
     arguments = parse_plain(command, function, words[1:])
     if arguments is None:
         return False
-    context = typer.Context(command, obj=invocation)
+    context = typer.Context(command, parent=typer.Context(root), info_name=words[0], obj=invocation)
     quorate(context)
     try:
         function(context, **arguments)
@@ -284,8 +296,8 @@ def _without_root_options(words: Sequence[str]) -> Sequence[str]:
     of `ROOT_SWITCHES`.
     """
     while words and words[0].startswith("-") and words[0] not in ROOT_SWITCHES:
-        # `--data=DIR` and `-dDIR` include their value in the same argument, and `--` takes no value.
-        stands_alone = "=" in words[0] or words[0] == "--" or (len(words[0]) > 2 and not words[0].startswith("--"))
+        # `--data=DIR` and `-dDIR` include their value in the same argument, and `--` and `--compose` take no value.
+        stands_alone = "=" in words[0] or words[0] in ("--", "--compose") or (len(words[0]) > 2 and not words[0].startswith("--"))
         words = words[1 if stands_alone else 2 :]
     return words
 

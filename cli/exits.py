@@ -76,12 +76,13 @@ class ExitWith(Exception):
 
 
 class HintedError(Exception):
-    """Wraps an error with a hint about what to do next."""
+    """Wraps an error with a hint about what to do next. `addressed` completes the commands that the message suggests."""
 
-    def __init__(self, error: QuorateError, hint: str) -> None:
+    def __init__(self, error: QuorateError, hint: str, addressed: Callable[[str], str] = str) -> None:
         super().__init__(error)
         self.error = error
         self.hint = hint
+        self.addressed = addressed
 
 
 _UNAVAILABLE = (Unavailable, NotLeader)
@@ -103,9 +104,7 @@ _NEXT: tuple[tuple[type[QuorateError], str], ...] = (
     (SessionExpired, "before retrying, read the key to check whether the operation took effect"),
 )
 
-_NEXT_BY_CODE = {
-    "NotReady": "`quorate status` shows every node, `quorate logs` shows their logs, and `quorate down` stops the running nodes"
-}
+_NEXT_BY_CODE = {"NotReady": "`quorate status` shows every node, and `quorate logs` shows their logs"}
 
 UNCERTAIN_NEXT = "before retrying, read the key to check whether the operation took effect"
 
@@ -117,7 +116,7 @@ def run_and_report(command: Callable[[], int]) -> int:
     except ExitWith as answer:
         return answer.code
     except HintedError as hinted:
-        error_line(explain(hinted.error, hinted.hint))
+        error_line(hinted.addressed(explain(hinted.error, hinted.hint)))
         return exit_code(hinted.error)
     except QuorateError as error:
         error_line(explain(error))

@@ -1,17 +1,17 @@
 """Finds the target cluster of a command, connects to the cluster, and runs the command's coroutine.
 
-The cluster is selected by --endpoints or, failing that, by QUORATE_ENDPOINTS. If neither is set, the command uses the local cluster, whose
-directory comes from --data, from QUORATE_LOCAL or from the default location.
+The cluster is selected by --compose, --endpoints or --data or, failing those, by QUORATE_ENDPOINTS. Otherwise, the command uses the local
+cluster, whose directory comes from QUORATE_LOCAL or from the default location. QUORATE_ENDPOINTS alone never selects a target for faults.
 """
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from quorate.cli import output
+from quorate.cli import global_options, output
 from quorate.cli.exits import HintedError, UsageError
 from quorate.errors import NotLeader, QuorateError, Unavailable
 from quorate.platforms import new_fast_loop
@@ -20,9 +20,14 @@ if TYPE_CHECKING:
     from quorate.cluster.client import Client
     from quorate.cluster.local import LocalCluster
     from quorate.cluster.security.tls.credentials import Credentials
+    from quorate.cluster.targets import ComposeCluster, Target
 
 TIMEOUT_S = 5.0
 """The default value of --timeout. It is short enough for interactive use, but several times longer than an election takes."""
+
+OTHER_TARGETS = (
+    "select a Compose project with --compose; `chaos` also takes --endpoints and --proxy, but never QUORATE_ENDPOINTS without --proxy"
+)
 
 T = TypeVar("T")
 Connector = Callable[[str, float, bool, "Credentials"], "AbstractAsyncContextManager[Client]"]
@@ -56,13 +61,42 @@ class Invocation:
     """The credential options from the command line, keyed by the field names of Credentials."""
     words: tuple[str, ...] = ()
     """The arguments of the command line, for advice that repeats the command."""
+    compose: bool = False
+    proxy: str | None = None
+    _project: "ComposeCluster | None" = None
 
-    def narrowed(self, *, endpoints: str | None, data: str | None, timeout: float, json: bool) -> "Invocation":
+    def narrowed(
+        self, *, endpoints: str | None, data: str | None, timeout: float, json: bool, compose: bool = False, proxy: str | None = None
+    ) -> "Invocation":
         """Returns a copy with the subcommand's options applied. If the command line specifies a cluster both before and after the
         subcommand, the later option takes precedence.
         """
-        endpoints = endpoints or (None if data else self.endpoints)
-        return replace(self, endpoints=endpoints, data=data or self.data, timeout=timeout, json=json)
+        if endpoints is None and data is None and not compose:
+            endpoints, data, compose = self.endpoints, self.data, self.compose
+        proxy = self.proxy if proxy is None else proxy
+        return replace(self, endpoints=endpoints, data=data, compose=compose, proxy=proxy, timeout=timeout, json=json)
+
+    @property
+    def selection(self) -> list[tuple[str, ...]]:
+        """The options that select the cluster, each with its value if it takes one."""
+        valued = {"--data": self.data, "--endpoints": self.endpoints, "--proxy": self.proxy}
+        return [*([("--compose",)] if self.compose else []), *((name, value) for name, value in valued.items() if value is not None)]
+
+    def check_options(self, command: str, honoured: Collection[str] | None = None) -> None:
+        """Raises a usage error if the command would ignore one of the global options. See `global_options.check`."""
+        selectors = [option[0] for option in self.selection]
+        credentials = [f"--{name.replace('_', '-')}" for name in self.named_credentials]
+        global_options.check(command, [*selectors, *credentials, *(["--group"] if self.named_group else [])], honoured)
+        if empty := [option[0] for option in self.selection if "" in option]:
+            raise global_options.usage_error(command, f"{empty[0]} is empty; check for an unset shell variable")
+        if len(selectors) > 1 and selectors != ["--endpoints", "--proxy"]:
+            raise global_options.usage_error(command, f"{selectors[0]} and {selectors[1]} each select a cluster; omit one of them")
+        if self.proxy and not self.named_endpoints():
+            raise global_options.usage_error(command, "--proxy also needs the nodes' addresses; add --endpoints HOST:PORT,...")
+
+    def addressed(self, text: str) -> str:
+        """Makes the commands that `text` suggests select the same cluster as this command."""
+        return global_options.addressed(text, self.selection)
 
     @property
     def group(self) -> str:
@@ -95,12 +129,47 @@ class Invocation:
 
         return LocalCluster.open(self.directory(), attached=False)
 
+    def target(self) -> "Target":
+        """Opens the cluster whose processes, links, disks and clocks the command acts on."""
+        if self.compose:
+            return self._compose_project()
+        if self.endpoints or self.proxy:
+            from quorate.cluster.targets import RemoteCluster
+
+            return RemoteCluster(self.resolve_endpoints(), proxy=self.proxy or "", credentials=self.credentials())
+        from quorate.cluster.local import NoLocalCluster
+
+        self.refuse_credentials()
+        try:
+            return self.local_cluster()
+        except NoLocalCluster as error:
+            raise HintedError(error, "" if self.data else OTHER_TARGETS) from None
+
+    def refuse_credentials(self, error: type[QuorateError] = UsageError) -> None:
+        """Refuses the credential options of a command that manages a local cluster."""
+        for name in self.named_credentials:
+            option = f"--{name.replace('_', '-')}"
+            raise error(f"the global option {option} does not apply here, because a local cluster has its own administrator; omit {option}")
+
+    def _compose_project(self) -> "ComposeCluster":
+        if self._project is None:
+            from quorate.cluster.targets import ComposeCluster
+
+            self._project = ComposeCluster(credentials=self.credentials())
+            self._project.wait_started()
+        return self._project
+
     def named_endpoints(self) -> str | None:
         """Returns the endpoints that the user specified, if any. --data takes precedence over endpoints from the environment."""
+        if self.compose:
+            return self._compose_project().endpoints
         return self.endpoints or (None if self.data else self.environment.get("QUORATE_ENDPOINTS")) or None
 
     def resolve_endpoints(self) -> str:
-        """Returns the endpoints to connect to. Raises an error immediately if they belong to a local cluster that is not running."""
+        """Returns the endpoints to connect to. Raises an error immediately if they belong to a stopped local or Compose cluster."""
+        if self.compose and not any(map((project := self._compose_project()).is_running, project.names)):
+            # Another project may have taken over the ports.
+            raise Unavailable(f"no node of {project.description} is running; start the nodes with `quorate start`")
         named = self.named_endpoints()
         if named:
             return named
@@ -113,7 +182,7 @@ class Invocation:
         except NoLocalCluster:
             raise NoLocalCluster(
                 f"no cluster to connect to: there is no local cluster in {directory.path}; start one with `quorate up`, or specify "
-                "nodes with --endpoints HOST:PORT,... or QUORATE_ENDPOINTS"
+                "nodes with --endpoints HOST:PORT,... or QUORATE_ENDPOINTS, or a Compose project with --compose"
             ) from None
         if not any(node.running for node in nodes.values()):
             raise Unavailable(f"no node of the local cluster in {directory.path} is running; start the cluster with `quorate up`")
@@ -130,7 +199,7 @@ class Invocation:
 
         named = {VARIABLES[name]: value for name, value in self.named_credentials.items()}
         sources = [named, self.environment]
-        if not self.named_endpoints():
+        if not (self.compose or self.named_endpoints()):
             local = Directory(self.directory()).read().credentials.as_environment()
             if not local and not named:
                 return Credentials()  # Any credentials in the environment are meant for another cluster.
@@ -179,7 +248,7 @@ class Invocation:
         if not isinstance(error, (Unavailable, NotLeader)):
             return ""
         if self.named_endpoints():
-            return "`quorate status` shows which nodes respond"
+            return self.stale_endpoints_hint() or "`quorate status` shows which nodes respond"
         from quorate.cluster.local.directory import Directory
 
         try:
@@ -196,6 +265,28 @@ class Invocation:
                 "--signal CONT`"
             )
         return "`quorate status` shows the nodes, and `quorate logs` shows their logs"
+
+    def stale_endpoints_hint(self) -> str:
+        """Returns advice about QUORATE_ENDPOINTS if that variable selected the cluster, and an empty string otherwise."""
+        if self.selection or not self.named_endpoints():
+            return ""
+        return (
+            self.hidden_local_cluster() or "check QUORATE_ENDPOINTS, which selected these nodes; `quorate status` shows which nodes respond"
+        )
+
+    def hidden_local_cluster(self, *, is_starting: bool = False) -> str:
+        """Returns a warning if the local cluster is running but QUORATE_ENDPOINTS names none of its nodes, or else an empty string."""
+        from quorate.cluster.local.directory import Directory
+
+        named = self.environment.get("QUORATE_ENDPOINTS", "").strip()
+        try:
+            nodes = Directory(self.directory()).read().remaining.values()
+        except QuorateError:
+            return ""
+        is_named = any(node.client in named.replace("localhost", "127.0.0.1") for node in nodes)
+        if not named or is_named or not (is_starting or any(node.running for node in nodes)):
+            return ""
+        return f"QUORATE_ENDPOINTS is {named!r}, which is not the local cluster; run `unset QUORATE_ENDPOINTS` to use that cluster"
 
     def with_client(self, work: "Callable[[Client], Awaitable[T]]", *, heavy: bool = False, only_named: bool = False) -> T:
         """Connects a client, calls `work` with the client, closes the client, and returns the result of `work`.

@@ -24,6 +24,7 @@ import typer
 from typer.core import TyperGroup
 from typer.models import ParameterInfo
 
+from quorate.cli.options import check_global_options
 from quorate.inputs import values
 from quorate.inputs.files import expand_path
 from quorate.text import escape_controls
@@ -63,14 +64,21 @@ def _escaping_usage_errors() -> Iterator[None]:
 
 
 def with_value_parsers(command: Command) -> Command:
-    """Installs the value parsers in a command that Typer has built, and in its subcommands. Returns the command."""
+    """Installs the value parsers and the check of global options in a built command and its subcommands. Returns the command."""
     built: Any = command
     for parameter in built.params:
         parameter.process_value = partial(_process, parameter, parameter.process_value, built.callback)
     built.get_params = partial(_without_types_of_flags, built.get_params)
+    if not hasattr(built, "commands"):
+        built.invoke = partial(_invoke_checked, built.invoke)
     for below in getattr(built, "commands", {}).values():
         with_value_parsers(below)
     return command
+
+
+def _invoke_checked(invoke: Callable[[typer.Context], object], context: typer.Context) -> object:
+    check_global_options(context)
+    return invoke(context)
 
 
 def _without_types_of_flags(get_params: Callable[[typer.Context], list[Any]], context: typer.Context) -> list[Any]:

@@ -8,9 +8,10 @@ from typing import Annotated, Any, Concatenate, ParamSpec
 
 import typer
 
-from quorate.cli.exits import UsageError
+from quorate.cli.exits import HintedError, UsageError
 from quorate.cli.invocation import TIMEOUT_S, Invocation
 from quorate.cluster.replicated_log import Consistency
+from quorate.errors import QuorateError
 
 P = ParamSpec("P")
 CONSISTENCIES = {"linearizable": Consistency.LINEARIZABLE, "leader": Consistency.LEADER, "local": Consistency.LOCAL}
@@ -35,6 +36,30 @@ DataOption = Annotated[
         rich_help_panel="Cluster selection",
     ),
 ]
+ComposeOption = Annotated[
+    bool,
+    typer.Option(
+        "--compose",
+        help="Use the running Docker Compose project, which the working directory and Compose's own variables select.",
+        rich_help_panel="Cluster selection",
+    ),
+]
+TargetEndpointsOption = Annotated[
+    str | None,
+    typer.Option(
+        "--endpoints",
+        "-e",
+        metavar="HOST:PORT,...",
+        help="The client addresses of any running cluster. $QUORATE_ENDPOINTS is used only together with --proxy.",
+        rich_help_panel="Cluster selection",
+    ),
+]
+ProxyOption = Annotated[
+    str | None,
+    typer.Option(
+        "--proxy", metavar="HOST:PORT", help="The control address of that cluster's fault proxy.", rich_help_panel="Cluster selection"
+    ),
+]
 TimeoutOption = Annotated[
     float,
     typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="How long to wait before giving up.", show_default=True),
@@ -54,17 +79,25 @@ ConsistencyOption = Annotated[
 
 
 def common_options(
-    *, endpoints: bool = True, data: bool = True, timeout: float | None = TIMEOUT_S, json: bool = True
+    *,
+    endpoints: bool = True,
+    data: bool = True,
+    compose: bool = True,
+    proxy: bool = False,
+    timeout: float | None = TIMEOUT_S,
+    json: bool = True,
 ) -> Callable[[Callable[Concatenate[Invocation, P], None]], Callable[..., None]]:
-    """Returns a decorator that adds --endpoints, --data, --timeout and --json to a command.
+    """Returns a decorator that adds --endpoints, --data, --compose, --timeout and --json to a command, and --proxy on request.
 
     The command receives the option values as an `Invocation` in its first argument. The `timeout` argument sets the default value of
     --timeout, and `timeout=None` omits that option. To omit another option, pass False for it. If the decorated function is the callback of
     a command group, it runs only when no subcommand is given.
     """
     declared = {
-        "endpoints": (endpoints, EndpointsOption, None),
+        "endpoints": (endpoints, TargetEndpointsOption if proxy else EndpointsOption, None),
         "data": (data, DataOption, None),
+        "compose": (compose, ComposeOption, False),
+        "proxy": (proxy, ProxyOption, None),
         "timeout": (timeout is not None, TimeoutOption, timeout or TIMEOUT_S),
         "json": (json, JsonOption, False),
     }
@@ -78,8 +111,15 @@ def common_options(
                 name: arguments.pop(name, default) if has else default for name, (has, _, default) in declared.items()
             }
             context.obj = context.obj.narrowed(**common)  # Nested subcommands inherit these options.
-            if context.invoked_subcommand is None:
+            if context.invoked_subcommand is not None:
+                return
+            check_global_options(context)
+            try:
                 function(context.obj, **arguments)
+            except HintedError as hinted:
+                raise HintedError(hinted.error, hinted.hint, context.obj.addressed) from None
+            except QuorateError as error:
+                raise HintedError(error, "", context.obj.addressed) from None
 
         # Typer derives the options of a command from its signature and its annotations.
         _, *own = inspect.signature(function).parameters.values()
@@ -91,6 +131,17 @@ def common_options(
         return command
 
     return decorate
+
+
+def check_global_options(context: typer.Context) -> None:
+    """Refuses the global options that the command of this context would ignore."""
+    names: list[str] = []
+    level: Any = context
+    while level.parent is not None:
+        names.insert(0, level.info_name)
+        level = level.parent
+    if isinstance(context.obj, Invocation):
+        context.obj.check_options(" ".join(names))
 
 
 def consistency(word: str) -> Consistency:

@@ -40,7 +40,7 @@ def run(program: Coroutine[object, object, T], *, error_exit_code: int = 1) -> T
     """Runs the program and returns its result. On Ctrl-C or a QuorateError, the process exits without a traceback."""
     try:
         return asyncio.run(program)
-    except KeyboardInterrupt:
+    except (KeyboardInterrupt, asyncio.CancelledError):
         sys.exit(INTERRUPTED_EXIT_CODE)
     except QuorateError as error:
         sys.stderr.write(f"error: {error.message}\n")

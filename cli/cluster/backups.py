@@ -5,6 +5,7 @@ import stat
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, BinaryIO
 
@@ -14,7 +15,7 @@ from typer.core import TyperGroup
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError, explain
 from quorate.cli.invocation import Invocation
-from quorate.cli.options import EndpointsOption, JsonOption, common_options
+from quorate.cli.options import JsonOption, common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.text import counted
@@ -68,7 +69,7 @@ FileArgument = Annotated[
 
 
 @backup_app.command("create")
-@common_options(endpoints=False, data=False, timeout=None)
+@common_options(data=False, timeout=None)
 def create(
     invocation: Invocation,
     file: FileArgument,
@@ -92,7 +93,6 @@ def create(
     ] = None,
     with_users: Annotated[bool, typer.Option("--with-users", help="Fail if the caller is not permitted to read users and roles.")] = False,
     without_users: Annotated[bool, typer.Option("--without-users", help="Exclude users and roles.")] = False,
-    endpoints: EndpointsOption = None,
     timeout: Annotated[
         float, typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="Fail if no data arrives for this long.")
     ] = CHUNK_TIMEOUT_S,
@@ -118,9 +118,11 @@ def create(
     """
     if data is None and config is not None:
         raise UsageError("--config can be used only with --data; omit --config to back up a running cluster")
-    if data is not None and (node or endpoints):
+    if data is not None and (node or invocation.endpoints):
         raise UsageError("--data cannot be combined with --node or --endpoints, because it backs up the disk of a stopped node")
-    invocation = invocation.narrowed(endpoints=endpoints, data=None, timeout=timeout, json=invocation.json)
+    if data is not None:
+        invocation.check_options("backup --data", honoured=())
+    invocation = replace(invocation, timeout=timeout)
 
     if with_users and without_users:
         raise UsageError("--with-users and --without-users are mutually exclusive")

@@ -53,7 +53,7 @@ class _StopRequested(BaseException):
     """
 
 
-@common_options(endpoints=False, timeout=None)
+@common_options(endpoints=False, compose=False, timeout=None)
 def up(
     invocation: Invocation,
     nodes: Annotated[
@@ -116,6 +116,8 @@ def up(
     if not detach:
         cluster.directory.acquire_up_lock()
     _warn(cluster.record.engine, output.error_line if invocation.json else output.line)
+    if hidden := invocation.hidden_local_cluster(is_starting=True):
+        output.error_line(f"warning: {hidden}")
     if invocation.json:
         output.document(_started_json(cluster))
     elif detach:
@@ -365,7 +367,7 @@ def _reap(cluster: "LocalCluster") -> None:
         cluster.exit_code(name)
 
 
-@common_options(endpoints=False, timeout=None)
+@common_options(endpoints=False, compose=False, timeout=None)
 def down(
     invocation: Invocation,
     wipe: Annotated[bool, typer.Option("--wipe", help="Remove the cluster and all its data.")] = False,

@@ -1,4 +1,4 @@
-"""`quorate logs`: shows the logs of the local cluster's nodes, merged by timestamp."""
+"""`quorate logs`: shows the logs of the nodes of a local or Compose cluster, merged by timestamp."""
 
 from typing import Annotated
 
@@ -26,7 +26,7 @@ def logs(
         int, typer.Option("--lines", "-n", min=0, max=LINES_MAX, help="The number of recent lines to show for each node.")
     ] = 20,
 ) -> None:
-    """Show the logs of the local cluster's nodes, oldest first.
+    """Show the logs of the nodes of a local or Compose cluster, oldest first.
 
     Examples:
 
@@ -34,19 +34,17 @@ def logs(
     - `quorate logs n2 --lines 100`
     - `quorate logs --follow`
     """
-    from quorate.cluster.local import logs as files
-    from quorate.cluster.local.directory import Directory
+    from quorate.cluster.targets import logs as files
 
-    directory = Directory(invocation.directory())
-    known = list(directory.read().nodes)
+    target = invocation.target()
+    known = target.names
     for node in nodes or ():
         if node not in known:
-            raise UsageError(f"no node {node!r} in {directory.path}; the nodes are {', '.join(known)}")
-    paths = {node: directory.log_path(node) for node in nodes or known}
-    following = files.follow(paths)
+            raise UsageError(f"no node {node!r} in {target.description}; the nodes are {', '.join(known)}")
+    following = target.follow_logs(nodes or known)
     if follow:
         next(following)  # Record the file positions before reading the last lines. A line may then appear twice, but none is lost.
-    for entry in files.merged({node: files.tail(path, lines) for node, path in paths.items()}):
+    for entry in files.merged({node: target.log_lines(node, lines) for node in nodes or known}):
         output.line(as_json(entry.node, entry.text) if invocation.json else files.readable(entry.node, entry.text))
     if not follow:
         return

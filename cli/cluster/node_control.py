@@ -1,4 +1,4 @@
-"""`quorate start` and `quorate kill`: control individual nodes of the local cluster, to observe crashes and recovery."""
+"""`quorate start` and `quorate kill`: control individual nodes of a local or Compose cluster, to observe crashes and recovery."""
 
 import signal
 from dataclasses import replace
@@ -8,6 +8,7 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import HintedError, UsageError
+from quorate.cli.global_options import ONE_GROUP, WHOLE_CLUSTER
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.clock import monotonic
@@ -15,6 +16,7 @@ from quorate.text import counted
 
 if TYPE_CHECKING:
     from quorate.cluster.local import LocalCluster
+    from quorate.cluster.targets import Target
 
 SIGNALS = {name.name.removeprefix("SIG"): name for name in signal.Signals}
 START_TIMEOUT_S = 30.0
@@ -36,7 +38,7 @@ def start(
         bool, typer.Option("--learner", help="With --new: add the node as a learner, which replicates all data but does not vote.")
     ] = False,
 ) -> None:
-    """Start nodes of the local cluster that are down, or whose process is alive but no longer working.
+    """Start nodes of a local or Compose cluster that are down, or whose process is alive but no longer working.
 
     Examples:
 
@@ -47,10 +49,12 @@ def start(
         raise UsageError("--new chooses the node's name automatically; omit the node names")
     if learner and not new:
         raise UsageError("--learner requires --new; to make an existing member a voter, run `quorate member promote NODE`")
-    cluster = invocation.local_cluster()
     if new:
-        _start_new(replace(invocation, endpoints=None, data=str(cluster.directory.path)), cluster, promote=not learner)
+        invocation.check_options("start --new", ONE_GROUP - {"--compose", "--endpoints"})
+        _start_new(replace(invocation, data=str(invocation.directory())), invocation.local_cluster(), promote=not learner)
         return
+    invocation.check_options("start", WHOLE_CLUSTER)
+    cluster = invocation.target()
     started = cluster.ensure_running(*nodes or ())
     for node in started:
         _wait(cluster, node, invocation.timeout)
@@ -62,11 +66,11 @@ def start(
         output.line(
             "These nodes are already running."
             if nodes
-            else f"The cluster is already running ({counted(len(cluster.record.remaining), 'node')})."
+            else f"The cluster is already running ({counted(sum(map(cluster.is_running, cluster.names)), 'node')})."
         )
 
 
-def _wait(cluster: "LocalCluster", node: str, timeout_s: float) -> None:
+def _wait(cluster: "Target", node: str, timeout_s: float) -> None:
     """Waits until the node is ready. Raises NotReady early if the node reports that it is waiting for an operator's command."""
     from quorate.cluster.local import NotReady
 
@@ -83,7 +87,7 @@ def _wait(cluster: "LocalCluster", node: str, timeout_s: float) -> None:
                 raise
 
 
-def _detail(cluster: "LocalCluster", node: str) -> str:
+def _detail(cluster: "Target", node: str) -> str:
     from quorate.errors import QuorateError
 
     try:
@@ -130,18 +134,19 @@ def kill(
         ),
     ] = "KILL",
 ) -> None:
-    """Crash, stop or pause nodes of the local cluster.
+    """Crash, stop or pause nodes of a local or Compose cluster.
 
     Examples:
 
     - `quorate kill n2`
     - `quorate kill leader`
+    - `quorate --compose kill leader`
     - `quorate kill n2 --signal STOP`
     """
     name = by.upper().removeprefix("SIG")
     if name not in SIGNALS:
         raise UsageError(f"--signal must be a signal name such as KILL, TERM, STOP or CONT, got {by!r}")
-    cluster = invocation.local_cluster()
+    cluster = invocation.target()
     chosen = list(dict.fromkeys(_resolve_node(cluster, node) for node in nodes))
     for node in chosen:
         if not cluster.is_running(node):
@@ -149,12 +154,12 @@ def kill(
     for node in chosen:
         message = _signal(cluster, node, name)
         if not invocation.json:
-            output.line(message)
+            output.line(invocation.addressed(message))
     if invocation.json:
         output.document({"signal": name, "nodes": chosen})
 
 
-def _signal(cluster: "LocalCluster", node: str, name: str) -> str:
+def _signal(cluster: "Target", node: str, name: str) -> str:
     """Sends the signal, waits for it to take effect, and returns a message for the user."""
     match name:
         case "KILL":
@@ -168,7 +173,7 @@ def _signal(cluster: "LocalCluster", node: str, name: str) -> str:
             return f"Sent SIG{name} to {node}."
 
 
-def _resolve_node(cluster: "LocalCluster", node: str) -> str:
+def _resolve_node(cluster: "Target", node: str) -> str:
     if node not in cluster.names and node != "leader":
         raise UsageError(f"there is no node named {node!r}; specify `leader` or one of {', '.join(cluster.names)}")
     if node != "leader":

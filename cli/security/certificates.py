@@ -121,6 +121,7 @@ def show(
     from quorate.cluster.client.access import SecurityStatus
 
     if paths:
+        invocation.check_options("certificates show FILE", honoured=())
         _show(_in_files(paths), [], json=invocation.json)
         return
     answers = query_all_nodes(invocation, "security")

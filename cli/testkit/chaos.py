@@ -1,4 +1,4 @@
-"""`quorate chaos`: injects faults into the local cluster, shows them, and heals them.
+"""`quorate chaos`: injects faults into a cluster, shows them, and heals them.
 
 Every fault has a time to live, so no fault is left active by accident. Some faults cannot expire on their own. For those, the command stays
 in the foreground and ends the fault before exiting, whatever the reason for the exit.
@@ -20,18 +20,22 @@ from quorate.cli.testkit import chaos_report, chaos_run
 if TYPE_CHECKING:
     from typer._click import Command, Context
 
-    from quorate.cluster.local import LocalCluster
+    from quorate.cluster.targets import Target
 
 HELP = """Inject faults into a cluster, and check the responses that its clients received.
 
-A chaos run injects faults into a cluster under load and ends with a verdict. You can also inject faults manually. Link faults require
-the fault proxy (`quorate up --proxy`), and disk and clock faults require `quorate up --faults`. Every fault expires after 30 s, or after
-the time given with `--for`. See docs/testing/chaos-runs.md for details.
+A chaos run injects faults into a cluster under load and ends with a verdict. You can also inject faults manually. Every fault
+expires after 30 s, or after the time given with `--for`.
+
+The target is a Compose project (`--compose`), any cluster (`--endpoints`, and `--proxy` for link faults) or, by default, a local cluster
+(`quorate up --proxy --faults`). See docs/testing/fault-injection.md for the faults that each target can have.
 
 Examples:
 
 - `quorate chaos scenarios`
 - `quorate chaos run leader-kill-loop`
+- `quorate --compose chaos run jitter-and-reorder`
+- `quorate --compose chaos drop 10% --for 10s`
 - `quorate chaos report run.json`
 - `quorate up --proxy --faults`
 - `quorate chaos isolate leader --for 10s`
@@ -71,7 +75,7 @@ chaos_report.add_to(chaos_app)
 
 
 @chaos_app.command("heal")
-@common_options(endpoints=False, timeout=None)
+@common_options(proxy=True, timeout=None)
 def heal(
     invocation: Invocation,
     id: Annotated[
@@ -80,9 +84,9 @@ def heal(
 ) -> None:
     """Heal all faults, no matter who injected them, and verify that the cluster has recovered.
 
-    Links are restored and probed, paused nodes are resumed, dead nodes are restarted, and disk and clock faults are cleared. If a node
-    refuses to start because its data is damaged, the data is moved aside and the node rejoins with an empty disk. It is safe to run this
-    command more than once.
+    Links are restored and probed, paused nodes are resumed, dead nodes are restarted, and disk and clock faults are cleared. If a node of
+    a local cluster refuses to start because its data is damaged, the data is moved aside and the node rejoins with an empty disk. It is
+    safe to run this command more than once.
 
     If ID is given, only that link fault is healed. If the fault has already ended, the command succeeds and reports how the fault ended.
 
@@ -93,13 +97,13 @@ def heal(
     - `quorate chaos heal`
     - `quorate chaos heal isolate-3fa2-1`
     """
-    cluster = invocation.local_cluster()
+    cluster = invocation.target()
     healed = asyncio.run(_heal_one(cluster, id, json=invocation.json) if id is not None else _heal(cluster, json=invocation.json))
     if not healed:
         raise ExitWith(Exit.NO)
 
 
-async def _heal(cluster: "LocalCluster", *, json: bool) -> bool:
+async def _heal(cluster: "Target", *, json: bool) -> bool:
     from dataclasses import asdict
 
     from quorate.testkit.chaos.faults.healing import describe_result
@@ -115,10 +119,10 @@ async def _heal(cluster: "LocalCluster", *, json: bool) -> bool:
     return healed.healed
 
 
-async def _heal_one(cluster: "LocalCluster", id: str, *, json: bool) -> bool:
+async def _heal_one(cluster: "Target", id: str, *, json: bool) -> bool:
     from quorate.testkit.chaos.faults.links import ProxyClient, control_address
 
-    async with ProxyClient(control_address(cluster.record)) as control:
+    async with ProxyClient(control_address(cluster)) as control:
         answer = await control.heal(id, verify=False)
     ended = answer.get("transactions")
     how = str(ended.get(id)) if isinstance(ended, dict) else "healed"
@@ -130,7 +134,7 @@ async def _heal_one(cluster: "LocalCluster", id: str, *, json: bool) -> bool:
 
 
 @chaos_app.command("status")
-@common_options(endpoints=False, timeout=None)
+@common_options(proxy=True, timeout=None)
 def status(invocation: Invocation) -> None:
     """Show the state of each link, and of each node's process, disk and clock.
 
@@ -141,7 +145,7 @@ def status(invocation: Invocation) -> None:
     """
     from quorate.cli.testkit import chaos_views
 
-    cluster = invocation.local_cluster()
+    cluster = invocation.target()
 
     async def look() -> None:
         from quorate.testkit.chaos.faults.injector import FaultInjector
@@ -151,13 +155,13 @@ def status(invocation: Invocation) -> None:
         if invocation.json:
             output.document(chaos_views.as_json(view))
         else:
-            chaos_views.show(view)
+            chaos_views.show(view, invocation.addressed)
 
     asyncio.run(look())
 
 
 @chaos_app.command("events")
-@common_options(endpoints=False, timeout=None)
+@common_options(proxy=True, timeout=None)
 def events(
     invocation: Invocation,
     since: Annotated[
@@ -175,7 +179,7 @@ def events(
     from quorate.cli.testkit.chaos_views import event_line
     from quorate.testkit.chaos.faults.links import ProxyClient, control_address
 
-    address = control_address(invocation.local_cluster().record)
+    address = control_address(invocation.target())
 
     async def follow() -> None:
         async with ProxyClient(address) as control:

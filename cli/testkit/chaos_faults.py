@@ -29,7 +29,7 @@ from quorate.units import format_duration
 if TYPE_CHECKING:
     from typer._click import Command
 
-    from quorate.cluster.local import LocalCluster
+    from quorate.cluster.targets import Target
     from quorate.testkit.chaos.faults.injection import Injection
     from quorate.testkit.chaos.faults.injector import FaultInjector
 
@@ -45,7 +45,7 @@ def command(word: str) -> "Command | None":
     if verb not in VERBS:
         return None
 
-    @common_options(endpoints=False, timeout=None)
+    @common_options(proxy=True, timeout=None)
     def fault(
         invocation: Invocation,
         words: Annotated[list[str] | None, typer.Argument(metavar="WORD", help=f"Syntax: {usage(verb)}", show_default=False)] = None,
@@ -64,7 +64,7 @@ def command(word: str) -> "Command | None":
     ) -> None:
         ttl_s, parsed = units.ttl_s("--for", ttl), parse([verb, *(words or [])])
         try:
-            asyncio.run(_inject(invocation.local_cluster(), parsed, ttl_s, seed, hold=hold, json=invocation.json))
+            asyncio.run(_inject(invocation, invocation.target(), parsed, ttl_s, seed, hold=hold))
         except asyncio.CancelledError:  # One of the STOP_SIGNALS arrived while the fault was starting or ending.
             raise KeyboardInterrupt from None
 
@@ -85,7 +85,7 @@ def _help(verb: str) -> str:
     words = [_doc(verb), f"Syntax: `{usage(verb)}`"]
     if isinstance(fault, LinkFault):
         words.append(
-            "Requires the fault proxy (`quorate up --proxy`). To apply several faults to the same links at once, join them with +."
+            "Requires a fault proxy, as with --compose or `quorate up --proxy`. To apply several faults at once, join them with +."
         )
     elif isinstance(fault, NodeFault) and not fault.ends_itself:
         words.append("The command stays in the foreground and ends the fault when it expires. Ctrl-C ends the fault immediately.")
@@ -94,7 +94,7 @@ def _help(verb: str) -> str:
     return "\n\n".join(words)
 
 
-async def _inject(cluster: "LocalCluster", fault: Fault, ttl_s: float, seed: int, *, hold: bool, json: bool) -> None:
+async def _inject(invocation: Invocation, cluster: "Target", fault: Fault, ttl_s: float, seed: int, *, hold: bool) -> None:
     """Injects a fault and prints the result. If this process is killed, a watchdog process ends any fault that does not expire
     by itself.
     """
@@ -107,22 +107,24 @@ async def _inject(cluster: "LocalCluster", fault: Fault, ttl_s: float, seed: int
             injection = await injector.begin(fault, ttl_s=ttl_s, seed=seed, before=guard.watch)
             has_ended = injection.ended_ns is not None
             if not has_ended and (hold or not injection.ends_itself):
-                await _hold(injector, injection, json=json)
+                await _hold(injector, injection, json=invocation.json)
                 has_ended = True
         except asyncio.CancelledError:
             state = "will end in the background" if injector.unended else "has ended"
-            output.error_line(f"The command was interrupted, and the fault {state}. Run `quorate status` to check the nodes.")
+            output.error_line(
+                invocation.addressed(f"The command was interrupted, and the fault {state}. Run `quorate status` to check the nodes.")
+            )
             raise
         finally:
             if not injector.unended:
                 guard.release()
-    if json:
+    if invocation.json:
         output.document(_as_json(injection))
     elif has_ended:
         for line in _ended_lines(injection):
             output.line(line)
     else:
-        output.line(_started_line(injection))
+        output.line(invocation.addressed(_started_line(injection)))
 
 
 async def _hold(injector: "FaultInjector", injection: "Injection", *, json: bool) -> None:

@@ -8,7 +8,6 @@ import asyncio
 import os
 import secrets
 import tempfile
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,14 +15,16 @@ import typer
 
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, Misused
-from quorate.cli.options import JsonOption
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import JsonOption, common_options
 from quorate.cli.output import Column
 from quorate.cli.testkit.verification import VerifyCommand
-from quorate.errors import BadRequest, QuorateError
+from quorate.errors import BadRequest
 from quorate.testkit.chaos.faults.kinds import NotAFault
 from quorate.text import counted
 
 if TYPE_CHECKING:
+    from quorate.cluster.targets import Target
     from quorate.testkit.chaos.record import RunRecord
     from quorate.testkit.chaos.run import RunOptions
     from quorate.testkit.chaos.scenario import Scenario
@@ -34,7 +35,9 @@ SEED_BITS = 31
 CHECK_TIMEOUT_S = 120.0
 
 
+@common_options(proxy=True, timeout=None)
 def run(
+    invocation: Invocation,
     scenario: Annotated[
         str | None,
         typer.Argument(
@@ -66,28 +69,26 @@ def run(
         Path | None,
         typer.Option("--out", metavar="DIR", help="The directory for the history, record and report. Default: a new temporary directory."),
     ] = None,
-    data: Annotated[
-        Path | None,
-        typer.Option("--data", "-d", metavar="DIR", help="Use the running local cluster in this directory instead of starting one."),
-    ] = None,
     check_limit: Annotated[
         float, typer.Option("--check-limit", metavar="SECONDS", min=1, help="The time limit of each checker.")
     ] = CHECK_TIMEOUT_S,
-    json: JsonOption = False,
 ) -> None:
     """Inject faults into a cluster under load, heal the cluster, and check the responses that its clients received.
 
-    The command starts a cluster behind a fault proxy, or uses a running local cluster. It applies load and injects faults according to the
-    scenario and the seed. It then heals the cluster, waits for the nodes to converge, reads every key from every node, and runs the
-    checkers. All observations are written to the --out directory.
+    The command starts its own cluster behind a fault proxy, unless --compose, --data, --endpoints or --proxy selects a running one.
+    Environment variables alone never select one. On a running cluster, it touches only its own keys and removes them.
+
+    It applies load and injects faults according to the scenario and the seed. It then heals the cluster, waits for the nodes to converge,
+    reads every key from every node, and runs the checkers. All observations are written to the --out directory.
 
     The exit code is 0 if the run passed, 1 if it found a violation, and 2 if the verdict is unknown or inconclusive (which is not a pass).
-    If the command or scenario is invalid, nothing is started and the exit code is 64. On Ctrl-C, SIGTERM or a closed terminal, the cluster
-    is healed before the command exits.
+    If the command or scenario is invalid, nothing is started and the exit code is 64. It is 5 if the cluster does not suit the scenario.
+    On Ctrl-C, SIGTERM or a closed terminal, the cluster is healed before the command exits.
 
     Examples:
 
     - `quorate chaos run leader-kill-loop`
+    - `quorate --compose chaos run jitter-and-reorder --out run`
     - `quorate chaos run everything --engine zab --seed 7 --duration 10m`
     - `quorate chaos run mine.yaml --data ./cluster --json | jq -r .verdict`
     - `quorate chaos run --workload transactions`
@@ -103,10 +104,13 @@ def run(
         duration_s = _seconds(duration) if duration else found.duration_s
     except BadScenario as error:
         raise Misused(error.message) from None
-    chosen = _engine(found, engine, data)
+    chosen = _engine(found, engine) or ("" if invocation.selection else ENGINE_DEFAULT)
+    if invocation.data or not invocation.selection:
+        invocation.refuse_credentials(Misused)
+    target = invocation.target() if invocation.selection else None
     options = _run_options(found, scenario or "", chosen, seed, duration_s, out, check_limit, workload)
-    record = _run(options, data, quiet=json)
-    if json:
+    record = _run(options, target, quiet=invocation.json)
+    if invocation.json:
         output.line(record.to_json())
     else:
         _show(record, options.directory)
@@ -131,16 +135,14 @@ def _seconds(text: str) -> float:
         raise Misused(error.message) from None
 
 
-def _engine(scenario: "Scenario", engine: str | None, data: Path | None) -> str:
+def _engine(scenario: "Scenario", engine: str | None) -> str:
     from quorate.protocols.engines import ENGINES
 
     if engine is not None and engine not in ENGINES:
         raise Misused(f"--engine must be one of {', '.join(ENGINES)}, got {engine!r}")
     if engine and scenario.engine and engine != scenario.engine:
         raise Misused(f"scenario {scenario.name} requires the {scenario.engine} engine; omit --engine {engine}")
-    if data is not None:
-        return engine or scenario.engine
-    return engine or scenario.engine or ENGINE_DEFAULT
+    return engine or scenario.engine
 
 
 def _run_options(
@@ -174,18 +176,16 @@ def _run_options(
     return RunOptions(scenario, engine, chosen, duration_s, directory.absolute(), word, budget, workload or KEYS)
 
 
-def _run(options: "RunOptions", data: Path | None, *, quiet: bool) -> "RunRecord":
-    from quorate.cluster.local import LocalCluster
+def _run(options: "RunOptions", target: "Target | None", *, quiet: bool) -> "RunRecord":
     from quorate.cluster.security.tls.credentials import VARIABLES
     from quorate.testkit.chaos.execution import execute
 
-    # Remove the caller's credentials, which are meant for another cluster or user. Workloads create their own clients, some in other
-    # processes, and those clients read credentials from the environment.
+    # Workloads create their own clients, some in other processes. Those clients read the environment, which must therefore hold the
+    # target's credentials and no others.
+    credentials = target.credentials.as_environment() if target is not None else {}
     for variable in VARIABLES.values():
         os.environ.pop(variable, None)
-    if data is not None:
-        with suppress(QuorateError):  # The run itself reports any problem with the cluster.
-            os.environ.update(LocalCluster.open(data).credentials.as_environment())
+    os.environ.update(credentials)
 
     def report_progress(words: str) -> None:
         # Closing the terminal ends the run, but a failed write must not interrupt the healing.
@@ -193,7 +193,7 @@ def _run(options: "RunOptions", data: Path | None, *, quiet: bool) -> "RunRecord
             output.error_line(words)
 
     try:
-        return execute(options, report_progress, data=data)
+        return execute(options, report_progress, target=target)
     except asyncio.CancelledError:
         output.error_line("interrupted before any fault was injected")
         raise ExitWith(Exit.INTERRUPTED) from None
@@ -222,6 +222,7 @@ def _show(record: "RunRecord", directory: Path) -> None:
     titles = ("AT", "FAULT", "AFFECTED", "FIRST ERROR", "ELECTION", "UNAVAILABLE", "RECOVERY AFTER HEAL")
     output.table([Column(title) for title in titles], rows)
     output.line()
+    output.line(f"Target: {record.target}")
     output.line(f"Replay: {record.command}")
     output.line(f"Report, record, history and node logs: {directory}")
 

@@ -1,6 +1,6 @@
 """Formats the state of the fault proxy and the nodes for `quorate chaos status` and `quorate chaos events`."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, cast
 
 from quorate.cli import output
@@ -59,12 +59,12 @@ def _number(fault: Mapping[str, object], name: str) -> float:
     return value if isinstance(value, (int, float)) and not isinstance(value, bool) else 0
 
 
-def show(view: "ClusterView") -> None:
+def show(view: "ClusterView", addressed: Callable[[str], str] = str) -> None:
     cells = [_node_row(name, node) for name, node in view.nodes.items()]
     output.table(NODE_COLUMNS, cells)
     output.line()
     if not view.has_proxy:
-        output.line("There is no fault proxy between the nodes. To inject link faults, create the cluster with `quorate up --proxy`.")
+        output.line("There is no fault proxy to query. Add --proxy HOST:PORT to --endpoints, or create a local cluster with `up --proxy`.")
         return
     if view.proxy_error:
         output.line(f"The state of the links is unknown: {view.proxy_error}.")
@@ -75,7 +75,9 @@ def show(view: "ClusterView") -> None:
     for id, left_s in view.transactions.items():
         links = [name for name, link in view.links.items() if link.by == id]
         rules = f"applies to {', '.join(links)}" if links else "currently applies to no link"
-        output.line(f"{id}: {rules}, expires in {format_duration(round(left_s * 1000))}; run `quorate chaos heal {id}` to end it.")
+        output.line(
+            addressed(f"{id}: {rules}, expires in {format_duration(round(left_s * 1000))}; run `quorate chaos heal {id}` to end it.")
+        )
     if not view.transactions:
         output.line("No link faults are active.")
 

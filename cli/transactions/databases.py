@@ -130,7 +130,7 @@ def work(invocation: Invocation, databases: DatabasesOption) -> None:
         invocation.with_client(finish_branches)
 
 
-@common_options(endpoints=False, data=False, timeout=None)
+@common_options(endpoints=False, data=False, compose=False, timeout=None)
 def explain(
     invocation: Invocation,
     statement: Annotated[
@@ -178,7 +178,7 @@ def explain(
             output.line(printable(line))
 
 
-@common_options(endpoints=False, data=False, timeout=None)
+@common_options(endpoints=False, data=False, compose=False, timeout=None)
 def outbox(
     invocation: Invocation,
     databases: DatabasesOption,

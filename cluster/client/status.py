@@ -176,6 +176,8 @@ class NodeStatus:
     """The node's active alarms."""
     reports_faults: bool = False
     """True if the node can list injected faults, because it has the setting `faults.admin` or `faults.proxy`."""
+    election_timeout_ms: int = 0
+    """The node's election timeout in milliseconds, or 0 if its release does not report it."""
 
 
 @dataclass(frozen=True, slots=True)

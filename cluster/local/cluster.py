@@ -7,59 +7,48 @@ found again through cluster.json. The files are handled in `directory`, and the 
 import secrets
 import shutil
 import signal
-from collections.abc import Callable, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 
 from quorate._renamed import RenamedMembers
-from quorate.clock import monotonic, sleep_blocking
-from quorate.cluster.client.probe import TIMEOUT_S, Silent, has_stopped
 from quorate.cluster.client.probe import call as call
 from quorate.cluster.client.probe import identity as identity
 from quorate.cluster.client.probe import status as status
-from quorate.cluster.client.status import NodeStatus
 from quorate.cluster.local.directory import (
     ADMINISTRATOR,
     NODES_MAX,
     ClusterRecord,
     Directory,
     LocalError,
-    NotReady,
     Settings,
     add_joining_node,
     give_etcd_port,
     new_node,
     remove_atomically,
 )
-from quorate.cluster.local.logs import readable, tail
-from quorate.cluster.local.nodes import NodeProcesses
+from quorate.cluster.local.nodes import NodeProcesses, process_state
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.local.process import send
-from quorate.cluster.local.proxy import LocalProxy, new_proxy, ports_needed
-from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.local.proxy import CLIENT, LocalProxy, new_proxy, ports_needed
 from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
-from quorate.errors import QuorateError
+from quorate.cluster.targets.logs import follow, tail
+from quorate.cluster.targets.records import Capability, Process
+from quorate.cluster.targets.target import STOP_S, Target
 from quorate.forks import call_in_forked_child
 from quorate.inputs.files import expand_path
 from quorate.inputs.values import merged
 from quorate.platforms import require_node_support
 
-READY_S = 30.0
-"""The default readiness timeout. It is long enough for three Python processes to start and replay their logs on a busy two-core machine."""
-STOP_S = 15.0
-"""How long a node is given to transfer leadership, flush its log and exit before it is killed."""
-POLL_S = 0.05
-"""The interval between status requests to nodes that are not ready yet."""
-HUNG_S = 10.0
-"""A node that does not respond for this long is considered hung, even on a busy machine."""
-LOG_TAIL_LINES = 5
-"""The number of log lines to include in the error when a node fails to start."""
+REMEDIES = {
+    Capability.PROXY: "start a cluster in another directory with `quorate up --proxy --data DIR`",
+    Capability.DEVICES: "stop the cluster with `quorate down` and start it with `quorate up --faults`",
+    Capability.ETCD: "stop the cluster with `quorate down` and start it with `quorate up --etcd`",
+}
 
 
-class LocalCluster(RenamedMembers):
+class LocalCluster(Target, RenamedMembers):
     """A cluster of real node processes on this machine, with all of its files in one directory.
 
     Use `create` or `open` to get an instance. The nodes are named `n1`, `n2` and so on. Methods that take `*names` apply to all nodes if no
@@ -85,16 +74,15 @@ class LocalCluster(RenamedMembers):
         ```
     """
 
+    _remedies = REMEDIES
+    _capabilities = frozenset({Capability.PROCESSES, Capability.FILES})
+
     def __init__(self, directory: Directory, *, attached: bool, command: Callable[[Path], list[str]] | None = None) -> None:
+        super().__init__()
         self._directory = directory
-        self._processes = NodeProcesses(directory, attached=attached, command=command)
+        self._processes = NodeProcesses(directory, self.endings, attached=attached, command=command)
         self.proxy = LocalProxy(directory, attached=attached)
         """The handle of the fault proxy process.
-
-        :meta private:
-        """
-        self.endings = self._processes.exits
-        """The monitor that records unexpected node exits for chaos runs.
 
         :meta private:
         """
@@ -194,11 +182,6 @@ class LocalCluster(RenamedMembers):
         return self._directory.read()
 
     @property
-    def names(self) -> tuple[str, ...]:
-        """The names of all nodes, including any that were removed from the cluster."""
-        return tuple(self.record.nodes)
-
-    @property
     def endpoints(self) -> str:
         """The client addresses of all nodes that have not been removed, in the format that `connect` accepts."""
         return ",".join(node.client for node in self.record.remaining.values())
@@ -213,9 +196,54 @@ class LocalCluster(RenamedMembers):
         """The administrator's credentials, to pass to `connect`. They are empty if the cluster does not use TLS."""
         return self.record.credentials
 
-    def client_address(self, name: str) -> str:
-        """Returns the client address of the node `name`, as `host:port`."""
-        return self._directory.node(name).client
+    @property
+    def description(self) -> str:
+        return f"the local cluster in {self._directory.path}"
+
+    @property
+    def options(self) -> tuple[str, ...]:
+        return "--data", str(self._directory.path)
+
+    @property
+    def engine(self) -> str:
+        return self.record.engine
+
+    @property
+    def addresses(self) -> Mapping[str, str]:
+        return {name: node.client for name, node in self.record.nodes.items()}
+
+    @property
+    def etcd_addresses(self) -> Mapping[str, str]:
+        return {name: node.etcd for name, node in self.record.nodes.items() if node.etcd}
+
+    @property
+    def proxy_address(self) -> str:
+        proxy = self.record.proxy
+        return proxy.control if proxy is not None else ""
+
+    @property
+    def proxied_addresses(self) -> Mapping[str, str]:
+        proxy = self.record.proxy
+        return {name: proxy.ports[f"{CLIENT}>{name}"] for name in self.names} if proxy is not None else {}
+
+    @property
+    def pids(self) -> Mapping[str, int]:
+        return {name: self.pid(name) for name in self.names} | {"proxy": self.proxy.pid}
+
+    def setting(self, name: str) -> str:
+        value: object = self.record.settings
+        for part in name.split("."):
+            value = value.get(part, "") if isinstance(value, Mapping) else ""
+        return str(value).lower()
+
+    def process(self, name: str) -> Process:
+        return process_state(self._directory.node(name))
+
+    def log_lines(self, name: str, count: int) -> list[str]:
+        return tail(self.log_path(name), count)
+
+    def follow_logs(self, names: Sequence[str]) -> Iterator[tuple[str, str]]:
+        return follow({name: self.log_path(name) for name in names})
 
     def http_address(self, name: str) -> str:
         """Returns the HTTP address of the node `name`, as `host:port`."""
@@ -238,10 +266,6 @@ class LocalCluster(RenamedMembers):
     def log_path(self, name: str) -> Path:
         """Returns the path of the log file of the node `name`."""
         return self._directory.log_path(name)
-
-    def is_running(self, name: str) -> bool:
-        """Returns whether the node `name` has a live process. A paused node counts as running."""
-        return self._directory.node(name).running
 
     def pid(self, name: str) -> int:
         """Returns the process ID of the node `name`, or 0 if the node is not running."""
@@ -332,40 +356,6 @@ class LocalCluster(RenamedMembers):
             self.proxy.start(record)
             return self._processes.start(record, self._to_start(names), environment or {})
 
-    def ensure_running(self, *names: str, silent_s: float = HUNG_S) -> tuple[str, ...]:
-        """Starts stopped nodes, resumes paused nodes, and restarts nodes that are hung or have a failed replica.
-
-        It does not wait for the nodes to become ready.
-
-        Args:
-            *names: The nodes to check. Defaults to all nodes that have not been removed.
-            silent_s: A node that accepts a connection but does not respond within this many seconds is considered hung.
-
-        Returns:
-            The names of the nodes that were started, resumed or restarted.
-        """
-        chosen = self._to_start(names)
-        paused = {name for name in chosen if self._directory.node(name).paused}
-        for name in paused:
-            self.resume(name)
-        with ThreadPoolExecutor(max_workers=len(chosen)) as pool:
-            broken = [name for name, works in zip(chosen, pool.map(lambda name: self._is_healthy(name, silent_s), chosen)) if not works]
-        if broken:
-            self.stop(*broken)
-        started = self.start(*chosen)
-        return tuple(name for name in chosen if name in paused or name in started)
-
-    def _is_healthy(self, name: str, silent_s: float) -> bool:
-        """Returns False if the node's process must be restarted. A node that is not listening yet counts as healthy, because it might still
-        be replaying a long log.
-        """
-        try:
-            return not self.is_running(name) or not has_stopped(self.status(name, timeout_s=silent_s))
-        except Silent:
-            return False
-        except QuorateError:
-            return True
-
     def stop(self, *names: str, timeout_s: float = STOP_S) -> None:
         """Stops nodes gracefully with SIGTERM and waits for them to exit. A paused node is resumed so that it can shut down.
 
@@ -410,28 +400,8 @@ class LocalCluster(RenamedMembers):
         Raises:
             LocalError: The node is not running.
         """
-        self.signal(name, signal.SIGSTOP)
+        super().pause(name)
         self._processes.wait_paused(name)
-
-    def resume(self, name: str) -> None:
-        """Resumes a paused node with SIGCONT.
-
-        Args:
-            name: The name of the node.
-
-        Raises:
-            LocalError: The node is not running.
-        """
-        self.signal(name, signal.SIGCONT)
-
-    def restart(self, *names: str) -> None:
-        """Stops nodes gracefully and starts them again. It does not wait for them to become ready.
-
-        Args:
-            *names: The nodes to restart. Defaults to all nodes.
-        """
-        self.stop(*names)
-        self.start(*names)
 
     def wipe(self, name: str) -> None:
         """Deletes the data directory of a stopped node.
@@ -456,149 +426,21 @@ class LocalCluster(RenamedMembers):
             shutil.rmtree(self._directory.certificates_path, ignore_errors=True)
         self._directory.remove()
 
-    def _chosen(self, names: tuple[str, ...]) -> tuple[str, ...]:
-        for name in names:
-            self._directory.node(name)
-        return names or self.names
-
     def _to_start(self, names: tuple[str, ...]) -> tuple[str, ...]:
         return self._chosen(names) if names else tuple(self.record.remaining)
 
-    # Status
-
-    def status(self, name: str, *, timeout_s: float = TIMEOUT_S) -> NodeStatus:
-        """Returns the status of one node.
-
-        Args:
-            name: The name of the node.
-            timeout_s: The timeout in seconds.
-
-        Raises:
-            Unavailable: The node is unreachable or did not respond in time.
-        """
-        return status(self.client_address(name), timeout_s=timeout_s, credentials=self.credentials)
-
-    def call(self, name: str, method: str, *params: object, timeout_s: float = TIMEOUT_S) -> object:
-        """Calls an RPC method on a node's client port.
-
-        Args:
-            name: The name of the node.
-            method: The name of the method.
-            *params: The parameters, which must be serializable with MessagePack.
-            timeout_s: The timeout in seconds.
-
-        Returns:
-            The result of the method.
-
-        Raises:
-            Unavailable: The node is unreachable or did not respond in time.
-        """
-        return call(self.client_address(name), method, *params, timeout_s=timeout_s, credentials=self.credentials)
-
-    def statuses(self, *, timeout_s: float = TIMEOUT_S) -> dict[str, NodeStatus | None]:
-        """Queries the status of all nodes concurrently.
-
-        Args:
-            timeout_s: The timeout in seconds.
-
-        Returns:
-            The status of each node, keyed by name. The value is `None` if the node did not respond.
-        """
-        nodes = self.record.nodes
-
-        def ask(name: str) -> NodeStatus | None:
-            if not nodes[name].running:
-                return None
-            try:
-                return status(nodes[name].client, timeout_s=timeout_s, credentials=self.credentials)
-            except QuorateError:
-                return None
-
-        with ThreadPoolExecutor(max_workers=len(nodes)) as asking:
-            return dict(zip(nodes, asking.map(ask, nodes)))
-
-    def leader(self) -> str | None:
-        """Returns the name of the default group's leader, or `None` if there is none.
-
-        If several nodes claim to be the leader, the one with the highest term is returned.
-        """
-        leading = [
-            (group.term, name)
-            for name, reply in self.statuses().items()
-            if reply is not None and (group := reply.groups.get(DEFAULT_GROUP)) is not None and group.role == "leader"
-        ]
-        return max(leading)[1] if leading else None
-
-    def wait_leader(self, *, other_than: str = "", timeout_s: float = READY_S) -> str:
-        """Waits until the default group has a leader.
-
-        Args:
-            other_than: The name of a node that does not count as the leader. Use it to wait for a failover.
-            timeout_s: The timeout in seconds.
-
-        Returns:
-            The name of the leader.
-
-        Raises:
-            NotReady: No suitable leader was elected before the timeout.
-        """
-        found: str | None = None
-
-        def has_leader() -> bool:
-            nonlocal found
-            found = self.leader()
-            return found is not None and found != other_than
-
-        self._wait(has_leader, "has no leader", self.names, timeout_s)
-        assert found is not None
-        return found
-
-    def wait_ready(self, *names: str, timeout_s: float = READY_S) -> None:
-        """Waits until the nodes know a leader and have caught up with it.
-
-        Args:
-            *names: The nodes to wait for. Defaults to all nodes that are running, or that this object has started and not stopped.
-            timeout_s: The timeout for each node, in seconds.
-
-        Raises:
-            NotReady: A node exited or did not become ready in time. The message includes the reason or the end of the node's log.
-        """
-        chosen = names or tuple(name for name in self.record.remaining if name in self._processes.expected_running or self.is_running(name))
-        for name in chosen:
-            self._wait(partial(self._is_ready, name), "is not ready", (name,), timeout_s)
-
-    def _is_ready(self, name: str) -> bool:
-        try:
-            return self.status(name).ready
-        except QuorateError:
-            return False
+    def _expected_running(self) -> tuple[str, ...]:
+        return tuple(name for name in self.record.remaining if name in self._processes.expected_running or self.is_running(name))
 
     def _unready_reason(self, name: str) -> str:
-        """Returns the best available explanation of why a node is not ready."""
-        try:
-            return self.proxy.end_reason or self.status(name).ready_detail or "the node has only just become ready"
-        except QuorateError as error:
-            return f"{error.message}; {self._log_tail(name)}"
+        return self.proxy.end_reason or super()._unready_reason(name)
 
-    def _wait(self, condition: Callable[[], bool], what: str, names: tuple[str, ...], timeout_s: float) -> None:
-        deadline = monotonic() + timeout_s
-        while not condition():
-            for name in names:
-                code = self.exit_code(name)
-                if code is not None and len(names) == 1:
-                    raise NotReady(f"{name} terminated with {_exit_reason(code)}; {self._log_tail(name)}")
-            if monotonic() >= deadline:
-                if len(names) == 1:
-                    raise NotReady(f"{names[0]} {what} after {timeout_s:g} s: {self._unready_reason(names[0])}")
-                raise NotReady(
-                    f"the cluster {what} after {timeout_s:g} s: " + "; ".join(f"{name}: {self._unready_reason(name)}" for name in names)
-                )
-            sleep_blocking(POLL_S)
+    def _termination(self, name: str) -> str:
+        code = self.exit_code(name)
+        return "" if code is None else f"terminated with {_exit_reason(code)}"
 
-    def _log_tail(self, name: str) -> str:
-        return f"last lines of the log of {name} ({self.log_path(name)}):\n" + "\n".join(
-            readable(name, line) for line in tail(self.log_path(name), LOG_TAIL_LINES)
-        )
+    def _log_name(self, name: str) -> str:
+        return f"the log of {name} ({self.log_path(name)})"
 
     def __enter__(self) -> "LocalCluster":
         return self

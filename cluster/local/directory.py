@@ -22,7 +22,8 @@ from quorate.cluster.local.ports import free_ports
 from quorate.cluster.local.process import Identity, is_paused, is_running, process_of
 from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
-from quorate.errors import QuorateError
+from quorate.cluster.targets.records import LocalError as LocalError
+from quorate.cluster.targets.records import NotReady as NotReady
 from quorate.inputs.values import merged
 from quorate.platforms import lock_file
 
@@ -37,14 +38,6 @@ ADMINISTRATOR = "admin"
 Setting = str | int | float | bool | list[str] | Mapping[str, "Setting"]
 Settings = Mapping[str, Setting]
 """The settings of a node, nested as in its configuration file."""
-
-
-class LocalError(QuorateError):
-    """The operation on the local cluster failed."""
-
-
-class NotReady(LocalError):
-    """A node exited or did not become ready in time. The other nodes were left running."""
 
 
 class NoLocalCluster(LocalError):

@@ -11,9 +11,10 @@ from pathlib import Path
 import tomli_w
 
 from quorate.clock import monotonic, sleep_blocking, utc_now
-from quorate.cluster.local.directory import ClusterRecord, Directory, LocalError, node_settings
-from quorate.cluster.local.exits import ExitMonitor
-from quorate.cluster.local.process import identity_of, leave_to_parent, node_command, reap, send, spawn, wait_for_exit
+from quorate.cluster.local.directory import ClusterRecord, Directory, LocalError, NodeRecord, node_settings
+from quorate.cluster.local.process import Identity, identity_of, leave_to_parent, node_command, reap, send, spawn, wait_for_exit
+from quorate.cluster.targets.exits import ExitMonitor
+from quorate.cluster.targets.records import Process
 
 KILL_S = 5.0
 """How long to wait for a killed process to exit. A killed process exits immediately unless it is blocked on disk I/O."""
@@ -21,14 +22,18 @@ PAUSE_POLL_S = 0.001
 """The interval for checking whether a process has paused. SIGSTOP takes effect within a scheduler tick."""
 
 
+def process_state(node: NodeRecord) -> Process:
+    return Process("paused" if node.paused else "running" if node.running else "down", f"{node.pid}/{node.started}" if node.pid else "")
+
+
 class NodeProcesses:
     """Starts, stops and kills nodes, including those that another process has started."""
 
-    def __init__(self, directory: Directory, *, attached: bool, command: Callable[[Path], list[str]] | None) -> None:
+    def __init__(self, directory: Directory, exits: ExitMonitor, *, attached: bool, command: Callable[[Path], list[str]] | None) -> None:
         self._directory = directory
         self._attached = attached
         self._children: dict[str, subprocess.Popen[bytes]] = {}
-        self.exits = ExitMonitor(directory.log_path)
+        self._exits = exits
         self.expected_running: set[str] = set()
         """The nodes that this object started and has not stopped or killed. If one of these nodes is not running, it has failed."""
         self._command = command or (lambda config: node_command(config, attached=attached))
@@ -48,7 +53,7 @@ class NodeProcesses:
         started = []
         for name in names:
             node = record.nodes[name]
-            self.exits.check(name, node.identity)
+            self._exits.check(name, process_state(node))
             if node.running:
                 continue
             node.spawning = True
@@ -57,7 +62,7 @@ class NodeProcesses:
             identity = identity_of(child.pid)
             node.pid, node.started, node.spawning = child.pid, identity.started if identity else "", False
             node.started_at = utc_now().isoformat(timespec="seconds")
-            self.exits.started(name, identity)
+            self._exits.started(name, process_state(node))
             self._children[name] = child
             self.expected_running.add(name)
             started.append(name)
@@ -92,7 +97,7 @@ class NodeProcesses:
     def stop(self, names: Sequence[str], timeout_s: float) -> None:
         self.expected_running.difference_update(names)
         for name in names:
-            identity = self.exits.expect_exit(name, self._directory.node(name).identity)
+            identity = self._expect_exit(name)
             send(identity, signal.SIGTERM)
             send(identity, signal.SIGCONT)
         deadline = monotonic() + timeout_s
@@ -105,13 +110,18 @@ class NodeProcesses:
     def kill(self, names: Sequence[str]) -> None:
         self.expected_running.difference_update(names)
         for name in names:
-            send(self.exits.expect_exit(name, self._directory.node(name).identity), signal.SIGKILL)
+            send(self._expect_exit(name), signal.SIGKILL)
         deadline = monotonic() + KILL_S
         for name in names:
             identity = self._directory.node(name).identity
             if identity is not None and not wait_for_exit(identity, self._children.get(name), deadline):
                 raise LocalError(f"{name} (pid {identity.pid}) did not exit after SIGKILL; it may be blocked on disk I/O")
         self._close(names)
+
+    def _expect_exit(self, name: str) -> Identity | None:
+        node = self._directory.node(name)
+        self._exits.expect_exit(name, process_state(node))
+        return node.identity
 
     def _close(self, names: Iterable[str]) -> None:
         for name in names:

@@ -16,9 +16,9 @@ import tomli_w
 
 from quorate.clock import monotonic
 from quorate.cluster.local.directory import ClusterRecord, Directory, ProxyRecord, Settings
-from quorate.cluster.local.logs import tail
 from quorate.cluster.local.process import identity_of, is_running, leave_to_parent, reap, send, spawn, wait_for_exit
 from quorate.cluster.security.tls.credentials import VARIABLES
+from quorate.cluster.targets.logs import tail
 
 STOP_S = 5.0
 """The time to wait for the proxy to exit. It is short, because the proxy has nothing to flush."""

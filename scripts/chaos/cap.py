@@ -103,4 +103,4 @@ def final_verdict(verdict: Verdict, inside: dict[str, str], outside: dict[str, s
 
 
 if __name__ == "__main__":
-    run(__doc__, cap)
+    run(__doc__, cap, faults=["isolate leader"])

@@ -28,4 +28,4 @@ async def jitter(lab: Laboratory, options: argparse.Namespace) -> Verdict:
 
 
 if __name__ == "__main__":
-    run(__doc__, jitter, seconds=5.0)
+    run(__doc__, jitter, faults=PHASES, seconds=5.0)

@@ -1,9 +1,10 @@
 """Shared code of the chaos scripts: a cluster behind a fault proxy, clients that record every call, and the history check.
 
 Each script is a coroutine that receives a Laboratory, injects faults, prints a table and returns the checker's verdict on the recorded
-history. `run` does the rest. It attaches to a running cluster (`quorate up --proxy --data DIR`, then `--data DIR`) or starts a new one.
+history. `run` does the rest. It attaches to a running cluster (--compose, --data, or --endpoints and --proxy) or starts a new one.
 
-A call whose outcome was not observed is recorded as unknown. The cluster is always healed before the script exits.
+A call whose outcome was not observed is recorded as unknown. However a script ends, a cluster that it did not start is healed, and the
+script's keys are removed from it.
 """
 
 import argparse
@@ -11,24 +12,27 @@ import asyncio
 import secrets
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import count
-from pathlib import Path
 from random import Random
 
-from quorate import Client, QuorateError
+from quorate import BadRequest, Client, QuorateError
 from quorate.clock import BootClock
-from quorate.cluster.local import LocalCluster, NotReady
-from quorate.cluster.local.cluster import READY_S
+from quorate.cluster.local import NotReady
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.targets import Target
+from quorate.cluster.targets.target import READY_S
 from quorate.protocols.engines import ENGINES
 from quorate.quantiles import quantile
+from quorate.tasks import run_to_completion
 from quorate.testkit import demo
+from quorate.testkit.chaos.execution import on_stop_signals
 from quorate.testkit.chaos.faults.injector import FaultInjector
-from quorate.testkit.chaos.faults.links import control_address
+from quorate.testkit.chaos.faults.requirements import check_possible
 from quorate.testkit.chaos.faults.vocabulary import parse
+from quorate.testkit.chaos.target_options import add_target_options, selected_target
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.histories.recorder import Recorder
@@ -47,9 +51,12 @@ PHASE_HEADING = "PHASE", "CALLS/S", "MEDIAN", "P99", "ERRORS"
 class Laboratory:
     """A cluster under test, with a fault injector and a recorder for the client history."""
 
-    cluster: LocalCluster
+    cluster: Target
     injector: FaultInjector
     seed: int
+    owns_cluster: bool
+    prefix: str = field(default_factory=lambda: f"chaos/{secrets.token_hex(4)}/")
+    """The prefix of all keys that the script writes."""
     recorder: Recorder = field(init=False)
     keys: str = field(init=False)
     """The prefix of all keys in the recorded history. Each recording has its own prefix, so clients never read a value from an earlier
@@ -64,7 +71,15 @@ class Laboratory:
     def reset_recording(self) -> None:
         """Discards the recorded history and starts a new recording."""
         self.recorder = Recorder(now_ns=BootClock().now_ns, model="kv", seed=self.seed)
-        self.keys, self.driver = f"chaos/{secrets.token_hex(4)}/", Driver(QuorateError, error_pause_s=0)
+        self.keys, self.driver = f"{self.prefix}{secrets.token_hex(4)}/", Driver(QuorateError, error_pause_s=0)
+
+    async def clean_up(self) -> None:
+        """Heals the cluster and removes the script's keys."""
+        healed = await self.injector.heal()
+        if not healed.healed:
+            raise NotReady(f"the cluster could not be healed, and keeps the keys under {self.prefix}: {'; '.join(healed.problems)}")
+        async with Client(self.cluster.endpoints, timeout=READY_S) as client:
+            await client.delete_prefix(self.prefix)
 
     def address(self, *names: str) -> str:
         """Returns the endpoints for a client that should connect only to the given nodes."""
@@ -138,40 +153,47 @@ class Laboratory:
 
 
 @asynccontextmanager
-async def laboratory(options: argparse.Namespace) -> AsyncIterator[Laboratory]:
+async def laboratory(options: argparse.Namespace, engine: str, faults: Sequence[str]) -> AsyncIterator[Laboratory]:
     async with AsyncExitStack() as stack:
-        if options.data is not None:
-            cluster = LocalCluster.open(options.data, attached=False)
-        else:
-            cluster = stack.enter_context(demo.temporary_cluster(engine=options.engine, proxied=True))
-        control_address(cluster.record)  # This raises if the cluster has no fault proxy, which fault injection requires.
-        await asyncio.to_thread(cluster.wait_ready)
-        injector = await stack.enter_async_context(FaultInjector(cluster))
+        target = selected_target(options)
+        cluster = target or stack.enter_context(demo.temporary_cluster(engine=options.engine or engine, proxied=True))
+        print(f"Target: {target.description if target else 'a new local cluster'} ({cluster.engine})\n", flush=True)
+        if options.engine not in (None, cluster.engine):
+            raise BadRequest(f"{cluster.description} runs {cluster.engine} instead of {options.engine}; omit --engine")
+        check_possible(cluster, map(parse, filter(None, faults)))
+        await asyncio.to_thread(cluster.wait_ready, *cluster.names)
+        lab = Laboratory(cluster, await stack.enter_async_context(FaultInjector(cluster)), options.seed, owns_cluster=target is None)
         try:
-            yield Laboratory(cluster, injector, options.seed)
+            yield lab
         finally:
-            if options.data is not None:
-                await injector.heal()
+            if not lab.owns_cluster:
+                await run_to_completion(lab.clean_up())
 
 
 def run(
-    about: str, program: Callable[[Laboratory, argparse.Namespace], Awaitable[Verdict]], *, engine: str = "raft", **more: float
+    about: str,
+    program: Callable[[Laboratory, argparse.Namespace], Awaitable[Verdict]],
+    *,
+    faults: Sequence[str],
+    engine: str = "raft",
+    **more: float,
 ) -> None:
     """Parses the arguments, runs `program` and prints the verdict.
 
     Exits with code 0 if the history is valid, 1 if it is invalid, and 2 if the verdict is unknown. Each keyword argument in `more` adds a
-    command-line option with that default value.
+    command-line option with that default value. A target that cannot have all of the `faults` is refused.
     """
     parser = demo.argument_parser(about, **more)
-    parser.add_argument(
-        "--data", type=Path, metavar="DIR", help="directory of a cluster started with quorate up --proxy; default: start a new cluster"
-    )
-    parser.add_argument("--engine", default=engine, choices=ENGINES, help="engine of the new cluster")
+    add_target_options(parser)
+    parser.add_argument("--engine", choices=ENGINES, help=f"engine of the cluster that is started if none is selected; default: {engine}")
     parser.add_argument("--seed", type=int, default=1, help="random seed for the faults and the clients")
     options = parser.parse_args()
 
     async def run_program() -> Verdict:
-        async with laboratory(options) as lab:
+        task = asyncio.current_task()
+        assert task is not None
+        on_stop_signals(task.cancel)
+        async with laboratory(options, engine, faults) as lab:
             return await program(lab, options)
 
     verdict = demo.run(run_program(), error_exit_code=64)

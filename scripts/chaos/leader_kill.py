@@ -40,4 +40,4 @@ async def leader_kill(lab: Laboratory, options: argparse.Namespace) -> Verdict:
 
 
 if __name__ == "__main__":
-    run(__doc__, leader_kill, rounds=3)
+    run(__doc__, leader_kill, faults=["kill leader"], rounds=3)

@@ -31,4 +31,4 @@ async def reordering(lab: Laboratory, options: argparse.Namespace) -> Verdict:
 
 
 if __name__ == "__main__":
-    run(__doc__, reordering, seconds=5.0)
+    run(__doc__, reordering, faults=PHASES, seconds=5.0)

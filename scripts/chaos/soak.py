@@ -44,7 +44,7 @@ LINE = "{:<6} {:<44} {:>8} {:>12} {:>13}  {:<8} {}"
 
 async def soak(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     began_s, calls, rng = time.monotonic(), 0, Random(options.seed)
-    lab.cluster.endings.check_all(lab.cluster.record.nodes)
+    lab.cluster.check_exits()
     print(LINE.format("ROUND", "FAULT", "CALLS", "LONGEST GAP", "LARGEST NODE", "VERDICT", "TOTAL"), flush=True)
     number = 0
     while not number or time.monotonic() - began_s < 60 * options.minutes:
@@ -62,7 +62,7 @@ async def soak(lab: Laboratory, options: argparse.Namespace) -> Verdict:
         calls += lab.call_count()
         minutes = int((time.monotonic() - began_s) / 60)
         so_far = f"{calls:,} calls, {minutes // 60} h {minutes % 60:02} min"
-        gap, size = f"{lab.gap_ms(since_s):,.0f} ms", f"{largest_mib(lab)} MiB"
+        gap, size = f"{lab.gap_ms(since_s):,.0f} ms", f"{largest_mib(lab)} MiB" if lab.cluster.pids else "-"
         print(LINE.format(number, description, f"{lab.call_count():,}", gap, size, verdict.answer.value, so_far), flush=True)
         if verdict.answer is not Validity.VALID:
             return verdict
@@ -93,7 +93,7 @@ def unexpected_exits(lab: Laboratory) -> str:
 
     None of this script's faults damages a disk, so no node should exit on its own.
     """
-    lab.cluster.endings.check_all(lab.cluster.record.nodes)
+    lab.cluster.check_exits()
     return "\n".join(
         "\n".join((f"{ending.node} stopped unexpectedly: {ending.what}. Last log lines:", *ending.log))
         for ending in lab.cluster.endings.unexpected
@@ -101,12 +101,11 @@ def unexpected_exits(lab: Laboratory) -> str:
 
 
 async def compact(lab: Laboratory) -> None:
-    """Deletes the keys that the current recording wrote, and compacts the store's revision history. Memory that keeps growing despite this
-    cleanup indicates a leak.
-    """
+    """Deletes the keys of the round, and compacts the history of the script's own cluster. Memory that still grows indicates a leak."""
     async with connect(lab.cluster.endpoints) as client:
         await client.delete_prefix(lab.keys)
-        await client.compact((await client.stats()).revision)
+        if lab.owns_cluster:
+            await client.compact((await client.stats()).revision)
 
 
 def largest_mib(lab: Laboratory) -> int:
@@ -115,4 +114,4 @@ def largest_mib(lab: Laboratory) -> int:
 
 
 if __name__ == "__main__":
-    run(__doc__, soak, minutes=60.0)
+    run(__doc__, soak, faults=FAULTS, minutes=60.0)

@@ -1,7 +1,7 @@
 """Manages the cluster of a chaos run, including its preconditions and final checks. The run starts a cluster or uses a running one.
 
 Faults are injected only into a healthy cluster. Every node must be ready, the proxy must connect all of them, no link, disk or clock may be
-faulty, and the settings that the scenario's faults need must be enabled.
+faulty, and the target must be able to have each of the scenario's faults.
 """
 
 import asyncio
@@ -12,19 +12,21 @@ from typing import get_args
 
 import aiohttp
 
-from quorate.clock import NS_PER_MS
+from quorate.clock import NS_PER_MS, BootClock
 from quorate.cluster.client import connect
 from quorate.cluster.client.replicas import check_replicas
 from quorate.cluster.client.status import GroupStatus
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.local.directory import ClusterRecord, Settings
+from quorate.cluster.local.directory import Settings
 from quorate.cluster.node.divergence.comparison import NOT_CANONICAL
-from quorate.errors import QuorateError
+from quorate.cluster.targets import Capability, Target
+from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.values import merged
 from quorate.testkit.chaos.faults.devices import NodeFaults
 from quorate.testkit.chaos.faults.links import ProxyClient
+from quorate.testkit.chaos.faults.requirements import can_lose_data, check_possible
 from quorate.testkit.chaos.observe import ClusterMonitor
-from quorate.testkit.chaos.record import CLIENT, Fact, Fate, FrameTrace, ReplicaDigest
+from quorate.testkit.chaos.record import Fact, Fate, FrameTrace, ReplicaDigest
 from quorate.testkit.chaos.scenario import Scenario
 from quorate.testkit.proxy.tap import KEEP_MAX
 
@@ -50,6 +52,8 @@ few heartbeats before the violation would not fit in the diagram.
 """
 FRAMES_MAX = 3_000
 FATES: tuple[Fate, ...] = get_args(Fate)
+LOG_LINES_MAX = 10_000
+"""The number of lines that are copied from the log of a node that the run did not start."""
 DIGEST_MS_MAX = 10_000
 DIGEST_ATTEMPTS = 20
 """The maximum number of attempts to read the state digests of all nodes at the same log index. An attempt fails if a session keepalive or a
@@ -62,11 +66,14 @@ class UnsuitableCluster(QuorateError):
 
 
 class ClusterUnderTest:
-    def __init__(self, cluster: LocalCluster, scenario: Scenario, *, is_ours: bool) -> None:
+    def __init__(self, cluster: Target, scenario: Scenario, *, is_ours: bool) -> None:
         self.cluster = cluster
         self._scenario = scenario
         self.is_ours = is_ours
         """True if the run starts the cluster and must also stop it."""
+        self._own = cluster if is_ours and isinstance(cluster, LocalCluster) else None
+        self.election_timeout_ms: float = ELECTION_TIMEOUT_MS_DEFAULT
+        """The longest election timeout of any node. It is known once `begin` has returned."""
         self._keeps_frames = False
         self._uses_etcd_port = False
 
@@ -78,16 +85,24 @@ class ClusterUnderTest:
         return cls(cluster, scenario, is_ours=True)
 
     @classmethod
-    def running(cls, scenario: Scenario, engine: str, directory: Path) -> "ClusterUnderTest":
-        """Attaches to a cluster started with `quorate up --proxy`. Raises UnsuitableCluster if it does not suit the scenario."""
-        cluster = LocalCluster.open(directory, attached=False)
-        if lacking := list(_mismatches(cluster.record, scenario, engine)):
-            suitable = _command(scenario, engine or cluster.record.engine)
+    def running(cls, scenario: Scenario, engine: str, target: Target) -> "ClusterUnderTest":
+        """Attaches to a running cluster. Raises UnsuitableCluster if it does not suit the scenario."""
+        if lacking := list(_mismatches(target, scenario, engine)):
             raise UnsuitableCluster(
-                f"the cluster in {directory} {', '.join(lacking)}; start a cluster for {scenario.name} in a separate directory "
-                f"with `{suitable} --data DIR`, or omit --data"
+                f"{target.description} {', '.join(lacking)}; start a cluster for {scenario.name} in a separate directory "
+                f"with `{_command(scenario, engine or target.engine)} --data DIR`, or {_to_start_own(target)}"
             )
-        return cls(cluster, scenario, is_ours=False)
+        try:
+            check_possible(target, scenario.faults)
+        except BadRequest as error:
+            raise UnsuitableCluster(error.message) from None
+        if (destructive := next(filter(can_lose_data, scenario.faults), None)) and _has_keys(target):
+            raise UnsuitableCluster(f"`{destructive}` could destroy the keys of {target.description}; {_to_start_own(target)}")
+        return cls(target, scenario, is_ours=False)
+
+    @property
+    def description(self) -> str:
+        return "a new local cluster that this run starts and stops" if self.is_ours else self.cluster.description
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -95,7 +110,7 @@ class ClusterUnderTest:
 
     @property
     def engine(self) -> str:
-        return self.cluster.record.engine
+        return self.cluster.engine
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -103,24 +118,13 @@ class ClusterUnderTest:
         because direct connections are faster.
         """
         if self._uses_etcd_port:
-            return {name: self.cluster.etcd_address(name) for name in self.names}
-        proxy = self.cluster.record.proxy
-        if proxy is not None and self._scenario.breaks_client_links:
-            return {name: proxy.ports[f"{CLIENT}>{name}"] for name in self.names}
-        return {name: node.client for name, node in self.cluster.record.nodes.items()}
-
-    @property
-    def election_timeout_ms(self) -> float:
-        timing = self.cluster.record.settings.get("timing", {})
-        timeout_ms = timing.get("election_timeout_ms") if isinstance(timing, Mapping) else None
-        return float(timeout_ms) if isinstance(timeout_ms, int) else ELECTION_TIMEOUT_MS_DEFAULT
+            return dict(self.cluster.etcd_addresses)
+        return dict(self.cluster.proxied_addresses if self._scenario.breaks_client_links else self.cluster.addresses)
 
     @property
     def control(self) -> str:
-        """The control address of the proxy."""
-        proxy = self.cluster.record.proxy
-        assert proxy is not None, self.cluster.record
-        return proxy.control
+        """The control address of the proxy, or an empty string if there is no proxy."""
+        return self.cluster.proxy_address
 
     def use_etcd_port(self) -> None:
         """Makes `addresses` refer to etcd's API. Call it before `begin`. Raises UnsuitableCluster if clients cannot use that API."""
@@ -129,13 +133,10 @@ class ClusterUnderTest:
                 f"{self._scenario.name} injects faults into client links, but the etcd port is not behind the fault proxy; choose another "
                 "scenario or workload"
             )
-        if self.is_ours:
-            self.cluster.enable_etcd()
-        elif not self.cluster.etcd_endpoints:
-            raise UnsuitableCluster(
-                f"the cluster in {self.cluster.directory.path} does not serve etcd's API; start a cluster in a separate directory with "
-                f"`{_command(self._scenario, self.engine)} --etcd --data DIR`, or omit --data"
-            )
+        if self._own is not None:
+            self._own.enable_etcd()
+        elif not self.cluster.has(Capability.ETCD):
+            raise UnsuitableCluster(self.cluster.refusal(Capability.ETCD, "the workload").message)
         self._uses_etcd_port = True
 
     async def begin(self) -> None:
@@ -146,14 +147,31 @@ class ClusterUnderTest:
             raise UnsuitableCluster(f"these nodes are not running: {', '.join(down)}; start them with `quorate start {' '.join(down)}`")
         await asyncio.to_thread(self.cluster.wait_ready, *self.names)
         await asyncio.to_thread(self.cluster.wait_leader)
+        statuses = await asyncio.to_thread(self.cluster.statuses)
+        reported_ms = max((each.election_timeout_ms for each in statuses.values() if each is not None), default=0)
+        self.election_timeout_ms = float(reported_ms or ELECTION_TIMEOUT_MS_DEFAULT)
+
+    def save_logs(self, directory: Path) -> dict[str, Path]:
+        """Returns the log file of each node. The logs of a cluster that the run did not start are first copied into `directory`."""
+        if self._own is not None:
+            return {name: self._own.log_path(name) for name in self.names}
+        paths = {name: directory / f"{name}.log" for name in self.names}
+        for name, path in paths.items():
+            try:
+                lines = self.cluster.log_lines(name, LOG_LINES_MAX)
+            except QuorateError as error:
+                lines = [error.message]
+            if lines:
+                path.write_text("".join(f"{line}\n" for line in lines), "utf-8")
+        return paths
 
     async def end(self) -> None:
         """Stops the cluster if this run started it. If the cluster was already running, leaves it running and stops the proxy's frame
         capture.
         """
-        if self.is_ours:
-            await asyncio.to_thread(self.cluster.kill)
-            await asyncio.to_thread(self.cluster.proxy.stop)
+        if self._own is not None:
+            await asyncio.to_thread(self._own.kill)
+            await asyncio.to_thread(self._own.proxy.stop)
         elif self._keeps_frames:
             with suppress(UnsuitableCluster):  # If the proxy is gone, so are its captured frames.
                 await self._control("DELETE", "/frames")
@@ -163,6 +181,8 @@ class ClusterUnderTest:
         if active := [*await self._faulty_links(), *await self._faulty_nodes()]:
             # The faults are not healed here, because the user may still want them.
             raise UnsuitableCluster(f"faults are already active: {', '.join(active)}; run `quorate chaos heal` to end them")
+        if not self.control:
+            return
         healed = await self._control("POST", "/heal", {})
         if not isinstance(healed, dict) or not healed.get("healed"):
             raise UnsuitableCluster(
@@ -171,6 +191,8 @@ class ClusterUnderTest:
 
     async def _faulty_links(self) -> list[str]:
         """Returns descriptions of the proxy's active faults and of the links that have Toxiproxy-style toxics."""
+        if not self.control:
+            return []
         async with ProxyClient(self.control) as control:
             transactions, links = await control.faults(), await control.links()
         return [str(each["id"]) for each in transactions] + [f"toxics on {name}" for name, link in links.items() if link.counts["toxics"]]
@@ -178,7 +200,10 @@ class ClusterUnderTest:
     async def _faulty_nodes(self) -> list[str]:
         found = []
         for name in self.names:
-            condition = await NodeFaults(self.cluster).state(name)
+            try:
+                condition = await NodeFaults(self.cluster).state(name)
+            except BadRequest:
+                continue  # The node cannot have disk or clock faults.
             if condition.disk:
                 found.append(f"the disk of {name} ({', '.join(condition.disk)})")
             if condition.clock_offset_ms or condition.clock_drift_ppm:
@@ -200,6 +225,9 @@ class ClusterUnderTest:
 
     async def frames(self, around_ms: float, began_ns: int) -> tuple[tuple[FrameTrace, ...], str]:
         """Returns a pair: the frames sent around the given time, and a note about missing frames (empty if none are missing)."""
+        if not self.control:
+            return (), "No frames were captured, because the cluster has no fault proxy."
+        began_ns += await self._proxy_clock_offset_ns()
         low, high = (began_ns + round((around_ms + by) * NS_PER_MS) for by in (-BEFORE_MS, AFTER_MS))
         reply = await self._control("GET", f"/frames?from_ns={low}&until_ns={high}")
         rows = reply.get("frames") if isinstance(reply, dict) else None
@@ -209,7 +237,18 @@ class ClusterUnderTest:
         left = len(rows) - len(kept)
         return kept, f"{left:,} more frames around the violation are not shown." if left else ""
 
+    async def _proxy_clock_offset_ns(self) -> int:
+        """Returns the smallest offset that explains the proxy's clock. It is 0 unless the proxy runs on another (virtual) machine."""
+        clock = BootClock()
+        before_ns = clock.now_ns()
+        reply = await self._control("GET", "/frames?until_ns=0")
+        now_ns = int(reply["now_ns"]) if isinstance(reply, dict) else before_ns
+        return now_ns - min(max(now_ns, before_ns), clock.now_ns())
+
     async def _control(self, verb: str, path: str, body: Mapping[str, object] | None = None) -> object:
+        """Sends a request to the proxy, and returns its response. The result is None if there is no proxy."""
+        if not self.control:
+            return None
         timeout = aiohttp.ClientTimeout(CALIBRATION_S_MAX)
         try:
             async with (
@@ -228,6 +267,7 @@ class ClusterUnderTest:
 
         Returns an empty string on success. On timeout, returns the reason why the nodes have not converged.
         """
+        problem = "the nodes did not respond"
         try:
             async with asyncio.timeout(within_s):
                 while True:
@@ -270,19 +310,24 @@ class ClusterUnderTest:
         )
 
 
-def _mismatches(record: ClusterRecord, scenario: Scenario, engine: str) -> Iterator[str]:
-    """Yields the ways in which a cluster does not suit the scenario."""
-    if record.proxy is None:
-        yield "has no fault proxy"
-    if engine and record.engine != engine:
-        yield f"runs {record.engine} instead of {engine}"
-    if len(record.nodes) != scenario.nodes:
-        yield f"has {len(record.nodes)} nodes instead of {scenario.nodes}"
-    has = dict(flatten(record.settings))
-    if not all(has.get(name) for name, _ in flatten(FAULTS_ON)):
-        yield "does not allow disk and clock faults"
-    if other := [f"{name}={value}" for name, value in flatten(scenario.settings) if has.get(name) != value]:
-        yield f"lacks the settings {', '.join(other)}"
+def _mismatches(target: Target, scenario: Scenario, engine: str) -> Iterator[str]:
+    """Yields the ways in which a cluster differs from the one that the scenario describes."""
+    if engine and target.engine != engine:
+        yield f"runs {target.engine} instead of {engine}"
+    if len(target.names) < scenario.nodes:
+        yield f"has {len(target.names)} nodes instead of {scenario.nodes}"
+    if other := [f"{name}={value}" for name, value in flatten(scenario.settings) if target.setting(name) != str(value).lower()]:
+        yield f"is not known to have the settings {', '.join(other)}"
+    if scenario.expect.snapshots and not target.has(Capability.PROCESSES):
+        yield "does not provide the logs that show snapshot transfers"
+
+
+def _has_keys(target: Target) -> bool:
+    return any(group.keys for status in target.statuses().values() if status is not None for group in status.groups.values())
+
+
+def _to_start_own(target: Target) -> str:
+    return f"omit {' and '.join(target.options[::2])}, so that the run starts its own cluster"
 
 
 def _command(scenario: Scenario, engine: str) -> str:

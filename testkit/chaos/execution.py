@@ -7,10 +7,10 @@ import asyncio
 import signal
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
 
 import uvloop
 
+from quorate.cluster.targets import Target
 from quorate.inputs.values import merged
 from quorate.testkit.chaos import record
 from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
@@ -22,26 +22,30 @@ from quorate.testkit.chaos.workloads import named
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def execute(options: RunOptions, report_progress: Callable[[str], None], *, data: Path | None = None) -> RunRecord:
-    """Executes a run and writes the record and report to `options.directory`. The run uses a new cluster, unless the `data` argument gives
-    the directory of an existing local cluster.
+def on_stop_signals(handler: Callable[[], object]) -> None:
+    for number in STOP_SIGNALS:
+        if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # Under nohup, SIGHUP stays ignored.
+            asyncio.get_running_loop().add_signal_handler(number, handler)
+
+
+def execute(options: RunOptions, report_progress: Callable[[str], None], *, target: Target | None = None) -> RunRecord:
+    """Executes a run and writes the record and report to `options.directory`. The run uses a new cluster, unless `target` is given.
 
     Raises QuorateError if no cluster is available, and CancelledError if the run is interrupted before any fault is injected.
     """
     scenario = replace(options.scenario, settings=merged(named(options.workload).settings, options.scenario.settings))
-    if data is not None:
-        cluster = ClusterUnderTest.running(scenario, options.engine, data)
+    if target is not None:
+        cluster = ClusterUnderTest.running(scenario, options.engine, target)
     else:
         cluster = ClusterUnderTest.of(scenario, options.engine, options.directory / "cluster")
+    report_progress(f"Target: {cluster.description}")
     report_progress(
         f"{options.scenario.name} on {cluster.engine}, seed {options.seed}, {options.duration_s:g} s of faults: {options.scenario.doc}"
     )
 
     async def running() -> RunRecord:
         run = ChaosRun(options, cluster, report_progress)
-        for number in STOP_SIGNALS:
-            if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # Under nohup, SIGHUP stays ignored.
-                asyncio.get_running_loop().add_signal_handler(number, run.interrupt)
+        on_stop_signals(run.interrupt)
         return await run.run()
 
     made = uvloop.run(running())

@@ -14,9 +14,9 @@ import aiohttp
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.probe import has_stopped
 from quorate.cluster.client.status import GroupStatus, NodeStatus, decode_status
-from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
+from quorate.cluster.targets import Process, Target
 from quorate.cluster.wire.tcp import connect, resolve, split_address
 from quorate.errors import QuorateError, Unavailable
 from quorate.testkit.chaos.record import LinkState, Progress, Reachability, ResourceSample, Role, RoleSpan
@@ -36,6 +36,7 @@ PROXY_S = 2.0
 """The timeout for requests to the proxy. It is generous because the proxy is a busy process."""
 COUNTERS = ("delivered", "dropped", "duplicated", "inverted", "corrupted", "torn", "carried_over", "resets")
 ROLES: Mapping[str, Role] = {"leader": "leader", "follower": "follower", "learner": "learner", "observer": "learner", "failed": "down"}
+PROCESS_ROLES: Mapping[str, Role] = {"paused": "paused", "down": "down"}
 CUTTING_FIELDS = ("cut", "black_hole", "half_open", "refuse")
 LOSING_FIELDS = {*CUTTING_FIELDS, "drop_ppm", "corrupt_ppm", "tear_ppm", "close_after_bytes", "reset_after_ns", "close_after_ns"}
 
@@ -43,7 +44,7 @@ LOSING_FIELDS = {*CUTTING_FIELDS, "drop_ppm", "corrupt_ppm", "tear_ppm", "close_
 class NodeConnection:
     """A connection to one node. The connection is opened on first use.
 
-    Over TLS, it authenticates with the certificate in `credentials`. By default, the credentials are read from the environment.
+    Over TLS, it authenticates with `credentials`. By default, the credentials are read from the environment.
     """
 
     def __init__(self, address: str, credentials: Credentials | None = None) -> None:
@@ -68,6 +69,12 @@ class NodeConnection:
         host, port = split_address(self._address)
         connector = connector_to(host, self._credentials)
         await (connector.connect if connector else connect)(lambda: made, await resolve(host, port))
+        if connector is not None and any(login := self._credentials.login()):
+            try:
+                await made.call("login", login, NO_DEADLINE_MS)
+            except BaseException:
+                made.abort("the login failed")
+                raise
         return made
 
     def close(self) -> None:
@@ -103,13 +110,12 @@ class NodeTimeline:
 class ClusterMonitor:
     """Monitors the cluster between calls to `start` and `stop`."""
 
-    def __init__(self, cluster: LocalCluster, now_ms: Callable[[], float]) -> None:
+    def __init__(self, cluster: Target, now_ms: Callable[[], float]) -> None:
         self._cluster = cluster
         self._now_ms = now_ms
-        record = cluster.record
-        self._connections = {name: NodeConnection(node.client, record.credentials) for name, node in record.nodes.items()}
-        self._control = record.proxy.control if record.proxy is not None else ""
-        self.timelines = {name: NodeTimeline() for name in record.nodes}
+        self._connections = {name: NodeConnection(address, cluster.credentials) for name, address in cluster.addresses.items()}
+        self._control = cluster.proxy_address
+        self.timelines = {name: NodeTimeline() for name in cluster.names}
         self.held: dict[str, list[ResourceSample]] = {}
         """The resource samples of each process, including the proxy and the clients."""
         self.reachability: list[Reachability] = []
@@ -120,7 +126,7 @@ class ClusterMonitor:
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        self._cluster.endings.check_all(self._cluster.record.nodes)
+        self._cluster.check_exits()
         self._tasks = [asyncio.create_task(self._watch(name)) for name in self._connections]
         self._tasks.append(asyncio.create_task(self._sample_resources()))
         if self._control:
@@ -134,7 +140,8 @@ class ClusterMonitor:
                 await task
         for line in self._connections.values():
             line.close()
-        self._cluster.endings.check_all(self._cluster.record.nodes)
+        for name in self._connections:
+            await self._check_process(name)
 
     def check(self) -> None:
         """Raises the error that stopped a monitoring task, if there was one."""
@@ -184,12 +191,11 @@ class ClusterMonitor:
             status = await self.status(name)
             group = None if status is None else status.groups.get(DEFAULT_GROUP)
             now = self._now_ms()
-            if status is None:
-                self._cluster.endings.check(name, self._cluster.record.nodes[name].identity)
-            elif has_stopped(status):
+            if status is not None and has_stopped(status):
                 await self._check_stopped(name)
             if group is None:
-                timeline.see(asked, self._process_state(name), 0)
+                state = (await self._check_process(name)).state
+                timeline.see(asked, PROCESS_ROLES.get(state, "unreachable"), 0)
             else:
                 timeline.see(now, ROLES.get(group.role, "candidate"), group.term)
                 timeline.progress.append(Progress(now, group.commit, group.applied))
@@ -201,14 +207,19 @@ class ClusterMonitor:
         The node might have been restarted since it first reported the failure. This method therefore identifies the node's process first
         and then requests the status again.
         """
-        identity = self._cluster.record.nodes[name].identity
+        process = await self._check_process(name)
         status = await self.status(name)
         if status is not None and has_stopped(status):
-            self._cluster.endings.stopped(name, identity, status.ready_detail)
+            self._cluster.endings.stopped(name, process, status.ready_detail)
 
-    def _process_state(self, name: str) -> Role:
-        node = self._cluster.record.nodes[name]
-        return "paused" if node.paused else "unreachable" if node.running else "down"
+    async def _check_process(self, name: str) -> Process:
+        """Returns the state of a node's process, and records an unexpected exit."""
+        try:
+            process = await asyncio.to_thread(self._cluster.process, name)
+        except QuorateError:
+            return Process("unknown")  # The container was removed, or Docker has stopped. Healing reports that.
+        self._cluster.endings.check(name, process)
+        return process
 
     async def _sample_resources(self) -> None:
         while True:
@@ -224,10 +235,11 @@ class ClusterMonitor:
                 try:
                     async with http.get(f"http://{self._control}/links") as response:
                         self._record_links((await response.json())["links"])
+                except aiohttp.ClientConnectorError:
+                    self.proxy_died_ms = self._now_ms()
+                    return
                 except (aiohttp.ClientError, TimeoutError, OSError):
-                    if not self._cluster.proxy.pid:
-                        self.proxy_died_ms = self._now_ms()
-                        return
+                    pass  # The proxy is busy. If it has died, the next connection fails.
                 await asyncio.sleep(LINKS_POLL_S)
 
     def _record_links(self, links: Sequence[Mapping[str, object]]) -> None:

@@ -232,6 +232,8 @@ class RunRecord:
     name: str
     """The name of the scenario."""
     engine: str
+    target: str = ""
+    """The cluster that was tested, such as "the Compose project shop". It is empty in the records of earlier releases."""
     seed: int
     commit: str
     """The source commit or, if that is unknown, the package version."""

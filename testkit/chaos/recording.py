@@ -6,7 +6,7 @@ All times are in ms since the start of the run. Values that were not measured ar
 from collections import Counter
 from collections.abc import Collection, Sequence
 
-from quorate.cluster.local import exits as local
+from quorate.cluster.targets import exits as local
 from quorate.testkit.chaos.checks.liveness import fault_impacts
 from quorate.testkit.chaos.checks.node_failures import explain_exit
 from quorate.testkit.chaos.faults.injection import Injection

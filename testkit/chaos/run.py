@@ -81,6 +81,7 @@ class _Observations:
     unconverged: str = ""
     converged: Mapping[str, ReplicaDigest] = field(default_factory=dict)
     facts: dict[str, Fact] = field(default_factory=dict)
+    logs: Mapping[str, Path] = field(default_factory=dict)
     checks: tuple[Verdict, ...] = ()
     endings: tuple[NodeExit, ...] = ()
     violation_ms: float | None = None
@@ -163,6 +164,7 @@ class ChaosRun:
                             cluster.cluster.endings.unexpected, injector.attempted, self._began_ns
                         )
             self._end_ms = self.now_ms()
+            self._observed.logs = await asyncio.to_thread(cluster.save_logs, options.directory)
             await self._judge()
         finally:
             await asyncio.shield(cluster.end())
@@ -334,9 +336,14 @@ class ChaosRun:
     @property
     def _command(self) -> str:
         options = self._options
-        data = None if self._cluster.is_ours else self._cluster.cluster.directory.path
+        target = () if self._cluster.is_ours else self._cluster.cluster.options
         return command(
-            options.word, self._cluster.engine, options.seed, options.duration_s, data, "" if options.workload == KEYS else options.workload
+            options.word,
+            self._cluster.engine,
+            options.seed,
+            options.duration_s,
+            target,
+            "" if options.workload == KEYS else options.workload,
         )
 
     @property
@@ -381,8 +388,7 @@ class ChaosRun:
     def _without_snapshot(self) -> Iterator[str]:
         """Yields a message for each node that did not catch up from a snapshot, if the scenario expects nodes to do so."""
         if self._options.scenario.expect.snapshots:
-            logs = {name: self._cluster.cluster.log_path(name) for name in self._cluster.names}
-            restored = {name: snapshot_checks.restored_ms(log, self._started) for name, log in logs.items()}
+            restored = {name: snapshot_checks.restored_ms(log, self._started) for name, log in self._observed.logs.items()}
             yield from snapshot_checks.missing(self._fault_plan.bands, restored)
 
     def _record(self) -> RunRecord:
@@ -399,6 +405,7 @@ class ChaosRun:
         return RunRecord(
             name=options.scenario.name,
             engine=self._cluster.engine,
+            target=self._cluster.description,
             seed=options.seed,
             commit=source(),
             command=self._command,

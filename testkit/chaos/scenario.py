@@ -114,6 +114,11 @@ class Scenario:
     expect: Expectations = Expectations()
 
     @property
-    def breaks_client_links(self) -> bool:
+    def faults(self) -> tuple[Fault, ...]:
+        """Every fault that a run of the scenario might inject."""
         drawn = [] if self.random is None else [fault for _, fault in self.random.faults]
-        return any(CLIENT in nodes_in(fault) for fault in (*(step.fault for step in self.schedule), *drawn))
+        return (*(step.fault for step in self.schedule), *drawn)
+
+    @property
+    def breaks_client_links(self) -> bool:
+        return any(CLIENT in nodes_in(fault) for fault in self.faults)

@@ -2,11 +2,12 @@
 
 import os
 import shlex
+from collections.abc import Sequence
 from importlib.metadata import version
 from pathlib import Path
 
-from quorate.cluster.local import LocalCluster
-from quorate.testkit.chaos.record import CLIENTS, PROXY, Ms, ResourceSample
+from quorate.cluster.targets import Target
+from quorate.testkit.chaos.record import CLIENTS, Ms, ResourceSample
 from quorate.testkit.machine import commit
 
 KIB_PER_MIB = 1024
@@ -19,20 +20,20 @@ def source() -> str:
     return commit("+changes") or f"version {version('quorate')}"
 
 
-def command(scenario: str, engine: str, seed: int, duration_s: float, data: Path | None = None, workload: str = "") -> str:
+def command(scenario: str, engine: str, seed: int, duration_s: float, target: Sequence[str] = (), workload: str = "") -> str:
     """Returns the command that repeats a run. The repeated run has the same fault plan, but its processes can interleave differently.
 
-    `scenario` is a name or a file path, or is empty to select the workload's default scenario. `data` is the directory of a running cluster
-    to reuse.
+    `scenario` is a name or a file path, or is empty to select the workload's default scenario. `target` holds the options that select a
+    running cluster.
     """
     arguments = ["quorate", "chaos", "run", *filter(None, [scenario]), "--engine", engine, "--seed", str(seed)]
     arguments += ["--duration", f"{duration_s:g}s"] + (["--workload", workload] if workload else [])
-    return shlex.join(arguments + ([] if data is None else ["--data", str(data)]))
+    return shlex.join([*arguments, *target])
 
 
-def sample_resources(cluster: LocalCluster, now_ms: Ms = 0.0) -> dict[str, ResourceSample]:
-    """Samples the resource usage of every running node, the proxy and this process."""
-    pids = {name: cluster.pid(name) for name in cluster.names} | {PROXY: cluster.proxy.pid, CLIENTS: os.getpid()}
+def sample_resources(cluster: Target, now_ms: Ms = 0.0) -> dict[str, ResourceSample]:
+    """Samples the resource usage of this process, and of the nodes and the proxy if they run directly on this machine."""
+    pids = {**cluster.pids, CLIENTS: os.getpid()}
     found = {name: sample_process(pid, now_ms) for name, pid in pids.items() if pid}
     return {name: each for name, each in found.items() if each is not None}
 

@@ -36,6 +36,7 @@ def status(node: WiredNode) -> dict[str, object]:
         "number": member.number if member is not None else 0,
         "incarnation": node.opened.network.identity.incarnation,
         "uptime_ms": node.environment.clock.now_ms() - node.started_ms,
+        "election_timeout_ms": node.config.timing.election_timeout_ms,
         "ready": is_ready,
         "ready_detail": detail,
         "http_address": node.ports.http_address,

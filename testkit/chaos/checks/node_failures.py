@@ -7,7 +7,7 @@ cause is another program on the machine and not a bug.
 
 from collections.abc import Iterable
 
-from quorate.cluster.local.exits import UnexpectedExit
+from quorate.cluster.targets.exits import UnexpectedExit
 from quorate.testkit.chaos.faults.injection import Injection
 from quorate.testkit.chaos.faults.kinds import CorruptState, FailDisk, FullDisk, LostWrites, LyingDisk
 

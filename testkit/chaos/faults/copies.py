@@ -15,9 +15,9 @@ import tomli_w
 
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.directory import give_etcd_port, new_node, node_settings
-from quorate.cluster.local.logs import readable, tail
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.local.process import node_command, spawn
+from quorate.cluster.targets.logs import readable, tail
 
 CLONE_S_MAX = 20.0
 """How long a clone that no peer refuses may run."""

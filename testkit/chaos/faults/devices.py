@@ -13,10 +13,9 @@ from pathlib import Path
 from random import Random
 
 from quorate.cluster.client.probe import has_stopped
-from quorate.cluster.local import LocalCluster
-from quorate.cluster.local.process import Identity
 from quorate.cluster.storage.segments import HEADER_BYTES, PREFIX, SUFFIX, SegmentHeader
 from quorate.cluster.storage.wal import BATCH_HEADER, MARKER, aligned
+from quorate.cluster.targets import Capability, Process, Target
 from quorate.errors import BadRequest, Unavailable, Uncertain
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import Clock, FailDisk, Fault, FullDisk, LyingDisk, NotAFault, SlowDisk, StallDisk
@@ -35,10 +34,6 @@ EFFECTS: Mapping[type[Fault], Mapping[str, str]] = {
 STOPPING = {"fail_write", "fail_sync"}
 """The disk fault settings that stop a replica."""
 BITS = 8
-
-
-class FaultsDisabled(BadRequest):
-    """The node was started without the settings that this fault needs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +60,7 @@ class DeviceState:
 class NodeFaults:
     """A client for the fault API of all nodes in a cluster, reached through their client ports."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: Target) -> None:
         self._cluster = cluster
 
     async def state(self, name: str) -> DeviceState:
@@ -102,18 +97,15 @@ class NodeFaults:
             raise Unavailable(f"{name}: {error.message}") from None
         except BadRequest as error:
             if "unknown method" in error.message or "faults.files" in error.message:
-                raise FaultsDisabled(
-                    f"{name} was started without the settings faults.files and faults.admin; stop the cluster with `quorate "
-                    "down` and start it with `quorate up --faults`"
-                ) from None
+                raise self._cluster.refusal(Capability.DEVICES, f"a disk or clock fault on {name}") from None
             raise
 
 
 class DeviceInjector(Injector):
-    def __init__(self, cluster: LocalCluster, node_faults: NodeFaults) -> None:
+    def __init__(self, cluster: Target, node_faults: NodeFaults) -> None:
         self._cluster = cluster
         self._node_faults = node_faults
-        self._before: dict[tuple[str, str], tuple[DeviceState, Identity | None]] = {}
+        self._before: dict[tuple[str, str], tuple[DeviceState, Process]] = {}
         """The device state and process identity before each fault, keyed by (fault ID, node name)."""
 
     async def begin(self, injection: Injection) -> None:
@@ -134,17 +126,15 @@ class DeviceInjector(Injector):
                 await self._note_state(injection, name)
 
     async def _note_state(self, injection: Injection, name: str) -> None:
-        self._before[injection.id, name] = await self._node_faults.state(name), self._identity(name)
-
-    def _identity(self, name: str) -> Identity | None:
-        return self._cluster.record.nodes[name].identity
+        self._before[injection.id, name] = await self._node_faults.state(name), await finish_in_thread(self._cluster.process, name)
 
     async def end(self, injection: Injection) -> None:
         for name in injection.nodes:
-            before, identity = self._before.pop((injection.id, name), (None, None))
+            before, process = self._before.pop((injection.id, name), (None, Process("unknown")))
             if before is None:
                 continue
-            if identity != self._identity(name):  # The counters of the old process are lost.
+            current = await finish_in_thread(self._cluster.process, name)
+            if current.identity not in ("", process.identity):  # The counters of the old process are lost.
                 injection.add("nodes that died with it", 1)
             with suppress(Unavailable):  # A node that is down restarts with healthy devices.
                 await self._end(injection, name)
@@ -176,16 +166,16 @@ def _disk_settings(fault: Fault) -> dict[str, object]:
     raise AssertionError(fault)
 
 
-async def restart_if_stopped(cluster: LocalCluster, name: str) -> bool:
+async def restart_if_stopped(cluster: Target, name: str) -> bool:
     """Restarts a node whose process is running but whose replica stopped after a disk failure. Returns True if it was restarted."""
-    identity = cluster.record.nodes[name].identity
+    process = await finish_in_thread(cluster.process, name)
     try:
         status = await finish_in_thread(cluster.status, name)
     except Unavailable:
         return False
     if not has_stopped(status):
         return False
-    cluster.endings.stopped(name, identity, status.ready_detail)
+    cluster.endings.stopped(name, process, status.ready_detail)
     await finish_in_thread(cluster.kill, name)
     await finish_in_thread(cluster.start, name)
     return True

@@ -8,7 +8,6 @@ import asyncio
 import signal
 import subprocess
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quorate.clock import monotonic
@@ -19,7 +18,7 @@ from quorate.testkit.chaos.faults.pause_watchdog import spawn
 from quorate.testkit.chaos.faults.vocabulary import parse
 
 if TYPE_CHECKING:
-    from quorate.cluster.local import LocalCluster
+    from quorate.cluster.targets import Target
 
 RELEASED = b"over"
 """The message that tells a FaultWatchdog that there is nothing left to do."""
@@ -32,7 +31,7 @@ END_TIMEOUT_S, RETRY_S = 600.0, 1.0
 class FaultWatchdog:
     """Starts a child process that ends a fault on behalf of the current process if the current process is killed."""
 
-    def __init__(self, cluster: "LocalCluster") -> None:
+    def __init__(self, cluster: "Target") -> None:
         self._cluster = cluster
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -43,8 +42,7 @@ class FaultWatchdog:
             return
         # An interrupted restart leaves a stopped node.
         owed = Stop(fault.nodes) if isinstance(fault, Restart) else fault
-        directory, nodes = str(self._cluster.directory.path), ",".join(injection.nodes)
-        self._process = spawn(__name__, directory, injection.id, str(owed), str(injection.seed), nodes)
+        self._process = spawn(__name__, self._cluster, injection.id, str(owed), str(injection.seed), ",".join(injection.nodes))
 
     def release(self) -> None:
         """Disarms the watchdog after the fault has ended or has failed to start."""
@@ -52,20 +50,20 @@ class FaultWatchdog:
             self._process.communicate(RELEASED)
 
 
-def _watch(directory: str, id: str, text: str, seed: str, joined_nodes: str) -> None:
+def _watch(id: str, text: str, seed: str, joined_nodes: str, *options: str) -> None:
     nodes = tuple(joined_nodes.split(","))
     injection = Injection(id, parse(text), int(seed), 0.0, nodes, 0, restore=[*nodes])
     if sys.stdin.buffer.read() != RELEASED:
-        asyncio.run(_end_fault(Path(directory), injection))
+        asyncio.run(_end_fault(options, injection))
 
 
-async def _end_fault(directory: Path, injection: Injection) -> None:
+async def _end_fault(options: tuple[str, ...], injection: Injection) -> None:
     # These slow imports are deferred, because most watchdogs exit without acting, and the parent command waits for them to exit.
-    from quorate.cluster.local import LocalCluster
     from quorate.testkit.chaos.faults.injector import FaultInjector
+    from quorate.testkit.chaos.target_options import reopen
 
     await asyncio.sleep(SETTLE_S)
-    cluster = LocalCluster.open(directory, attached=False)
+    cluster = reopen(options)
     if isinstance(injection.fault, Kill | Stop | LostWrites | WipeDisk):
         # A node that was signalled just before the parent command died might still be running. Stop it, or it would not be restarted.
         await finish_in_thread(cluster.stop, *injection.nodes)

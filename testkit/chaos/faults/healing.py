@@ -3,6 +3,8 @@
 Healing examines the cluster's current state instead of a list of injected faults. It is therefore safe to repeat, and it also repairs what
 a killed run left behind. Healing finishes when every link passes a probe and every node is running, is ready, and votes in every group with
 its current disk. Anything that cannot be repaired is listed in `HealResult.problems`.
+
+On a target that cannot have membership faults, a learner or a removed node is its operator's choice, and is left alone.
 """
 
 import asyncio
@@ -12,12 +14,11 @@ from dataclasses import dataclass, field
 
 from quorate.clock import monotonic
 from quorate.cluster.client.status import GroupStatus, NodeStatus
-from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage.storage_ids import supersedes
+from quorate.cluster.targets import Capability, Target
 from quorate.errors import QuorateError
-from quorate.testkit.chaos.faults import claims
-from quorate.testkit.chaos.faults.devices import FaultsDisabled, NodeFaults, restart_if_stopped
+from quorate.testkit.chaos.faults.devices import NodeFaults, restart_if_stopped
 from quorate.testkit.chaos.faults.injection import finish_in_thread
 from quorate.testkit.chaos.faults.links import ProxyClient
 from quorate.testkit.chaos.faults.members import MemberInjector
@@ -60,11 +61,11 @@ class Healer:
 
     def __init__(
         self,
-        cluster: LocalCluster,
+        cluster: Target,
         proxy: ProxyClient | None,
         node_faults: NodeFaults,
         processes: ProcessInjector,
-        members: MemberInjector,
+        members: MemberInjector | None,
     ) -> None:
         self._cluster = cluster
         self._proxy = proxy
@@ -75,10 +76,12 @@ class Healer:
 
     async def run(self) -> HealResult:
         result, began = self._result, monotonic()
-        claims.release(self._cluster)
-        result.resumed += await self._processes.heal()
-        # This also starts the proxy if it is not running.
-        result.started += await finish_in_thread(self._cluster.start)
+        if self._members is not None:
+            self._members.release_claims()
+        if self._cluster.has(Capability.PROCESSES):
+            result.resumed += await self._processes.heal()
+            # This also starts the proxy if it is not running.
+            result.started += await finish_in_thread(self._cluster.start)
         await self._heal_links()
         for name in self._cluster.names:
             await self._heal_devices(name)
@@ -125,7 +128,7 @@ class Healer:
 
     async def _heal_devices(self, name: str) -> None:
         # Errors are ignored, because a node that is still starting or has fault injection disabled cannot have disk or clock faults.
-        with suppress(QuorateError, FaultsDisabled):
+        with suppress(QuorateError):
             state = await self._node_faults.state(name)
             if state.disk:
                 self._result.disks.append(name)
@@ -160,7 +163,7 @@ class Healer:
         leader = max((group for group in hosted if group.role == "leader"), key=lambda group: group.term, default=None)
         if leader is None:
             return "has no leader"
-        if self._cluster.record.nodes[name].join:
+        if self._members is None or not self._members.is_initial_member(name):
             return ""
         member = next((member for member in leader.members if member.name == name), None)
         if member is None:
@@ -177,15 +180,17 @@ class Healer:
         """Attempts one repair step. If the step fails, the problem is detected again the next time the nodes are polled."""
         with suppress(QuorateError):
             match problem.partition(IN_GROUP)[0]:
-                case "is not running":
+                case "is not running" if self._members:
                     (self._result.replaced if await self._members.start(name) else self._result.started).append(name)
-                case "is not a member" | "has a disk that the cluster does not recognize":
+                case "is not running":
+                    self._result.started += await finish_in_thread(self._cluster.start, name)
+                case "is not a member" | "has a disk that the cluster does not recognize" if self._members:
                     await self._members.make_member(name)
                     self._result.rejoined.append(name)
-                case "has diverged":
+                case "has diverged" if self._members:
                     await self._members.rebuild(name)
                     self._result.rejoined.append(name)
-                case "is a learner":
+                case "is a learner" if self._members:
                     await self._members.make_voter(name)
                     self._result.rejoined.append(name)
                 case _:

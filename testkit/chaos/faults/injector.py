@@ -1,4 +1,4 @@
-"""Injects faults into a live local cluster, ends them, and heals the cluster."""
+"""Injects faults into a live cluster, ends them, and heals the cluster."""
 
 import secrets
 from collections.abc import Callable
@@ -9,6 +9,7 @@ from types import TracebackType
 from quorate.clock import BootClock
 from quorate.cluster.client.status import NodeStatus
 from quorate.cluster.local import LocalCluster, NotReady
+from quorate.cluster.targets import Target
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.testkit.chaos.faults.devices import DeviceInjector, DeviceState, NodeFaults
 from quorate.testkit.chaos.faults.healing import Healer, HealResult
@@ -26,10 +27,12 @@ from quorate.testkit.chaos.faults.kinds import (
     Restart,
     Transfer,
 )
-from quorate.testkit.chaos.faults.links import LinkInjector, LinkView, ProxyClient, control_address
+from quorate.testkit.chaos.faults.leadership import LeadershipInjector
+from quorate.testkit.chaos.faults.links import LinkInjector, LinkView, ProxyClient
 from quorate.testkit.chaos.faults.members import MemberInjector
 from quorate.testkit.chaos.faults.processes import ProcessInjector
-from quorate.testkit.chaos.faults.vocabulary import check_nodes, nodes_in
+from quorate.testkit.chaos.faults.requirements import check_possible
+from quorate.testkit.chaos.faults.vocabulary import nodes_in
 from quorate.testkit.proxy.api.payloads import TTL_S_MAX
 from quorate.testkit.proxy.selectors import Selection
 
@@ -45,7 +48,7 @@ class NodeView:
     """The current state of one node."""
 
     process: str
-    """The state of the process: running, paused or down."""
+    """The state of the process: running, paused, down or unknown."""
     status: NodeStatus | None
     """The node's status, or None if it is not responding."""
     devices: DeviceState | None
@@ -67,7 +70,7 @@ class ClusterView:
 
 
 class FaultInjector:
-    """Injects faults into a running local cluster, ends them, and heals the cluster.
+    """Injects faults into a running cluster, ends them, and heals the cluster.
 
     Use it as an async context manager. Leaving the block closes the connection to the proxy but does not heal the cluster.
 
@@ -76,8 +79,7 @@ class FaultInjector:
     `Injection.ends_itself` is false.
 
     Args:
-        cluster: The cluster to inject faults into. Link faults need a cluster with a fault proxy. Disk and clock faults need the settings
-            `faults.files` and `faults.admin`.
+        cluster: A `LocalCluster`, `ComposeCluster` or `RemoteCluster`. A fault that needs a `Capability` that it lacks is refused.
 
     Example:
         ```python
@@ -91,14 +93,13 @@ class FaultInjector:
         ```
     """
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: Target) -> None:
         self._cluster = cluster
-        record = cluster.record
-        self._proxy = ProxyClient(record.proxy.control) if record.proxy is not None else None
+        self._proxy = ProxyClient(cluster.proxy_address) if cluster.proxy_address else None
         self._node_faults = NodeFaults(cluster)
         self._processes = ProcessInjector(cluster, self._node_faults)
         self._devices = DeviceInjector(cluster, self._node_faults)
-        self._members = MemberInjector(cluster)
+        self._members = MemberInjector(cluster) if isinstance(cluster, LocalCluster) else None
         self._links = LinkInjector(self._proxy) if self._proxy is not None else None
         self._token = secrets.token_hex(2)
         self._numbers = count(1)
@@ -124,11 +125,9 @@ class FaultInjector:
             fault: The fault, as returned by `parse`.
 
         Raises:
-            BadRequest: The fault names an unknown node, or it is a link fault and the cluster has no fault proxy.
+            BadRequest: The fault names an unknown node, or it needs something that the cluster lacks, such as a fault proxy.
         """
-        check_nodes(fault, self._cluster.names)
-        if isinstance(fault, LinkFault):
-            control_address(self._cluster.record)
+        await finish_in_thread(check_possible, self._cluster, [fault])
 
     async def begin(
         self, fault: Fault, *, ttl_s: float = TTL_S, seed: int = 0, before: Callable[[Injection], None] = lambda injection: None
@@ -151,7 +150,7 @@ class FaultInjector:
             BadRequest: The fault or its TTL is invalid, or the fault is impossible on this cluster.
             Unavailable: A node or the proxy is not responding, or the fault needs a leader and none was elected in time.
         """
-        await self.check(fault)
+        check_possible(self._cluster, [fault], asks_nodes=False)
         if not 0 < ttl_s <= TTL_S_MAX:
             raise NotAFault(f"{fault.verb}: the TTL must be more than 0 s and at most {TTL_S_MAX:g} s, got {ttl_s:g} s")
         injection = Injection(f"{fault.verb}-{self._token}-{next(self._numbers)}", fault, seed, ttl_s, (), self._clock.now_ns())
@@ -180,7 +179,12 @@ class FaultInjector:
             return self._links
         if isinstance(fault, ProcessFault):
             return self._processes
-        return self._devices if isinstance(fault, DeviceFault) else self._members
+        if isinstance(fault, DeviceFault):
+            return self._devices
+        if isinstance(fault, Transfer | ForcePromotion):
+            return LeadershipInjector(self._cluster)
+        assert self._members is not None, fault
+        return self._members
 
     async def _undo(self, injection: Injection) -> None:
         try:
@@ -248,14 +252,14 @@ class FaultInjector:
         """
         statuses = await finish_in_thread(self._cluster.statuses)
         nodes: dict[str, NodeView] = {}
-        for name, node in self._cluster.record.nodes.items():
+        for name in statuses:
             devices = None
             if statuses[name] is not None:
                 try:
                     devices = await self._node_faults.state(name)
                 except (BadRequest, Unavailable):
                     devices = None
-            nodes[name] = NodeView("paused" if node.paused else "running" if node.running else "down", statuses[name], devices)
+            nodes[name] = NodeView((await finish_in_thread(self._cluster.process, name)).state, statuses[name], devices)
         view = ClusterView(nodes, has_proxy=self._proxy is not None)
         if self._proxy is not None:
             try:

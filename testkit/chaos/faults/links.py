@@ -11,7 +11,7 @@ from types import TracebackType
 
 import aiohttp
 
-from quorate.cluster.local.directory import ClusterRecord
+from quorate.cluster.targets import Capability, Target
 from quorate.errors import BadRequest, Overloaded, Unavailable
 from quorate.testkit.chaos.faults.injection import PROXY_COUNTERS, Injection, Injector, finish
 from quorate.testkit.chaos.faults.kinds import LinkFault
@@ -41,20 +41,10 @@ class LinkView:
     """All counters of the link since the proxy started."""
 
 
-class NoProxy(BadRequest):
-    """The cluster has no fault proxy, so link faults cannot be injected."""
-
-
-def control_address(record: ClusterRecord) -> str:
-    """Returns the control address of the cluster's fault proxy. If the cluster has no proxy, raises NoProxy with instructions for starting
-    one.
-    """
-    if record.proxy is None:
-        raise NoProxy(
-            "this cluster has no fault proxy, so link faults cannot be injected; start a cluster with `quorate up --proxy`, "
-            "and add `--data DIR` to create it in a different directory"
-        )
-    return record.proxy.control
+def control_address(target: Target) -> str:
+    """Returns the control address of the target's fault proxy. Raises BadRequest, with the remedy, if there is no proxy."""
+    target.require(Capability.PROXY, "this command")
+    return target.proxy_address
 
 
 class ProxyClient:
@@ -127,7 +117,7 @@ class ProxyClient:
 
     @property
     def _no_response_error(self) -> Unavailable:
-        return Unavailable(f"the fault proxy at {self.address} is not responding; restart it with `quorate up` or `quorate start`")
+        return Unavailable(f"the fault proxy at {self.address} is not responding; restart it, for example with `quorate start`")
 
     @property
     def _not_a_proxy(self) -> Unavailable:

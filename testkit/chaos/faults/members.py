@@ -14,12 +14,10 @@ from random import Random
 from quorate.clock import monotonic
 from quorate.cluster.client import Client, connect
 from quorate.cluster.client.replicas import check_replicas, rebuild_replica
-from quorate.cluster.config.settings import UNSAFE
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.local.logs import tail
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.targets.logs import tail
 from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
-from quorate.protocols.core import ForcePrimary as Promotion
 from quorate.testkit.chaos.faults import claims
 from quorate.testkit.chaos.faults.copies import delete_copies, killed, roll_back_disk, run_clone
 from quorate.testkit.chaos.faults.devices import NodeFaults, flip_bit, shorten_log
@@ -29,14 +27,12 @@ from quorate.testkit.chaos.faults.kinds import (
     CorruptState,
     DamageSnapshot,
     FlipBit,
-    ForcePromotion,
     Learner,
     LostWrites,
     NotAFault,
     Remove,
     RollBackDisk,
     ShortenLog,
-    Transfer,
     WipeDisk,
 )
 from quorate.testkit.chaos.faults.snapshots import damage_snapshot
@@ -53,43 +49,29 @@ LAST_LINES = 3
 DESTROY = "destroy the disk of"
 
 
+async def every_group(client: Client) -> list[Client]:
+    """Returns one client for each group, with the default group last."""
+    others = sorted(set((await client.status()).groups) - {DEFAULT_GROUP})
+    return [*map(client.group, others), client]
+
+
 class MemberInjector(Injector):
+    """Injects the faults that need `Capability.FILES`, which only a local cluster has."""
+
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
 
     async def begin(self, injection: Injection) -> None:
         match injection.fault:
-            case Transfer():
-                async with self._client() as client:
-                    await client.transfer_leadership(to=injection.nodes[0] if injection.nodes else "")
-                    status = await client.status()
-                if leader := status.groups[DEFAULT_GROUP].leader:  # Another fault may have deposed the new leader already.
-                    injection.nodes = (leader,)
-                injection.add("leaderships handed over", 1)
             case DamageSnapshot():
                 for name in injection.nodes:
                     await damage_snapshot(self._cluster, injection, name)
-            case ForcePromotion():
-                await self._promote_by_hand(injection)
             case Remove() | Learner():
                 await self._remove(injection, is_learner=isinstance(injection.fault, Learner))
             case CorruptState():
                 await self._corrupt_state(injection)
             case WipeDisk() | LostWrites():
                 await self._lose_disks(injection)
-
-    async def _promote_by_hand(self, injection: Injection) -> None:
-        async with self._client() as client:
-            for name in injection.nodes:
-                *others, default = await self._groups(client)
-                for group in others:
-                    try:
-                        await group.reconfigure(Promotion(name), timeout=CHANGE_S)
-                    # A group that was never written to refuses the promotion. The node must still be promoted in the other groups.
-                    except ChangeRefused as error:
-                        injection.notes.append(f"{name} is not the primary of every group: {error.message}")
-                await default.reconfigure(Promotion(name), timeout=CHANGE_S)
-                injection.add("primaries made by hand", 1)
 
     async def _remove(self, injection: Injection, *, is_learner: bool) -> None:
         # The leader refuses a removal that loses the quorum, but only once it has noticed the other fault.
@@ -100,7 +82,7 @@ class MemberInjector(Injector):
                 if name not in {member.name for member in await client.members()}:
                     raise ChangeRefused(f"{name} is not a member, so it cannot be removed; run `quorate chaos heal` to add it back")
                 injection.restore.append(name)
-                for group in await self._groups(client):
+                for group in await every_group(client):
                     if name in {member.name for member in await group.members()}:
                         await group.remove_member(name)
                     if is_learner:
@@ -108,8 +90,6 @@ class MemberInjector(Injector):
                 injection.add("members changed", 1)
 
     async def _corrupt_state(self, injection: Injection) -> None:
-        if self._cluster.record.engine in UNSAFE:
-            raise NotAFault("corrupt-state needs a consensus engine, because only that can rebuild the state")
         await self._claim_data(injection, "corrupt the state of")
         for name in injection.nodes:
             await NodeFaults(self._cluster).corrupt_state(name, DEFAULT_GROUP)
@@ -118,6 +98,12 @@ class MemberInjector(Injector):
         with suppress(QuorateError):  # Another fault can delay the detection until this one ends.
             async with self._client() as client:
                 injection.notes.append((await check_replicas(client, DEFAULT_GROUP)).detail)
+
+    def release_claims(self) -> None:
+        claims.release(self._cluster)
+
+    def is_initial_member(self, name: str) -> bool:
+        return not self._cluster.record.nodes[name].join
 
     async def rebuild(self, name: str) -> None:
         """Rebuilds diverged replicas until the node agrees with the majority of the default group."""
@@ -251,7 +237,7 @@ class MemberInjector(Injector):
         async with self._client() as client:
             while True:
                 try:
-                    for group in await self._groups(client):
+                    for group in await every_group(client):
                         await change(group)
                     return
                 except QuorateError as error:
@@ -259,11 +245,6 @@ class MemberInjector(Injector):
                     if isinstance(error, BadRequest) or monotonic() >= deadline:
                         raise
                 await asyncio.sleep(RETRY_S)
-
-    async def _groups(self, client: Client) -> list[Client]:
-        """Returns one client for each group, with the default group last."""
-        others = sorted(set((await client.status()).groups) - {DEFAULT_GROUP})
-        return [*map(client.group, others), client]
 
     async def _add(self, group: Client, name: str, *, promote: bool) -> None:
         address = self._cluster.client_address(name)

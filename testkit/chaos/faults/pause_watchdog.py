@@ -1,54 +1,70 @@
 """A child process that resumes paused nodes when the pause expires, or earlier if the process that paused them is killed.
 
-The watchdog detects the death of its parent process by reading end-of-file on standard input. This module has few imports, so that a slow
-startup does not prolong a pause.
+The watchdog detects the death of its parent process by reading end-of-file on standard input. It defers its slow imports, because it
+rarely has to act.
 """
 
+import json
 import os
 import select
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
-from quorate.cluster.local.process import Identity, send
+from quorate.cluster.targets.records import LocalError, Process
+
+if TYPE_CHECKING:
+    from quorate.cluster.targets import Target
 
 
-def spawn(module: str, *words: str) -> subprocess.Popen[bytes]:
-    """Runs a watchdog module in a new session, so that Ctrl-C in the terminal does not stop it."""
+def spawn(module: str, target: "Target", *words: str) -> subprocess.Popen[bytes]:
+    """Runs a watchdog module in a new session, so that Ctrl-C in the terminal does not stop it. The target's options follow `words`."""
     return subprocess.Popen(
-        [sys.executable, "-m", module, *words],
+        [sys.executable, "-m", module, *words, *target.options],
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
+        env=os.environ | target.credentials.as_environment(),
         start_new_session=True,
     )
 
 
 class PauseWatchdog:
-    """Resumes the given paused processes. It never signals an unrelated process that later reuses one of their PIDs."""
+    """Resumes the current processes of the given nodes. It never signals a process that was started later."""
 
-    def __init__(self, identities: Sequence[Identity], ttl_s: float) -> None:
-        words = [word for identity in identities for word in (str(identity.pid), identity.started)]
-        self._process = spawn(__name__, f"{ttl_s:.3f}", *words)
+    def __init__(self, target: "Target", names: Sequence[str], ttl_s: float) -> None:
+        self._target = target
+        self._identities = {name: target.process(name).identity for name in names}
+        self._process = spawn(__name__, target, f"{ttl_s:.3f}", json.dumps(self._identities))
 
-    @property
-    def pid(self) -> int:
-        return self._process.pid
+    def start_timer(self) -> None:
+        """Starts the TTL. It is called once the nodes are paused, which for containers can take longer than a short TTL."""
+        assert self._process.stdin is not None
+        os.write(self._process.stdin.fileno(), b"\n")
 
     def resume(self) -> None:
-        """Resumes the nodes immediately."""
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-        self._process.wait()
+        """Resumes the nodes immediately. If that fails, the watchdog stays armed."""
+        _resume(self._target, self._identities)
+        self._process.kill()
+        self._process.communicate()
 
 
-def _watch(seconds: str, *words: str) -> None:
-    ready, _, _ = select.select([sys.stdin.fileno()], [], [], float(seconds))
-    if ready:
-        os.read(sys.stdin.fileno(), 1)
-    for pid, started in zip(words[::2], words[1::2], strict=True):
-        send(Identity(int(pid), started), signal.SIGCONT)
+def _resume(target: "Target", identities: Mapping[str, str]) -> None:
+    for name, identity in identities.items():
+        if target.process(name) == Process("paused", identity):
+            with suppress(LocalError):  # The process has just exited.
+                target.resume(name)
+
+
+def _watch(seconds: str, identities: str, *options: str) -> None:
+    if os.read(sys.stdin.fileno(), 1):
+        select.select([sys.stdin.fileno()], [], [], float(seconds))
+    from quorate.testkit.chaos.target_options import reopen
+
+    _resume(reopen(options), json.loads(identities))
 
 
 if __name__ == "__main__":

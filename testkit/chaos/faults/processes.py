@@ -11,7 +11,8 @@ from contextlib import suppress
 from typing import TypeVar
 
 from quorate.clock import monotonic, sleep_blocking
-from quorate.cluster.local import LocalCluster, LocalError
+from quorate.cluster.local import LocalError
+from quorate.cluster.targets import Target
 from quorate.errors import Unavailable
 from quorate.testkit.chaos.faults.devices import NodeFaults
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish, finish_in_thread
@@ -29,7 +30,7 @@ POLL_S = 0.005
 
 
 class ProcessInjector(Injector):
-    def __init__(self, cluster: LocalCluster, node_faults: NodeFaults) -> None:
+    def __init__(self, cluster: Target, node_faults: NodeFaults) -> None:
         self._cluster = cluster
         self._node_faults = node_faults
         self._watchdogs: dict[str, PauseWatchdog] = {}
@@ -38,7 +39,7 @@ class ProcessInjector(Injector):
     async def begin(self, injection: Injection) -> None:
         fault, names = injection.fault, injection.nodes
         for name in names:
-            if not self._cluster.is_running(name):
+            if not await finish_in_thread(self._cluster.is_running, name):
                 raise NotAFault(f"{fault.verb}: {name} is not running; start it with `quorate start {name}`, or heal the cluster")
         injection.restore += names
         match fault:
@@ -67,7 +68,7 @@ class ProcessInjector(Injector):
     async def _crash(self, injection: Injection, *, torn: bool) -> None:
         names = injection.nodes
         for name in names:
-            self._cluster.endings.expect_exit(name, self._cluster.record.nodes[name].identity)
+            self._cluster.endings.expect_exit(name, await finish_in_thread(self._cluster.process, name))
         lost = await _all(_unless_unavailable(self._node_faults.crash(name, torn=torn, seed=injection.seed, stall_ms=0)) for name in names)
         # After responding, a node truncates its last write and only then exits, so wait for the exit before killing it.
         await finish_in_thread(self._wait_exit, [name for name, count in zip(names, lost, strict=True) if count is not None])
@@ -85,12 +86,11 @@ class ProcessInjector(Injector):
             sleep_blocking(POLL_S)
 
     async def _pause(self, injection: Injection) -> None:
-        nodes = self._cluster.record.nodes
-        identities = [identity for name in injection.nodes if (identity := nodes[name].identity) is not None]
         # The watchdog starts first, so that the nodes resume no matter what happens to this process.
-        self._watchdogs[injection.id] = await finish_in_thread(PauseWatchdog, identities, injection.ttl_s)
+        watchdog = self._watchdogs[injection.id] = await finish_in_thread(PauseWatchdog, self._cluster, injection.nodes, injection.ttl_s)
         for name in injection.nodes:
             await finish_in_thread(self._cluster.pause, name)
+        watchdog.start_timer()
 
     async def end(self, injection: Injection) -> None:
         match injection.fault:
@@ -106,7 +106,7 @@ class ProcessInjector(Injector):
         for watchdog in self._watchdogs.values():
             await finish_in_thread(watchdog.resume)
         self._watchdogs.clear()
-        paused = tuple(name for name, node in self._cluster.record.nodes.items() if node.paused)
+        paused = tuple(name for name in self._cluster.names if self._cluster.process(name).state == "paused")
         for name in paused:
             with suppress(LocalError, Unavailable):  # The process may have exited in the meantime.
                 await finish_in_thread(self._cluster.resume, name)

@@ -1,7 +1,7 @@
 """The proxy's control API, which uses JSON over HTTP.
 
-The routes are PUT and GET /faults, POST /heal, GET /links, GET /ports, GET /events (server-sent events), PUT, GET and DELETE /frames, GET
-/metrics and POST /calibrate. The Toxiproxy routes are in toxiproxy.py.
+The routes are PUT and GET /faults, POST /heal, GET /links, GET /ports, GET /nodes, GET /events (server-sent events), PUT, GET and DELETE
+/frames, GET /metrics and POST /calibrate. The Toxiproxy routes are in toxiproxy.py.
 
 An error response has the body {"error": {"code", "message"}} and the status 400 (invalid request), 404 (not found), 429 (limit reached) or
 503 (unavailable).
@@ -16,6 +16,7 @@ from dataclasses import asdict
 from aiohttp import web
 from pydantic import ValidationError
 
+from quorate.cluster.client.probe import identity
 from quorate.cluster.http.exposition import METRICS_TYPE, exposition
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest, Overloaded, QuorateError
@@ -34,6 +35,8 @@ KEEP_ALIVE_S = 15.0
 """The interval between keep-alive comments, which stop clients and intermediate proxies from closing the event stream."""
 DIGITS_MAX = 19
 """The maximum number of digits in an integer query parameter. It is enough for any 64-bit integer."""
+IDENTIFY_S = 2.0
+"""The time limit for identifying a node, including the name lookup, which can be slow for a stopped container."""
 BODY_BYTES_MAX = 1 << 20
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -54,6 +57,7 @@ class Control:
         router.add_post("/heal", self._heal)
         router.add_get("/links", self._links)
         router.add_get("/ports", self._ports)
+        router.add_get("/nodes", self._nodes)
         router.add_get("/events", self._events)
         router.add_put("/frames", self._tap)
         router.add_get("/frames", self._frames)
@@ -110,6 +114,18 @@ class Control:
 
     async def _ports(self, request: web.Request) -> web.Response:
         return web.json_response(ports_view(self.network))
+
+    async def _nodes(self, request: web.Request) -> web.Response:
+        """Lists the nodes with their storage IDs, by which a caller can tell whose proxy this is. An unknown ID is empty."""
+
+        async def describe(name: str, address: str) -> dict[str, object]:
+            with suppress(QuorateError, TimeoutError):
+                if address:
+                    reply = await asyncio.wait_for(asyncio.to_thread(identity, address), IDENTIFY_S)
+                    return {"node": name, "storage": reply.get("storage", "")}
+            return {"node": name, "storage": ""}
+
+        return web.json_response(await asyncio.gather(*(describe(name, node.client) for name, node in self.network.nodes.items())))
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         """Streams new events. With `?since=NUMBER` or a Last-Event-ID header, the stream starts after that event. `since=0` replays all

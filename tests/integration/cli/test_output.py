@@ -16,7 +16,7 @@ from quorate.cli import output
 from quorate.cli.cluster.logs import as_json
 from quorate.cli.exits import Exit, run_and_report
 from quorate.cli.output import Column
-from quorate.cluster.local.logs import readable
+from quorate.cluster.targets.logs import readable
 from tests.support.cli.command import Command
 from tests.support.paths import ROOT
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from quorate.cluster.local.logs import follow, merged, readable, tail
+from quorate.cluster.targets.logs import follow, merged, readable, tail
 
 EARLY = '{"term": 3, "event": "became leader", "level": "info", "timestamp": "2026-11-23T15:30:01.123456Z", "node": "n1"}'
 LATE = '{"event": "stopped", "level": "warning", "timestamp": "2026-11-23T15:30:02.000000Z", "why": "on request"}'

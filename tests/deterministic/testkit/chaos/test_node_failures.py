@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.cluster.local.exits import UnexpectedExit
+from quorate.cluster.targets.exits import UnexpectedExit
 from quorate.testkit.chaos.checks.node_failures import DETECTION_NS, explain_exit
 from quorate.testkit.chaos.faults.injection import Injection
 from quorate.testkit.chaos.faults.vocabulary import parse

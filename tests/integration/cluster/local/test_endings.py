@@ -53,17 +53,28 @@ def test_each_process_counts_once_and_one_that_was_never_seen_alive_does_not(clu
     later = LocalCluster.open(cluster.directory.path, attached=False)
     for _ in range(2):
         for each in (cluster, later):
-            each.endings.check("n1", each.record.nodes["n1"].identity)
+            each.endings.check("n1", each.process("n1"))
 
     assert (1, 0) == (len(cluster.endings.unexpected), len(later.endings.unexpected))
 
 
 def test_a_replica_that_stopped_counts_unless_its_process_was_asked_to_stop(cluster: LocalCluster) -> None:
     cluster.start()
-    identity = cluster.record.nodes["n1"].identity
-    cluster.endings.stopped("n1", identity, "default: stopped: OSError: no space.")
+    process = cluster.process("n1")
+    cluster.endings.stopped("n1", process, "default: stopped: OSError: no space.")
     cluster.kill()
-    cluster.endings.stopped("n1", identity, "again")
-    cluster.endings.stopped("n2", cluster.record.nodes["n2"].identity, "too late")
+    cluster.endings.stopped("n1", process, "again")
+    cluster.endings.stopped("n2", cluster.process("n2"), "too late")
 
     assert ["its replica stopped: default: stopped: OSError: no space"] == [found.what for found in cluster.endings.unexpected]
+
+
+def test_an_unexpected_exit_is_found_even_if_a_supervisor_restarts_the_node(cluster: LocalCluster) -> None:
+    cluster.start()
+    observer = LocalCluster.open(cluster.directory.path, attached=False)
+    observer.check_exits()
+    end_from_outside(cluster, "n1")
+    cluster.start()
+    observer.check_exits()
+
+    assert ["n1"] == [found.node for found in observer.endings.unexpected]

@@ -1,0 +1,136 @@
+"""Runs Docker Compose, version 1 or 2, and reads the state and logs of a project's containers.
+
+Compose itself finds the project, so its variables and its `.env` file apply. Every change goes through Compose. State and logs are read
+with `docker`, because the two versions of Compose format them differently and version 1 is too slow to poll.
+"""
+
+import json
+import shlex
+import shutil
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from quorate.cluster.targets.records import Process
+from quorate.cluster.wire.tcp import join_address
+from quorate.errors import Unavailable
+
+COMMAND_S = 120.0
+"""The time limit of one command. It is much longer than a node's graceful shutdown."""
+LABEL = "com.docker.compose."
+LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
+"""The address at which this machine reaches a port that is published on all interfaces."""
+
+
+@dataclass(frozen=True, slots=True)
+class Container:
+    """The state of one container at the time it was inspected."""
+
+    id: str
+    project: str
+    service: str
+    command: Sequence[str]
+    environment: Mapping[str, str]
+    published: Mapping[str, str]
+    """The host address of each published port, keyed by the container's port."""
+    process: Process
+    health: str
+    """The result of the health check, which is `starting`, `healthy` or `unhealthy`. It is empty unless the container is running."""
+
+    def host_address(self, listen: str) -> str:
+        """Returns the address at which the host reaches a listener in the container, or an empty string if its port is not published."""
+        return self.published.get(listen.rpartition(":")[2], "")
+
+
+class Compose:
+    """The Compose command of this machine."""
+
+    def __init__(self) -> None:
+        if not shutil.which("docker"):
+            raise Unavailable(
+                "--compose needs the `docker` command; inside a container of the project, omit --compose, and give "
+                "--proxy proxy:8474 to chaos commands"
+            )
+        if _run(["docker", "compose", "version"]).returncode == 0:
+            self.name = "docker compose"
+        elif shutil.which("docker-compose"):
+            self.name = "docker-compose"
+        else:
+            raise Unavailable("--compose needs `docker compose` or `docker-compose`; install Docker Compose")
+
+    def run(self, *arguments: str) -> str:
+        return _output([*self.name.split(), *arguments])
+
+    def containers(self) -> list[Container]:
+        """Returns the project's containers, including the stopped ones."""
+        try:
+            ids = self.run("ps", "--all", "--quiet").split()
+        except Unavailable as error:
+            raise Unavailable(
+                f"{error.message}; check that Docker is running, and run the command in the project's directory or set COMPOSE_FILE"
+            ) from None
+        return inspect(ids) if ids else []
+
+
+def inspect(ids: Sequence[str]) -> list[Container]:
+    """Returns the current state of the containers, except those that `docker compose run` created."""
+    described = json.loads(_output(["docker", "inspect", *ids]))
+    return [_container(each) for each in described if each["Config"]["Labels"].get(f"{LABEL}oneoff") != "True"]
+
+
+def _container(described: Mapping[str, Any]) -> Container:
+    config, state = described["Config"], described["State"]
+    # Only a running container reports the ports that Docker chose for it.
+    ports = (described["HostConfig"]["PortBindings"] or {}) | (described["NetworkSettings"]["Ports"] or {})
+    published = {
+        port.removesuffix("/tcp"): join_address(LOOPBACK.get(bound[0]["HostIp"], bound[0]["HostIp"]), int(bound[0]["HostPort"]))
+        for port, bound in ports.items()
+        if bound and bound[0]["HostPort"].isdecimal()
+    }
+    identity = f"{described['Id']}/{state['StartedAt']}"
+    process = Process("paused" if state["Status"] == "paused" else "running" if state["Status"] == "running" else "down", identity)
+    return Container(
+        id=described["Id"][:12],
+        project=config["Labels"][f"{LABEL}project"],
+        service=config["Labels"][f"{LABEL}service"],
+        command=config["Cmd"] or (),
+        environment=dict(each.split("=", 1) for each in config["Env"] or () if "=" in each),
+        published=published,
+        process=process,
+        health=(state.get("Health") or {}).get("Status", "") if process.state == "running" else "",
+    )
+
+
+def log(id: str, *options: str) -> Iterator[tuple[str, str]]:
+    """Yields Docker's timestamp and the text of each log line. The timestamps have a fixed width, so they sort as text."""
+    for line in _output(["docker", "logs", "--timestamps", *options, id], stderr=subprocess.STDOUT).split("\n")[:-1]:
+        timestamp, _, text = line.partition(" ")
+        yield timestamp, text
+
+
+def _output(command: Sequence[str], stderr: int = subprocess.PIPE) -> str:
+    done = _run(command, stderr)
+    if done.returncode:
+        reason = (done.stderr or done.stdout).strip()
+        if "Traceback" in reason:  # Version 1 reports an unreachable engine in this way.
+            reason = reason.splitlines()[-1]
+        raise Unavailable(f"`{shlex.join(command)}` failed: {' '.join(reason.split()).rstrip('.')}")
+    return done.stdout
+
+
+def _run(command: Sequence[str], stderr: int = subprocess.PIPE) -> "subprocess.CompletedProcess[str]":
+    try:
+        return subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=stderr,
+            encoding="utf-8",
+            errors="replace",
+            timeout=COMMAND_S,
+            check=False,
+            start_new_session=True,  # Ctrl-C must not interrupt the command that restarts a node.
+        )
+    except subprocess.TimeoutExpired:
+        raise Unavailable(f"`{shlex.join(command)}` timed out after {COMMAND_S:g} s") from None
