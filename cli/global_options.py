@@ -20,6 +20,7 @@ HONOURED: dict[str, Collection[str]] = {
     "logs": ("--data", "--compose"),
     "kill": WHOLE_CLUSTER - {"--endpoints"},
     "start": ONE_GROUP - {"--endpoints"},
+    "transactions run": ONE_GROUP,
     "chaos": WHOLE_CLUSTER | {"--proxy"},
     **dict.fromkeys(("backup", "certificates", "upgrade", "transactions", "member move"), WHOLE_CLUSTER),
     **dict.fromkeys(("user", "role list", "role remove", "access refused"), WHOLE_CLUSTER),

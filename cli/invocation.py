@@ -248,7 +248,7 @@ class Invocation:
         if not isinstance(error, (Unavailable, NotLeader)):
             return ""
         if self.named_endpoints():
-            return self.stale_endpoints_hint() or "`quorate status` shows which nodes respond"
+            return "; ".join(filter(None, [self.stale_endpoints_hint(), "`quorate status` shows which nodes respond"]))
         from quorate.cluster.local.directory import Directory
 
         try:
@@ -270,9 +270,7 @@ class Invocation:
         """Returns advice about QUORATE_ENDPOINTS if that variable selected the cluster, and an empty string otherwise."""
         if self.selection or not self.named_endpoints():
             return ""
-        return (
-            self.hidden_local_cluster() or "check QUORATE_ENDPOINTS, which selected these nodes; `quorate status` shows which nodes respond"
-        )
+        return self.hidden_local_cluster() or "check QUORATE_ENDPOINTS, which selected these nodes"
 
     def hidden_local_cluster(self, *, is_starting: bool = False) -> str:
         """Returns a warning if the local cluster is running but QUORATE_ENDPOINTS names none of its nodes, or else an empty string."""

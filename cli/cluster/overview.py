@@ -14,7 +14,7 @@ from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.clock import sleep_blocking, unix_ms
 from quorate.cluster.overview.diagnosis import describe_faults, describe_state, low_disks, other_groups, store_size
-from quorate.cluster.overview.polling import view_endpoints, view_local
+from quorate.cluster.overview.polling import view_endpoints, view_local, view_target
 from quorate.cluster.overview.view import View
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.tcp import join_address
@@ -67,17 +67,17 @@ def as_json(view: View) -> dict[str, Json]:
     }
 
 
-def renderable(view: View, heading: str, footer: str) -> output.LiveView:
+def renderable(view: View, heading: str, footer: str, addressed: Callable[[str], str] = str) -> output.LiveView:
     """Returns the status for a live view."""
-    reported = "\n".join(_lines(view))
+    reported = addressed("\n".join(_lines(view)))
     return output.styled(heading, "bold"), output.rich_table(COLUMNS, *rows(view)), output.styled(reported), output.styled(footer, "dim")
 
 
-def show(view: View) -> None:
+def show(view: View, addressed: Callable[[str], str] = str) -> None:
     cells, styles = rows(view)
     output.table(COLUMNS, cells, styles)
     for line in _lines(view):
-        output.line(line)
+        output.line(addressed(line))
 
 
 def _lines(view: View) -> Iterator[str]:
@@ -112,15 +112,18 @@ def status(
 
     - `quorate status`
     - `quorate status --watch`
+    - `quorate --compose status`
     - `quorate status --endpoints 127.0.0.1:7001 --json`
     - `quorate --group orders status`
     """
     here = invocation
-    named = here.named_endpoints()
-    credentials = here.credentials()
+    named = here.resolve_endpoints() if here.named_endpoints() else None
+    credentials, group = here.credentials(), here.group or DEFAULT_GROUP
 
     def now() -> View:
-        if named:
+        if here.compose:
+            view = view_target(here.target())
+        elif named:
             from quorate.cluster.client.network import parse
 
             view = view_endpoints([join_address(*each) for each in parse(named, credentials)], credentials)
@@ -131,26 +134,28 @@ def status(
         if not view.answering and (refusals := [node.refusal for node in view.nodes if node.refusal]):
             raise refusals[0]
         for node in view.nodes:
-            node.group_name = here.group or DEFAULT_GROUP
+            node.group_name = group
         return view
 
     if watch:
         with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
-            _watch_json(now) if invocation.json else _watch(now)
+            _watch_json(now) if invocation.json else _watch(now, invocation.addressed)
         return
     view = now()
     if invocation.json:
         output.document(as_json(view))
     else:
-        show(view)
+        show(view, invocation.addressed)
+    if not view.answering and (hint := invocation.stale_endpoints_hint()):
+        output.error_line(f"warning: {hint}")
     if view.leader is None:
         raise ExitWith(Exit.UNAVAILABLE)
 
 
-def _watch(now: Callable[[], View]) -> None:
+def _watch(now: Callable[[], View], addressed: Callable[[str], str]) -> None:
     with output.live() as update:
         while True:
-            update(renderable(now(), "", "Press Ctrl-C to exit"))
+            update(renderable(now(), "", "Press Ctrl-C to exit", addressed))
             sleep_blocking(REFRESH_S)
 
 

@@ -25,9 +25,10 @@ from quorate.cluster.local.directory import (
     add_joining_node,
     give_etcd_port,
     new_node,
+    process_state,
     remove_atomically,
 )
-from quorate.cluster.local.nodes import NodeProcesses, process_state
+from quorate.cluster.local.nodes import NodeProcesses
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.local.process import send
 from quorate.cluster.local.proxy import CLIENT, LocalProxy, new_proxy, ports_needed

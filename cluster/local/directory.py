@@ -24,6 +24,7 @@ from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.targets.records import LocalError as LocalError
 from quorate.cluster.targets.records import NotReady as NotReady
+from quorate.cluster.targets.records import Process
 from quorate.inputs.values import merged
 from quorate.platforms import lock_file
 
@@ -96,6 +97,10 @@ class NodeRecord:
         """True if the node's process is paused by SIGSTOP."""
         identity = self.identity
         return identity is not None and self.running and is_paused(identity.pid)
+
+
+def process_state(node: NodeRecord) -> Process:
+    return Process("paused" if node.paused else "running" if node.running else "down", f"{node.pid}/{node.started}" if node.pid else "")
 
 
 @dataclass(slots=True)

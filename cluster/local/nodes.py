@@ -11,19 +11,14 @@ from pathlib import Path
 import tomli_w
 
 from quorate.clock import monotonic, sleep_blocking, utc_now
-from quorate.cluster.local.directory import ClusterRecord, Directory, LocalError, NodeRecord, node_settings
+from quorate.cluster.local.directory import ClusterRecord, Directory, LocalError, node_settings, process_state
 from quorate.cluster.local.process import Identity, identity_of, leave_to_parent, node_command, reap, send, spawn, wait_for_exit
 from quorate.cluster.targets.exits import ExitMonitor
-from quorate.cluster.targets.records import Process
 
 KILL_S = 5.0
 """How long to wait for a killed process to exit. A killed process exits immediately unless it is blocked on disk I/O."""
 PAUSE_POLL_S = 0.001
 """The interval for checking whether a process has paused. SIGSTOP takes effect within a scheduler tick."""
-
-
-def process_state(node: NodeRecord) -> Process:
-    return Process("paused" if node.paused else "running" if node.running else "down", f"{node.pid}/{node.started}" if node.pid else "")
 
 
 class NodeProcesses:

@@ -3,20 +3,22 @@
 The functions block until each node has responded or timed out.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from quorate.clock import monotonic, sleep_blocking
+from quorate.cluster.local.directory import ClusterRecord, process_state
 from quorate.cluster.overview.view import NodeView, View
+from quorate.cluster.targets.records import Process
 from quorate.errors import BadRequest, Forbidden, QuorateError
 
 if TYPE_CHECKING:
     from quorate.cluster.client.status import MemberStatus
-    from quorate.cluster.local.directory import ClusterRecord
     from quorate.cluster.security.tls.credentials import Credentials
+    from quorate.cluster.targets import Target
 
 STATUS_TIMEOUT_S = 1.0
 """The timeout of the status request to each node. All nodes are queried concurrently."""
@@ -96,23 +98,33 @@ def summarize_error(message: str, address: str) -> str:
     return message.replace(address, "").strip(": ")
 
 
-def view_local(record: "ClusterRecord", credentials: "Credentials | None" = None) -> View:
+def view_local(record: ClusterRecord, credentials: "Credentials | None" = None) -> View:
     """Queries the nodes of a local cluster and inspects their processes. A node that was removed from the cluster is included until its
     process exits.
     """
     nodes = {name: node for name, node in record.nodes.items() if node.running or not node.removed}
-    with ThreadPoolExecutor(max_workers=max(1, len(nodes))) as pool:
-        views = list(pool.map(partial(_query_node, credentials or record.credentials), [node.client for node in nodes.values()]))
-    for view, (name, node) in zip(views, nodes.items()):
-        view.name = name
+    addresses = {name: node.client for name, node in nodes.items()}
+    return _view_processes(addresses, lambda name: process_state(nodes[name]), credentials or record.credentials)
+
+
+def view_target(target: "Target") -> View:
+    """Queries the nodes of a target that can see their processes."""
+    return _view_processes(target.addresses, target.process, target.credentials)
+
+
+def _view_processes(addresses: Mapping[str, str], process: Callable[[str], Process], credentials: "Credentials") -> View:
+    with ThreadPoolExecutor(max_workers=max(1, len(addresses))) as pool:
+        views = list(pool.map(partial(_query_node, credentials), addresses.values()))
+    for view, name in zip(views, addresses):
+        view.name, state = name, process(name).state
         if view.reported is None:
-            view.problem = "paused" if node.paused else ("starting" if view.problem == "down" else view.problem) if node.running else "down"
+            view.problem = state if state != "running" else "starting" if view.problem == "down" else view.problem
         elif view.reported.node != name:
             view.reported, view.problem = None, "port taken by another process"
     return View(views, is_local=True)
 
 
-def view_started(record: "ClusterRecord") -> View:
+def view_started(record: ClusterRecord) -> View:
     """Returns a `View` of a local cluster that has just become ready.
 
     It waits briefly for the leader's first entries to reach the followers, so that the followers are not shown as lagging.

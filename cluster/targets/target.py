@@ -185,7 +185,7 @@ class Target(ABC):
 
     def pause(self, name: str) -> None:
         """Pauses a node, whose connections stay open. Raises `LocalError` if the node is not running."""
-        self.signal(name, signal.SIGSTOP)
+        self.signal(name, signal.Signals["SIGSTOP"])
 
     def resume(self, name: str) -> None:
         """Resumes a paused node with SIGCONT.
@@ -196,7 +196,7 @@ class Target(ABC):
         Raises:
             LocalError: The node is not running.
         """
-        self.signal(name, signal.SIGCONT)
+        self.signal(name, signal.Signals["SIGCONT"])
 
     def restart(self, *names: str) -> None:
         """Stops nodes gracefully and starts them again. It does not wait for them to become ready.

@@ -19,7 +19,7 @@ from quorate import Client
 from quorate._renamed import ARGUMENTS, EXPORTS, MEMBERS
 from quorate.sync.bridge.wrappers import Attribute
 
-PUBLIC_MODULES = (*EXPORTS, "quorate.cluster.local", "quorate.sync", "quorate.sync.transactions")
+PUBLIC_MODULES = (*EXPORTS, "quorate.cluster.local", "quorate.cluster.targets", "quorate.sync", "quorate.sync.transactions")
 SYNCHRONOUS_PACKAGES = ("quorate.sync", "quorate.django")
 SYNCHRONOUS_PAGES = ("docs/reference/api/sync", "docs/reference/api/django")
 INTERNAL_ARGUMENT = re.compile(r"\((inner|make|lifetime|runtime): ")

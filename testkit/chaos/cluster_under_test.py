@@ -5,7 +5,7 @@ faulty, and the target must be able to have each of the scenario's faults.
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import get_args
@@ -23,6 +23,7 @@ from quorate.cluster.targets import Capability, Target
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.values import merged
 from quorate.testkit.chaos.faults.devices import NodeFaults
+from quorate.testkit.chaos.faults.injector import TTL_S, FaultInjector
 from quorate.testkit.chaos.faults.links import ProxyClient
 from quorate.testkit.chaos.faults.requirements import can_lose_data, check_possible
 from quorate.testkit.chaos.observe import ClusterMonitor
@@ -175,6 +176,18 @@ class ClusterUnderTest:
         elif self._keeps_frames:
             with suppress(UnsuitableCluster):  # If the proxy is gone, so are its captured frames.
                 await self._control("DELETE", "/frames")
+
+    async def wait_for_expiry(self, report_progress: Callable[[str], None]) -> None:
+        """Waits for the active faults to expire, if all of them do so within the default duration of a fault."""
+        async with FaultInjector(self.cluster) as injector:
+            view = await injector.status()
+        devices = [node.devices for node in view.nodes.values() if node.devices is not None]
+        left_s = max(
+            [*view.transactions.values(), *(max(each.disk_ends_in_ms, each.clock_ends_in_ms) / 1000 for each in devices)], default=0
+        )
+        if 0 < left_s <= TTL_S:
+            report_progress(f"waiting {left_s:.1f} s for earlier faults to expire")
+            await asyncio.sleep(left_s + POLL_S)
 
     async def check_healthy(self) -> None:
         """Raises UnsuitableCluster if any fault is active or any link fails a probe."""

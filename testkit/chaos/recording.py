@@ -4,13 +4,16 @@ All times are in ms since the start of the run. Values that were not measured ar
 """
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from math import inf
 
 from quorate.cluster.targets import exits as local
 from quorate.testkit.chaos.checks.liveness import fault_impacts
 from quorate.testkit.chaos.checks.node_failures import explain_exit
 from quorate.testkit.chaos.faults.injection import Injection
-from quorate.testkit.chaos.observe import ClusterMonitor
+from quorate.testkit.chaos.faults.kinds import Kill, Pause
+from quorate.testkit.chaos.observe import ClusterMonitor, NodeTimeline
 from quorate.testkit.chaos.record import Counts, Fact, FaultBand, FaultImpact, NodeExit, Progress, ResourceSample, RoleSpan
 from quorate.testkit.chaos.workloads.meter import OperationMeter
 from quorate.testkit.checkers.histories.history import Outcome
@@ -26,6 +29,21 @@ def counts(meter: OperationMeter, bands: Sequence[FaultBand], observer: ClusterM
     kinds = dict(Counter(band.kind for band in bands))
     answered, failed, unknown = (meter.count(outcome) for outcome in (Outcome.OK, Outcome.FAILED, Outcome.UNKNOWN))
     return Counts(len(meter), answered, failed, unknown, kinds, observer.frames)
+
+
+def from_first_effect(band: FaultBand, timelines: Mapping[str, NodeTimeline]) -> FaultBand:
+    """Starts the interval of a kill or pause when its first node last responded.
+
+    Compose can take seconds to deliver the signal, which must not be reported as the duration of an election.
+    """
+    if band.kind not in (Kill.verb, Pause.verb):
+        return band
+    responses_ms = []
+    for timeline in (timelines[name] for name in band.nodes):
+        silences = (span for span in timeline.spans if span.state in ("down", "paused", "unreachable") and span.end_ms > band.start_ms)
+        silent_ms = next((span.start_ms for span in silences if span.start_ms < (band.end_ms or inf)), band.start_ms)
+        responses_ms.append(max((each.at_ms for each in timeline.progress if each.at_ms <= silent_ms), default=0.0))
+    return replace(band, start_ms=max(band.start_ms, min(responses_ms)))
 
 
 def impacts(meter: OperationMeter, bands: Sequence[FaultBand], observer: ClusterMonitor, end_ms: float) -> tuple[FaultImpact, ...]:

@@ -171,6 +171,7 @@ class ChaosRun:
         return self._record()
 
     async def _preconditions(self) -> Mapping[str, Fact]:
+        await self._cluster.wait_for_expiry(self._report_progress)
         await self._cluster.check_healthy()
         problem = await self._cluster.converge(self._observer, self._options.scenario.expect.converge_within_s)
         if problem:
@@ -350,7 +351,8 @@ class ChaosRun:
     def _bands(self) -> tuple[FaultBand, ...]:
         """The intervals of all faults in the run. They are sorted by start time if the workload injected faults of its own."""
         others = self._workload.bands
-        return tuple(sorted((*self._fault_plan.bands, *others), key=lambda band: band.start_ms)) if others else self._fault_plan.bands
+        planned = tuple(recording.from_first_effect(band, self._observer.timelines) for band in self._fault_plan.bands)
+        return tuple(sorted((*planned, *others), key=lambda band: band.start_ms)) if others else planned
 
     def _phase_interval(self, name: str) -> tuple[float, float]:
         return next(((phase.start_ms, phase.end_ms) for phase in self._observed.phases if phase.name == name), (0.0, 0.0))

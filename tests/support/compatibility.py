@@ -37,6 +37,7 @@ MODULES: Mapping[str, tuple[str, ...] | None] = {
     "quorate.cluster.chaos.vocabulary": ("parse",),
     "quorate.cluster.chaos.workload": ("Workload",),
     "quorate.cluster.local": None,
+    "quorate.cluster.targets": None,
     "quorate.cluster.verify.checks": ("check",),
     "quorate.cluster.verify.files": ("read",),
     "quorate.cluster.verify.recorded_client": ("RecordedClient",),

@@ -9,7 +9,7 @@ from tests.support.paths import ROOT
 COMMAND = re.compile(r"^HEALTHCHECK (?:.*\\\n)*.*|\btest: .*", re.MULTILINE)
 
 
-@pytest.mark.parametrize("file", ["Dockerfile", "docker-compose.proxy.yml", "examples/shop/docker-compose.yml"])
+@pytest.mark.parametrize("file", ["Dockerfile", "docker-compose.yml", "docker-compose.proxy.yml", "examples/shop/docker-compose.yml"])
 def test_a_health_check_starts_no_interpreter(file: str) -> None:
     commands = COMMAND.findall((ROOT / file).read_text())
 

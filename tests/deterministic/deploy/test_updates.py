@@ -1,5 +1,9 @@
 """Properties of the deployment files whose effects tests/full/deploy and tests/full/docker show."""
 
+import json
+import tomllib
+from itertools import permutations
+
 import pytest
 import yaml
 
@@ -17,3 +21,15 @@ def test_kubernetes_does_not_delete_pods_for_an_update() -> None:
     [pods] = [each for each in yaml.safe_load_all((ROOT / "deploy/kubernetes.yaml").read_text()) if each["kind"] == "StatefulSet"]
 
     assert "OnDelete" == pods["spec"]["updateStrategy"]["type"]
+
+
+@pytest.mark.parametrize("file", ["docker-compose.yml", "docker-compose.proxy.yml"])
+def test_compose_routes_every_link_through_the_proxy_and_exposes_neither_ports_nor_docker(file: str) -> None:
+    services = yaml.safe_load((ROOT / file).read_text())["services"]
+    links = tomllib.loads((ROOT / "docker-compose.proxy.toml").read_text())["links"]
+
+    for source, destination in permutations(("n1", "n2", "n3"), 2):
+        routes = json.loads(services[source]["environment"]["QUORATE_ROUTES"])
+        assert links[f"{source}>{destination}"].replace("0.0.0.0", "proxy") == routes[destination]
+    assert {"127.0.0.1"} == {port.partition(":")[0] for each in services.values() for port in each.get("ports", ())}
+    assert "docker.sock" not in str(services)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 PAGE = "docs/reference/commands.md"
 BEGIN, END = "<!-- written by tests/deterministic/documentation/test_commands.py -->\n", "<!-- end -->\n"
-ONCE = ("endpoints", "data", "timeout", "json")
+ONCE = ("endpoints", "data", "compose", "timeout", "json")
 add_plugins()
 ROOT_COMMAND = typer.main.get_command(app)
 SHARED = {(option.name, option.help) for option in ROOT_COMMAND.commands["put"].params if option.name in ONCE}

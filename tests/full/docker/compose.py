@@ -2,8 +2,10 @@
 
 import json
 import os
+import shlex
 import shutil
 import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from uuid import uuid4
@@ -61,14 +63,18 @@ class Compose:
         *ports, self.control = free_ports(len(NODES) + 1, Path(f"/proc/{os.getpid()}"))  # until this process ends
         self.ports = dict(zip(NODES, ports, strict=True))
         self.etcd_ports = dict(zip(NODES, free_ports(len(NODES), Path(f"/proc/{os.getpid()}")), strict=True))
+        self.http_ports = dict(zip(NODES, free_ports(len(NODES), Path(f"/proc/{os.getpid()}")), strict=True))
         command = compose_command()
         assert command is not None
         self._command = [*command, "--project-name", self.project, "--file", str(ROOT / file)]
         self._command += ["--file", str(ROOT / override)] if override else []
         self.image = image or f"{self.project}:local"
-        self._environment = os.environ | {f"QUORATE_PORT_{name[1:]}": str(port) for name, port in self.ports.items()}
-        self._environment |= {f"QUORATE_ETCD_PORT_{name[1:]}": str(port) for name, port in self.etcd_ports.items()}
-        self._environment |= {"QUORATE_IMAGE": self.image, "QUORATE_CONTROL": str(self.control), "SHOP_PORT": str(self.control)}
+        self.environment = os.environ | {f"QUORATE_PORT_{name[1:]}": str(port) for name, port in self.ports.items()}
+        self.environment |= {f"QUORATE_ETCD_PORT_{name[1:]}": str(port) for name, port in self.etcd_ports.items()}
+        self.environment |= {"QUORATE_IMAGE": self.image, "QUORATE_CONTROL": str(self.control), "SHOP_PORT": str(self.control)}
+        self.environment |= {f"QUORATE_HTTP_PORT_{name[1:]}": str(port) for name, port in self.http_ports.items()}
+        self.environment |= {"COMPOSE_PROJECT_NAME": self.project, "COMPOSE_FILE": str(ROOT / file)}
+        self.environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 
     @property
     def endpoints(self) -> list[str]:
@@ -82,8 +88,17 @@ class Compose:
 
     def run(self, *arguments: str, timeout_s: float = 180.0) -> str:
         """One compose command that must succeed."""
-        done = subprocess.run([*self._command, *arguments], env=self._environment, capture_output=True, text=True, timeout=timeout_s)
+        done = subprocess.run([*self._command, *arguments], env=self.environment, capture_output=True, text=True, timeout=timeout_s)
         assert done.returncode == 0, f"compose {' '.join(arguments)}: {done.stdout}{done.stderr}"
+        return done.stdout
+
+    def shell(self, line: str, *, code: int = 0) -> str:
+        """Runs a command line as a user of this project would, and returns all of its output."""
+        words = ["bash", "-c", "exec 2>&1; " + line.replace("docker compose", shlex.join(compose_command()))]
+        done = subprocess.run(words, cwd=ROOT, env=self.environment, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+        if code == 0 and "\nINCONCLUSIVE" in done.stdout:
+            raise TimedOut(done.stdout)
+        assert code == done.returncode, f"{line}: {done.stdout}"
         return done.stdout
 
     def container(self, name: str) -> str:
@@ -119,13 +134,13 @@ class Compose:
 
     def replace(self, name: str, image: str) -> None:
         """Restarts one node with its volume in a container of the given image."""
-        self._environment["QUORATE_IMAGE"] = image
+        self.environment["QUORATE_IMAGE"] = image
         self.run("up", "--detach", "--no-build", name)
         self.wait_healthy()
 
     def build(self, *services: str) -> None:
-        """Builds the images of the named services, by default that of the first service."""
-        self.run("build", *(services or self.services[:1]), timeout_s=600)
+        """Builds the images of the named services, by default of all."""
+        self.run("build", *services, timeout_s=600)
 
     def kill(self, name: str) -> None:
         """Sends SIGKILL to the node."""

@@ -79,7 +79,7 @@ def test_a_stopped_cluster_is_reported(quorate: Command, tmp_path: Path) -> None
 
     assert not any(node.running for node in LocalCluster.open(tmp_path / "proxied").record.nodes.values())
     assert (3, True) == (silent.code, "the fault proxy at " in silent.err and " is not responding" in silent.err)
-    assert (2, True) == (dead.code, "n1 is not running; start it with `quorate start n1`" in dead.err)
+    assert (2, True) == (dead.code, f"n1 is not running; start it with `quorate --data {place} start n1`" in dead.err)
     assert (2, True) == (unknown.code, "unknown node 'n9'; the nodes are n1, n2, n3" in unknown.err)
 
 

@@ -48,9 +48,7 @@ def test_a_usage_error_exits_with_64_and_nothing_is_started(
 @pytest.mark.parametrize(
     ("options", "complaint"),
     [
-        ({}, "has no fault proxy, does not allow disk and clock faults;"),
-        ({"proxied": True}, "does not allow disk and clock faults;"),
-        ({"proxied": True, "nodes": 5, "settings": FAULTS_ON}, "has 5 nodes instead of 3;"),
+        ({"proxied": True, "nodes": 2, "settings": FAULTS_ON}, "has 2 nodes instead of 3;"),
         ({"proxied": True, "engine": "zab", "settings": FAULTS_ON}, "runs zab instead of raft;"),
     ],
 )
@@ -64,6 +62,24 @@ def test_an_unsuitable_local_cluster_is_refused_with_the_command_that_starts_a_s
     assert 5 == ran.code
     assert complaint in ran.err
     assert "with `quorate up --proxy --faults --nodes 3 --engine raft --data DIR`, or omit --data" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("scenario", "complaint"),
+    [("one-way", "needs a fault proxy"), ("slow-disk", "needs the settings faults.files"), ("leader-kill-loop", "needs control of the")],
+)
+def test_a_fault_that_the_target_cannot_have_is_refused_before_the_run(quorate, served, tmp_path, scenario, complaint):
+    ran = quorate("--endpoints", served.cluster.endpoints, "chaos", "run", scenario, "--out", str(tmp_path / "out"))
+
+    assert (5, True) == (ran.code, complaint in ran.err), ran
+    assert [] == list((tmp_path / "out").iterdir())
+
+
+def test_a_run_on_stopped_endpoints_fails_instead_of_starting_a_cluster(quorate, tmp_path):
+    endpoints = LocalCluster.create(tmp_path / "stopped").endpoints
+    ran = quorate("--endpoints", endpoints, "chaos", "run", "one-way", "--out", str(tmp_path / "out"))
+
+    assert (3, True) == (ran.code, f"no node of the cluster at {endpoints} is responding" in ran.err), ran
 
 
 def test_the_scenarios_are_listed_with_their_purpose(quorate: Command) -> None:

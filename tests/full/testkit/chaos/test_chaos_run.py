@@ -136,7 +136,7 @@ schedule: [{at: 0s, for: 60s, fault: isolate leader}]
 
 
 async def faults_of(cluster: LocalCluster) -> int:
-    async with ProxyClient(control_address(cluster.record)) as control:
+    async with ProxyClient(control_address(cluster)) as control:
         return len(await control.faults())
 
 

@@ -41,7 +41,7 @@ async def test_after_a_run_an_existing_cluster_stops_capturing_frames_and_a_temp
         return web.json_response({})
 
     LocalCluster.create(tmp_path / "c", settings=FAULTS_ON, proxied=True)
-    stand = ClusterUnderTest.running(scenario_files.named("one-way"), "", tmp_path / "c")
+    stand = ClusterUnderTest.running(scenario_files.named("one-way"), "", LocalCluster.open(tmp_path / "c"))
     application = web.Application()
     application.router.add_route("*", "/frames", answer)
     runner = web.AppRunner(application)
@@ -117,7 +117,7 @@ async def test_a_cluster_with_an_active_fault_is_refused_and_the_fault_stays_act
 
 def test_the_command_that_repeats_a_run_names_the_cluster_that_it_was_on() -> None:
     assert "quorate chaos run one-way --engine zab --seed 7 --duration 20s" == command("one-way", "zab", 7, 20)
-    assert command("one-way", "zab", 7, 20, Path("/my data")).endswith("--duration 20s --data '/my data'")
+    assert command("one-way", "zab", 7, 20, ("--data", "/my data")).endswith("--duration 20s --data '/my data'")
 
 
 def test_a_running_cluster_needs_the_settings_that_the_scenario_requires(tmp_path: Path) -> None:
@@ -127,5 +127,5 @@ def test_a_running_cluster_needs_the_settings_that_the_scenario_requires(tmp_pat
     LocalCluster.create(tmp_path / "fitting", settings={**FAULTS_ON, **scenario.settings}, proxied=True)
 
     with pytest.raises(UnsuitableCluster, match=r"--set log\.segment_mib=1"):
-        ClusterUnderTest.running(scenario, "", tmp_path / "usual")
-    assert not ClusterUnderTest.running(scenario, "", tmp_path / "fitting").is_ours
+        ClusterUnderTest.running(scenario, "", LocalCluster.open(tmp_path / "usual"))
+    assert not ClusterUnderTest.running(scenario, "", LocalCluster.open(tmp_path / "fitting")).is_ours

@@ -1,0 +1,183 @@
+"""`quorate --compose` on real containers: the README's three steps on each engine, and the control of the containers."""
+
+import json
+import os
+import signal
+import subprocess
+from contextlib import contextmanager
+
+import httpx
+import pytest
+
+from quorate.cluster.config.settings import UNSAFE
+from quorate.protocols.engines import ENGINES
+from quorate.testkit.chaos import record
+from tests.full.docker.compose import TEST_S, Compose, missing, remove_image
+from tests.support.documentation.pages import blocks, page
+from tests.support.older_release import extract_older_release
+from tests.support.paths import ROOT
+from tests.support.runs import require_passed
+
+pytestmark = [pytest.mark.timeout(TEST_S), pytest.mark.skipif(bool(reason := missing()), reason=f"docker: {reason}")]
+
+
+@pytest.fixture
+def project(image):
+    compose = Compose(image=image)
+    yield compose
+    compose.destroy()
+
+
+@pytest.fixture
+def compose(project):
+    project.up()
+    return project
+
+
+def documented(name, words):
+    """Returns the lines of the page's shell block that contains the words. The image has been built already."""
+    [block] = [each for each in blocks(page(name), "sh") if words in each.body]
+    return block.body.replace("--build", "--no-build").replace(" exec ", " exec -T ").splitlines()
+
+
+def chaos_status(compose):
+    return json.loads(compose.shell("quorate --compose chaos status --json"))
+
+
+def processes(compose):
+    return [node["process"] for node in chaos_status(compose)["nodes"].values()]
+
+
+def keys(compose):
+    return compose.shell("quorate --compose range --keys-only").split()
+
+
+@contextmanager
+def started(compose, line, awaited):
+    """Starts a command in its own process group, and yields it once it has printed the awaited words."""
+    options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "start_new_session": True}
+    with subprocess.Popen(line.split(), env=compose.environment, cwd=ROOT, **options) as process:
+        try:
+            assert any(awaited in printed for printed in process.stdout)
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("algorithm", [name for name in ENGINES if name not in UNSAFE])
+def test_the_three_steps_of_the_readme_work(project, algorithm, tmp_path):
+    lines = [
+        line.replace("=zab", f"={algorithm}").replace("--out run", f"--out {tmp_path}") for line in documented("README.md", "--compose")
+    ]
+    _, status, _, transaction, _, jitter, kills, split_brain = map(project.shell, lines)
+
+    target = f"the Compose project {project.project}"
+    assert f"Engine: {algorithm}." in status
+    assert "committed" in transaction
+    assert [True] * 3 == [output.startswith(f"Target: {target}") for output in (jitter, kills, split_brain)]
+    assert target in (tmp_path / "report.html").read_text()
+    assert ("PASSED" in jitter, "PASSED" in kills, "\nVALID" in split_brain) == (True, True, True)
+    assert max(node["incarnation"] for node in json.loads(project.shell("quorate --compose status --json"))["nodes"]) > 1
+    assert ["greeting"] == keys(project)
+
+
+def test_the_commands_of_the_manual_work(project):
+    *_, killed, value, restarted, log, _ = map(project.shell, documented("docs/operations/compose.md", "--compose status"))
+
+    name = killed.split()[1].rstrip(".")
+    assert f"Run `quorate --compose start {name}`" in killed
+    assert ("hello\n", f"Started {name}.\n") == (value, restarted)
+    assert {"n1"} == {line.split()[1] for line in log.splitlines()}
+    assert "has no nodes" in project.shell("quorate --compose chaos run one-way", code=3)
+
+
+def test_a_user_with_only_docker_can_run_chaos(compose, tmp_path):
+    for line in documented("docs/operations/compose.md", " exec "):
+        compose.shell(f"cd {tmp_path} && {line}")
+
+    assert "PASSED" in (tmp_path / "report.html").read_text()
+    refused = compose.shell("docker compose exec -T n1 quorate --proxy proxy:8474 chaos run leader-kill-loop", code=5)
+    assert "needs control of the nodes' processes" in refused
+
+
+def test_volumes_of_release_0_4_open_and_each_engine_keeps_its_data(project, tmp_path):
+    extract_older_release(tmp_path, commit="7f293b63")
+    older = f"{project.project}:older"
+    try:
+        project.shell(f"QUORATE_IMAGE={older} docker compose --file {tmp_path}/docker-compose.yml up --build --detach")
+        project.shell("quorate --compose put older 1")
+        found = []
+        for engine in ("zab", "", "zab", "raft"):
+            project.shell(f"QUORATE_ENGINE={engine} docker compose up --no-build --detach")
+            found.append(keys(project))
+            project.shell(f"quorate --compose put {engine or 'unset'} 1")
+    finally:
+        remove_image(older)
+
+    assert [[], ["older"], ["zab"], ["older", "unset"]] == found
+
+
+def test_the_status_and_the_dashboard_show_all_nodes_and_an_active_fault(compose):
+    compose.shell("quorate --compose put greeting hello && quorate --compose chaos delay 3ms --for 10m")
+    pages = [httpx.get(f"http://127.0.0.1:{port}/", trust_env=False, timeout=60).text for port in compose.http_ports.values()]
+
+    for text in (compose.shell("quorate --compose status"), *pages):
+        assert [True] * 3 == [words in text for words in ("3 of 3 voters are up", "raft", "3ms")], text
+    assert "`quorate --compose chaos heal`" in compose.shell("quorate --compose chaos run one-way", code=5)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupted_run_heals_the_containers_and_removes_its_keys(compose, number, tmp_path):
+    steps = [{"at": f"{at}s", "for": "5m", "fault": fault} for at, fault in ((0, "drop 5%"), (0, "kill n1"), (5, "pause n2"))]
+    (tmp_path / "long.yaml").write_text(json.dumps({"name": "long", "doc": "It lasts.", "duration": "10m", "schedule": steps}))
+    with started(compose, f"quorate --compose chaos run {tmp_path}/long.yaml --out {tmp_path}", "pause n2, for") as run:
+        os.killpg(run.pid, number)
+        assert "The run was interrupted." in run.communicate()[0]
+
+    assert (["running"] * 3, {}, []) == (processes(compose), chaos_status(compose)["transactions"], keys(compose))
+
+
+def test_faults_end_although_their_command_is_killed(compose):
+    for verb, state in (("pause", "paused"), ("kill", "down")):
+        with started(compose, f"quorate --compose chaos {verb} n2 --for 10m", "active for"):
+            assert ["running", state, "running"] == processes(compose)
+        compose.wait_until(lambda: ["running"] * 3 == processes(compose), "the watchdog has ended the fault")
+
+
+def test_healing_repairs_what_docker_commands_broke_and_followed_logs_continue(compose):
+    with started(compose, "quorate --compose logs n1 --follow --lines 1", " n1 ") as following:
+        compose.shell("docker compose kill n1 proxy && docker compose pause n2")
+        assert "Run `quorate --compose start n1`" in compose.shell("quorate --compose status || true")
+        healed = json.loads(compose.shell("quorate --compose chaos heal --json"))
+
+        assert (True, ["n1"], ["n2"]) == (healed["healed"], healed["started"], healed["resumed"])
+        assert any("incarnation=2" in line for line in following.stdout)
+
+
+def test_a_container_that_exits_by_itself_is_a_violation(compose, tmp_path):
+    with started(compose, f"quorate --compose chaos run jitter-and-reorder --out {tmp_path}", ", for 6 s") as run:
+        compose.kill("n3")
+        run.communicate()
+
+    assert (1, ["n3"]) == (run.returncode, [each.node for each in record.read(tmp_path / "run.json").endings])
+
+
+def test_power_failures_lose_nothing(compose, tmp_path):
+    compose.shell(f"quorate --compose chaos run all-crash-restart --out {tmp_path} || true")
+    made = record.read(tmp_path / "run.json")
+
+    require_passed(made.verdict, made.reasons)
+
+
+def test_client_links_have_faults_only_in_the_file_that_sends_clients_through_the_proxy(compose):
+    fault = "quorate --compose chaos cut --link client:n1 --for 10m"
+    assert "--file docker-compose.proxy.yml" in compose.shell(fault, code=2)
+    compose.shell("docker compose down")
+    compose.environment["COMPOSE_FILE"] = str(ROOT / "docker-compose.proxy.yml")
+    try:
+        compose.shell(f"docker compose up --no-build --detach && {fault}")
+
+        assert [False, True, True] == [node["answers"] for node in chaos_status(compose)["nodes"].values()]
+        compose.shell("quorate --compose chaos heal")
+    finally:
+        compose.shell("docker compose down")
