@@ -26,14 +26,17 @@ from quorate.cluster.targets.docker import Compose
 ROOT = typer.main.get_command(complete_application())
 OPTIONS = [option.opts[0] for option in ROOT.params if option.opts[0] not in ROOT_SWITCHES]
 CHOSEN = "chosen.invalid:1"
+DATABASE = "sqlite:///bank.db"
 ARGUMENTS = {
     "backup create": "out",
-    "import": "keys.json",
+    "import": "--from-etcd etcd.invalid:1",
+    "lease grant": "10",
+    "service watch": "web",
     "chaos run": "one-way --out out",
 }
 """The arguments of the commands whose examples need files or a shell."""
-GROUP_AS_ARGUMENT = ("status", "role allow", "role revoke", "access check")
-"""The commands that use the group without sending their request to it. They have to read its name."""
+GROUP_AS_ARGUMENT = ("status", "role allow", "role revoke", "access check", "transactions run")
+"""The commands that use the group without sending their first request to it. They have to read its name."""
 
 
 class Reached(BaseException):
@@ -61,7 +64,7 @@ COMMANDS = dict(commands())
 def words_of(name):
     """Returns a valid command line, which by default is the first plain example in the command's help."""
     examples = re.findall(rf"^- `quorate {name}( [^`|$<>&]*|)`", COMMANDS[name].help, re.MULTILINE)
-    plain = (each for each in examples if not re.search("--(endpoints|data|group)", each))
+    plain = (each for each in examples if not re.search("--(endpoints|data|group) ", each))
     return shlex.split(f"{name} {ARGUMENTS[name] if name in ARGUMENTS else next(plain)}")
 
 
@@ -82,7 +85,7 @@ async def connect_to_trap(*_):
 
 
 def is_honoured_or_refused(name, option, patch, capsys):
-    invocation, words = Invocation(connect=trap, environment={"QUORATE_ENDPOINTS": "other.invalid:1"}), [option, CHOSEN]
+    invocation, words = Invocation(connect=trap, environment={"QUORATE_ENDPOINTS": "other.invalid:1", "BANK": DATABASE}), [option, CHOSEN]
     patch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"secret words\n")))
     patch.setattr(Directory, "read", lambda directory: trap(directory.path))
     patch.setattr(probe, "call", trap)
@@ -107,7 +110,7 @@ def is_honoured_or_refused(name, option, patch, capsys):
 @pytest.mark.parametrize("name", COMMANDS)
 def test_a_command_honours_or_refuses_every_global_option(name, monkeypatch, capsys, tmp_path):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "keys.json").write_text('{"header": {}, "kvs": [{"key": "YQ==", "value": "Yg=="}], "count": 1}')
+    monkeypatch.setenv("BANK", DATABASE)
     for option in OPTIONS:
         with monkeypatch.context() as patch:
             result = is_honoured_or_refused(name, option, patch, capsys)
