@@ -248,7 +248,7 @@ class Invocation:
         if not isinstance(error, (Unavailable, NotLeader)):
             return ""
         if self.named_endpoints():
-            return "; ".join(filter(None, [self.stale_endpoints_hint(), "`quorate status` shows which nodes respond"]))
+            return "`quorate status` shows which nodes respond"
         from quorate.cluster.local.directory import Directory
 
         try:
@@ -296,13 +296,17 @@ class Invocation:
 
         endpoints = self.resolve_endpoints()
         only_given = only_named and self.named_endpoints() is not None
+        has_connected = False
 
         async def working() -> T:
+            nonlocal has_connected
             async with self.connect(endpoints, self.timeout, only_given, self.credentials()) as client:
+                has_connected = True
                 return await work(client.group(self.group) if self.group else client)
 
         try:
             with asyncio.Runner(loop_factory=new_fast_loop if heavy else None) as runner:
                 return runner.run(working())
         except QuorateError as error:
-            raise HintedError(error, self.hint(error)) from None
+            stale = self.stale_endpoints_hint() if isinstance(error, Unavailable) and not has_connected else ""
+            raise HintedError(error, "; ".join(filter(None, [stale, self.hint(error)]))) from None

@@ -35,7 +35,7 @@ ARGUMENTS = {
     "chaos run": "one-way --out out",
 }
 """The arguments of the commands whose examples need files or a shell."""
-GROUP_AS_ARGUMENT = ("status", "role allow", "role revoke", "access check", "transactions run")
+GROUP_AS_ARGUMENT = ("status", "import", "role allow", "role revoke", "access check", "transactions run")
 """The commands that use the group without sending their first request to it. They have to read its name."""
 
 
