@@ -51,6 +51,8 @@ def test_every_option_of_the_root_is_skipped_with_its_value_or_is_a_known_switch
         for spelling in option.opts:
             if not option.is_flag:
                 assert {"watch"} == names_in(application_for([spelling, "get", "watch"])), spelling
+            elif spelling == "--compose":
+                assert {"watch"} == names_in(application_for([spelling, "watch", "get"]))
             elif spelling != "--version":
                 assert application.app is application_for([spelling, "get", "watch"]), spelling
 
