@@ -56,7 +56,7 @@ EVIDENCE = {
     "XA": ("yes 1,000 1,000 1 locked", "committed 900 1,100 0 free", "yes 900 1,100 1 locked", "rolled back 900 1,100 0 free"),
     "AT": ("locally 900 1,000 1 free", "committed 900 1,100 0", "locally 800 1,100 1 free", "rolled back 900 1,100 0"),
     "TCC": ("try bob yes: balance 100", "confirm bob done", *TRANSFERRED),
-    "Saga": ("alice yes", "bob no", "compensate alice", "after alice balance 100", "rolled back"),
+    "Saga": ("step alice done", "step bob failed", "compensate alice", "after alice balance 100", "rolled back"),
     "Local message table": ("back 1,000 1,000 0", "down 900 1,000 1", "lost 900 1,100 1", "duplicate 900 1,100 1", "900 1,100 0"),
     "Transactional messages": ("1,000 1 nothing", "rolled back 1,000 0 nothing", "1,000 1 nothing", "committed 1,100 0 order 2$"),
     "Lock renewal, expiry, ownership, re-entry and fairness": ("^Backend quorate", *LOCK),
