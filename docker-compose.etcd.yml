@@ -2,7 +2,6 @@
 #   docker-compose --file docker-compose.yml --file docker-compose.etcd.yml up --build --detach     (or: docker compose --file ...)
 #   etcdctl --endpoints=127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 put greeting hello
 # These ports have neither TLS nor users, so publish them only on the loopback interface. See docs/operations/security.md.
-version: "3.8"
 
 x-environment: &environment
   QUORATE_SERVICES__ETCD__LISTEN: 0.0.0.0:2379

@@ -3,7 +3,6 @@
 #   export QUORATE_ENDPOINTS=127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
 #   curl -X PUT localhost:8474/faults -d '{"id": "cut", "ttl_s": 10, "faults": [{"shape": {"kind": "isolate", "node": "leader"}}]}'
 # docs/reference/fault-proxy-api.md lists the faults. The data survives `down` and `up`. `down --volumes` deletes it.
-version: "3.8"
 
 x-image: &image
   image: ${QUORATE_IMAGE:-quorate:local}

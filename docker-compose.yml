@@ -4,7 +4,6 @@
 #   quorate --compose chaos run leader-kill-loop
 # The data of each engine survives `down`, `up` and a change of the engine. `down --volumes` deletes all of it.
 # To serve etcd's API too, add the options --file docker-compose.yml --file docker-compose.etcd.yml.
-version: "3.8"
 
 x-image: &image
   image: ${QUORATE_IMAGE:-quorate:local}
