@@ -19,7 +19,7 @@ from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
 from quorate.testkit.chaos.run import ChaosRun, RunOptions
 from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads import named
-from quorate.testkit.chaos.workloads.transactions.bank import ADDRESSES, SQLITE, BankWorkload
+from quorate.testkit.chaos.workloads.transactions.bank import ADDRESSES, BankWorkload
 from quorate.testkit.chaos.workloads.transactions.lists import ListsWorkload
 from quorate.testkit.chaos.workloads.transactions.modes import TccWorkload, ThreePhaseWorkload
 from quorate.testkit.chaos.workloads.transactions.workload import TransactionsWorkload
@@ -123,7 +123,7 @@ class FaultyTcc(TccWorkload):
 
     @classmethod
     def databases(cls) -> dict[str, str]:
-        return dict.fromkeys(SQLITE, "")
+        return {"sqlite1": "", "sqlite2": ""}
 
 
 @pytest.mark.parametrize(

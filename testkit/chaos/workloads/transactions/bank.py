@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack
 from importlib.util import find_spec
 from itertools import count
 from random import Random
+from string import digits
 from tempfile import TemporaryDirectory
 from typing import ClassVar
 
@@ -28,8 +29,7 @@ from quorate.testkit.checkers.verdict import Verdict
 
 ADDRESSES = {"postgresql": "QUORATE_CHAOS_POSTGRESQL", "mariadb": "QUORATE_CHAOS_MARIADB"}
 """The environment variables that can hold the URL of a database on a server that is already running."""
-SQLITE = ("sqlite1", "sqlite2")
-"""The names of the databases that are temporary SQLite files."""
+SQLITE = "sqlite"
 AMOUNT_MAX = 50
 OVERDRAFT_SHARE, OVERDRAFT_AMOUNT = 0.05, 1_000_000
 """The fraction of transfers that no account can afford, and their amount. They make a participant vote no even without a fault."""
@@ -62,6 +62,7 @@ class BankWorkload(TransactionsWorkload):
 
     @classmethod
     def databases(cls) -> dict[str, str]:
+        """Returns the databases in the form of `_databases`. Names that differ only in their final digits share a server."""
         return _databases()
 
     @classmethod
@@ -91,16 +92,15 @@ class BankWorkload(TransactionsWorkload):
             from quorate.testkit.chaos.workloads.transactions.databases import DatabaseLedger
             from quorate.testkit.databases import servers
 
-            is_given = bool(address)
-            if name in SQLITE:
+            kind, is_given = name.rstrip(digits), bool(address)
+            if kind == SQLITE:
                 address = f"sqlite+aiosqlite:///{running.enter_context(TemporaryDirectory(prefix='quorate-chaos-'))}/{name}.db"
             elif not is_given:
-                server = servers.KINDS[name]
-                context = servers.running(server)
-                started = await asyncio.to_thread(context.__enter__)
-                running.push_async_callback(asyncio.to_thread, context.__exit__, None, None, None)
-                self._servers[name] = started
-                address = started.url("", started.drivers[0])
+                if kind not in self._servers:
+                    context = servers.running(servers.KINDS[kind])
+                    self._servers[kind] = await asyncio.to_thread(context.__enter__)
+                    running.push_async_callback(asyncio.to_thread, context.__exit__, None, None, None)
+                address = self._servers[kind].url("", self._servers[kind].drivers[0])
             ledger = DatabaseLedger(name, address)
             if is_given:
                 running.push_async_callback(ledger.drop)

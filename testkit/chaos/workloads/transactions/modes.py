@@ -34,9 +34,12 @@ class TccWorkload(BankWorkload):
 
     @classmethod
     def databases(cls) -> dict[str, str]:
-        """Adds a SQLite file to the available servers, or two files if there is no server."""
-        servers = super().databases()
-        return servers | dict.fromkeys(SQLITE[:1] if servers else SQLITE, "")
+        """Returns two databases on each server, so that some transfers succeed while another server is down.
+
+        SQLite is the last resort, because all clients would queue for its single write lock.
+        """
+        servers = super().databases() or {SQLITE: ""}
+        return {f"{kind}{number}": address for kind, address in servers.items() for number in (1, 2)}
 
     async def _open(self, running: AsyncExitStack) -> Mapping[str, str]:
         if find_spec("sqlalchemy") is None:
