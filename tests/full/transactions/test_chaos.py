@@ -142,7 +142,7 @@ async def test_a_defect_in_the_phases_of_tcc_is_detected(
     audit, history = await business(FaultyTcc, cluster, transactions=20)
 
     assert Validity.INVALID is audit.answer
-    assert any(found in finding.message for finding in audit.findings), audit
+    assert found in str(audit.findings)
     assert fault == "skips cancel" or Validity.INVALID is history.answer  # A credit that stays reserved is in no balance.
 
 
