@@ -31,6 +31,8 @@ class LinkCounters:
     bytes: Counter[str] = field(default_factory=Counter)
     delivered: int = 0
     """The number of frames written, including duplicates."""
+    delayed: int = 0
+    """The number of frames that a delay, jitter or a bandwidth limit slowed down."""
     dropped: int = 0
     held: int = 0
     """The number of frames that were held back while the link was cut in stream mode."""

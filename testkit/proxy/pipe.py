@@ -294,7 +294,9 @@ class Pipe:
         counts.duplicated += len(delays_ns) - 1
         effects["duplicated"] += len(delays_ns) - 1
         reorder_ns = self._reorder_ns(number) if fault.rule.reorder_ppm and not fault.rule.stream else 0
-        effects["delayed"] += delays_ns[0] - reorder_ns >= DELAY_NS_MIN
+        if delays_ns[0] - reorder_ns >= DELAY_NS_MIN:
+            counts.delayed += 1
+            effects["delayed"] += 1
         sequence = next(self.link.sequences)
         for index, delay_ns in enumerate(delays_ns):
             is_reordered = reorder_ns > 0 and index == 0

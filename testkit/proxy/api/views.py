@@ -41,6 +41,7 @@ def link_view(link: Link) -> dict[str, object]:
         "frames": dict(sorted(counts.frames.items())),
         "bytes": dict(sorted(counts.bytes.items())),
         "delivered": counts.delivered,
+        "delayed": counts.delayed,
         "dropped": counts.dropped,
         "held": counts.held,
         "duplicated": counts.duplicated,

@@ -12,6 +12,7 @@ from quorate.cluster.overview import polling
 from quorate.cluster.overview.polling import view_endpoints
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.ports import reserved_address, reserved_port
+from tests.support.secured import may, secured
 from tests.support.waiting import PATIENCE_S, until
 
 HOSTS = {"n1": "127.0.0.11", "n2": "127.0.0.12", "n3": "127.0.0.13"}
@@ -80,3 +81,13 @@ async def test_every_page_works_and_shows_each_node_once(tmp_path, only_routes):
 
         assert [("n1", False), ("n2", True), ("n3", True)] == await answering_on_page(nodes["n3"])
         assert [("n1", polling.WRONG_NODE if only_routes else "down"), ("n2", ""), ("n3", "")] == await problems(*clients.values())
+
+
+@pytest.mark.full
+async def test_with_access_control_a_tunnel_serves_the_overview_only_to_operators(tmp_path, monkeypatch):
+    monkeypatch.setattr(members, "probe", None)  # The client address is out of reach.
+    async with secured(tmp_path) as n1:
+        status, text = await n1.http(n1.credentials("ada"), "/")
+
+        assert (200, True, False) == (status, "<b>raft</b> engine" in text, "No recent history" in text)
+        assert 403 == (await n1.http(await n1.add("reader", may("read")), "/"))[0]
