@@ -89,6 +89,10 @@ class Invocation:
         global_options.check(command, [*selectors, *credentials, *(["--group"] if self.named_group else [])], honoured)
         if empty := [option[0] for option in self.selection if "" in option]:
             raise global_options.usage_error(command, f"{empty[0]} is empty; check for an unset shell variable")
+        if self.data and self.data.startswith("--"):  # Users of Compose expect `up -d` to detach.
+            raise global_options.usage_error(
+                command, f"-d means --data and needs a directory, got {self.data!r}; to detach, write --detach"
+            )
         if len(selectors) > 1 and selectors != ["--endpoints", "--proxy"]:
             raise global_options.usage_error(command, f"{selectors[0]} and {selectors[1]} each select a cluster; omit one of them")
         if self.proxy and not self.named_endpoints():

@@ -122,6 +122,7 @@ def test_a_command_honours_or_refuses_every_global_option(name, monkeypatch, cap
     [
         ("--endpoints a:1 down --wipe --yes", 2, "it can only act on a cluster that you select with --data"),
         ("--compose down --wipe --yes", 2, "run `docker compose down` instead"),
+        ("up -d --json --detach", 2, "-d means --data"),
         ("--data= down --wipe --yes", 2, "--data is empty"),
         ("chaos run one-way --endpoints=", 64, "--endpoints is empty"),
         ("get a --compose --endpoints a:1", 2, "--compose and --endpoints each select a cluster"),
