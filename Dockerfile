@@ -33,8 +33,9 @@ ENV QUORATE_DATA=/data \
 EXPOSE 7001 7101 7201
 
 # Ready means that a leader is known and all committed entries are applied. The check uses the shell, because starting Python every two
-# seconds would take more CPU than an idle node, and on a busy machine longer than the timeout.
-HEALTHCHECK --interval=2s --timeout=3s --start-period=10s --retries=3 \
+# seconds would take more CPU than an idle node, and on a busy machine longer than the timeout. The start period is long enough for a
+# busy machine, because `quorate --compose` waits only for containers that are still starting.
+HEALTHCHECK --interval=2s --timeout=3s --start-period=60s --retries=3 \
   CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/7201; printf 'GET /ready HTTP/1.0\\r\\n\\r\\n' >&3; grep -q '200 OK' <&3"]
 
 # On SIGTERM the node transfers its leadership and flushes its log before it exits.

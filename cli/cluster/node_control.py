@@ -55,13 +55,14 @@ def start(
         return
     invocation.check_options("start", WHOLE_CLUSTER)
     cluster = invocation.target()
+    proxy = ["the fault proxy"] if cluster.is_proxy_down else []
     started = cluster.ensure_running(*nodes or ())
     for node in started:
         _wait(cluster, node, invocation.timeout)
     if invocation.json:
         output.document({"started": started, "added": None})
-    elif started:
-        output.line(f"Started {', '.join(started)}.")
+    elif started or proxy:
+        output.line(f"Started {', '.join([*proxy, *started])}.")
     else:
         output.line(
             "These nodes are already running."
@@ -79,12 +80,14 @@ def _wait(cluster: "Target", node: str, timeout_s: float) -> None:
         try:
             cluster.wait_ready(node, timeout_s=min(STATUS_INTERVAL_S, max(0.0, deadline - monotonic())))
             return
-        except NotReady:
+        except NotReady as error:
             detail = _detail(cluster, node)
             if OPERATOR_ACTION_MARKER in detail:
                 raise NotReady(f"{node} is running, but cannot participate in the cluster: {detail}") from None
-            if monotonic() >= deadline or not cluster.is_running(node):
+            if not cluster.is_running(node):
                 raise
+            if monotonic() >= deadline:
+                raise NotReady(f"{node} is not ready after {timeout_s:g} s: {error.message.partition(': ')[2]}") from None
 
 
 def _detail(cluster: "Target", node: str) -> str:

@@ -228,6 +228,10 @@ class LocalCluster(Target, RenamedMembers):
         return {name: proxy.ports[f"{CLIENT}>{name}"] for name in self.names} if proxy is not None else {}
 
     @property
+    def is_proxy_down(self) -> bool:
+        return self.record.is_proxy_down
+
+    @property
     def pids(self) -> Mapping[str, int]:
         return {name: self.pid(name) for name in self.names} | {"proxy": self.proxy.pid}
 

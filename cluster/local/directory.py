@@ -153,6 +153,10 @@ class ClusterRecord:
         return Credentials(authority=files.authority, certificate=files.certificate, accepts_plain=tls.get("mode") == "both")
 
     @property
+    def is_proxy_down(self) -> bool:
+        return self.proxy is not None and not is_running(self.proxy.identity)
+
+    @property
     def remaining(self) -> dict[str, NodeRecord]:
         """The nodes that have not been removed from the cluster."""
         return {name: node for name, node in self.nodes.items() if not node.removed}

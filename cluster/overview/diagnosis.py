@@ -159,6 +159,8 @@ def _remedy(view: View) -> str:
     paused = [node.name for node in view.nodes if node.problem == "paused"]
     if view.is_local and len(down) == len(view.nodes):
         return "Start them with `quorate up`."
+    if view.is_proxy_down:
+        return "The fault proxy between the nodes is not running; run `quorate start`."
     if view.is_local and down:
         return f"Run `quorate start {' '.join(down)}`."
     if view.is_local and paused:

@@ -91,6 +91,7 @@ def summarize_error(message: str, address: str) -> str:
         ("refused the connection", "down"),
         ("cannot resolve the host name", "unknown host"),
         ("did not respond", "no answer"),
+        ("reset by peer", "closes the connection"),
         ("closed the connection without", "closes the connection"),
     ):
         if words in message:
@@ -104,15 +105,16 @@ def view_local(record: ClusterRecord, credentials: "Credentials | None" = None) 
     """
     nodes = {name: node for name, node in record.nodes.items() if node.running or not node.removed}
     addresses = {name: node.client for name, node in nodes.items()}
-    return _view_processes(addresses, lambda name: process_state(nodes[name]), credentials or record.credentials)
+    views = _view_processes(addresses, lambda name: process_state(nodes[name]), credentials or record.credentials)
+    return View(views, is_local=True, is_proxy_down=record.is_proxy_down)
 
 
 def view_target(target: "Target") -> View:
     """Queries the nodes of a target that can see their processes."""
-    return _view_processes(target.addresses, target.process, target.credentials)
+    return View(_view_processes(target.addresses, target.process, target.credentials), is_local=True, is_proxy_down=target.is_proxy_down)
 
 
-def _view_processes(addresses: Mapping[str, str], process: Callable[[str], Process], credentials: "Credentials") -> View:
+def _view_processes(addresses: Mapping[str, str], process: Callable[[str], Process], credentials: "Credentials") -> list[NodeView]:
     with ThreadPoolExecutor(max_workers=max(1, len(addresses))) as pool:
         views = list(pool.map(partial(_query_node, credentials), addresses.values()))
     for view, name in zip(views, addresses):
@@ -121,7 +123,7 @@ def _view_processes(addresses: Mapping[str, str], process: Callable[[str], Proce
             view.problem = state if state != "running" else "starting" if view.problem == "down" else view.problem
         elif view.reported.node != name:
             view.reported, view.problem = None, "port taken by another process"
-    return View(views, is_local=True)
+    return views
 
 
 def view_started(record: ClusterRecord) -> View:

@@ -55,6 +55,7 @@ class View:
 
     nodes: list[NodeView]
     is_local: bool
+    is_proxy_down: bool = False
 
     @property
     def leader(self) -> NodeView | None:

@@ -13,13 +13,15 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.targets import docker
 from quorate.cluster.targets.docker import Compose, Container
 from quorate.cluster.targets.records import Capability, LocalError, Process
-from quorate.cluster.targets.target import POLL_S, READY_S, STOP_S, Target
+from quorate.cluster.targets.target import POLL_S, STOP_S, Target
 from quorate.errors import Unavailable
 
 STATE_AGE_S_MAX = 0.5
 """How long the containers' states are reused. Reading them starts a process, and a chaos run asks ten times a second."""
 FOLLOW_S = 0.5
 """The interval between reads of followed logs. Unlike `docker logs --follow`, polling continues when a container restarts."""
+START_S = 60.0
+"""How long to wait for a new project. It is the start period of the image's health check."""
 CONTROL_PORT_DEFAULT = "8474"
 UPDATE = "recreate the containers from the docker-compose.yml of this release"
 REMEDIES = {
@@ -101,6 +103,10 @@ class ComposeCluster(Target):
         return self._proxy.host_address(self.setting("faults.proxy") or CONTROL_PORT_DEFAULT) if self._proxy is not None else ""
 
     @property
+    def is_proxy_down(self) -> bool:
+        return self._proxy is not None and self._current(self._proxy).process.state != "running"
+
+    @property
     def engine(self) -> str:
         return self.setting("engine") or "raft"
 
@@ -109,9 +115,11 @@ class ComposeCluster(Target):
 
     def wait_started(self) -> None:
         """Waits for the nodes if the project has only just been started, because `docker compose up --detach` does not."""
-        if any(node.health == "healthy" for node in self._nodes.values()):
+        if any(each.process.state != "running" for each in self._states.values()):
+            return  # The nodes may be unable to become ready, and the command may be the one that repairs that.
+        if any(node.health != "starting" for node in self._nodes.values()):
             return
-        deadline = monotonic() + READY_S
+        deadline = monotonic() + START_S
         for name, node in self._nodes.items():
             while self._current(node).health == "starting" and not self._is_ready(name) and monotonic() < deadline:
                 sleep_blocking(POLL_S)

@@ -90,6 +90,11 @@ class Target(ABC):
         """The addresses at which clients reach the nodes through the fault proxy, if they can."""
 
     @property
+    def is_proxy_down(self) -> bool:
+        """True if the target has a fault proxy whose process is known not to be running."""
+        return False
+
+    @property
     def etcd_addresses(self) -> Mapping[str, str]:
         """The addresses at which the nodes are known to serve etcd's v3 API."""
         return {}

@@ -280,12 +280,15 @@ class ClusterUnderTest:
 
         Returns an empty string on success. On timeout, returns the reason why the nodes have not converged.
         """
-        problem = "the nodes did not respond"
+        problem, goal_index = "the nodes did not respond", None
         try:
             async with asyncio.timeout(within_s):
                 while True:
                     groups = dict(zip(self.names, await asyncio.gather(*map(observer.group, self.names)), strict=True))
-                    problem = unconverged(groups)
+                    if goal_index is None and not self.is_ours and not unconverged(groups, 0):
+                        # The cluster's own applications may keep writing, so the nodes need never be at the same index.
+                        goal_index = max(group.commit for group in groups.values() if group is not None)
+                    problem = unconverged(groups, goal_index)
                     if not problem:
                         return ""
                     await asyncio.sleep(POLL_S)
@@ -308,19 +311,19 @@ class ClusterUnderTest:
         return ""
 
     async def replicas(self, observer: ClusterMonitor) -> dict[str, ReplicaDigest]:
-        """Returns every node's state digest at the same log index. Raises QuorateError if a node does not respond or the indexes never
-        match.
-        """
+        """Returns every node's state digest at the same log index. Raises QuorateError if a node does not respond."""
         for _ in range(DIGEST_ATTEMPTS):
             replies = await asyncio.gather(*(observer.ask(name, "digest", "default", within_ms=DIGEST_MS_MAX) for name in self.names))
             found = {name: _replica(each) for name, each in zip(self.names, replies, strict=True)}
             if len({replica.index for replica in found.values()}) == 1:
                 return found
             await asyncio.sleep(POLL_S)
-        indexes = ", ".join(f"{name} {replica.index}" for name, replica in found.items())
-        raise UnsuitableCluster(
-            f"cannot compare the nodes' states, because their log indexes still differ after {DIGEST_ATTEMPTS} attempts: {indexes}"
-        )
+        # Other clients keep writing. The leader can still make all replicas hash their states at one index.
+        async with connect(self.cluster.endpoints, timeout=DIGEST_MS_MAX / 1000, credentials=self.cluster.credentials) as client:
+            report = await check_replicas(client, "default")
+        if report.hashes.keys() != set(self.names):
+            raise UnsuitableCluster(f"cannot compare the nodes' states at one log index: {report.detail}")
+        return {name: ReplicaDigest(report.index, digest) for name, digest in report.hashes.items()}
 
 
 def _mismatches(target: Target, scenario: Scenario, engine: str) -> Iterator[str]:
@@ -358,8 +361,11 @@ def flatten(settings: Settings, above: str = "") -> Iterator[tuple[str, object]]
             yield f"{above}{name}", value
 
 
-def unconverged(groups: Mapping[str, GroupStatus | None]) -> str:
-    """Returns the reason why the nodes have not converged, or an empty string if they have."""
+def unconverged(groups: Mapping[str, GroupStatus | None], goal_index: int | None = None) -> str:
+    """Returns the reason why the nodes have not converged, or an empty string if they have.
+
+    Each node must have applied `goal_index`, which by default is the highest index that any of them has committed.
+    """
     silent = [name for name, group in groups.items() if group is None]
     if silent:
         return f"{', '.join(silent)} did not respond"
@@ -372,8 +378,9 @@ def unconverged(groups: Mapping[str, GroupStatus | None]) -> str:
     members = {member.name for member in seen[leaders[0]].members if member.voter}
     if missing := [name for name in seen if name not in members]:
         return f"{', '.join(missing)} could not vote"
-    behind = [f"{name} at {group.applied} of {group.commit}" for name, group in seen.items() if group.applied < group.commit]
-    if behind or len({group.applied for group in seen.values()}) > 1:
+    if goal_index is None:
+        goal_index = max(max(group.commit, group.applied) for group in seen.values())
+    if any(group.applied < goal_index for group in seen.values()):
         return "some nodes had not applied all entries: " + ", ".join(f"{name} at {group.applied}" for name, group in seen.items())
     return ""
 

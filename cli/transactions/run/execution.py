@@ -107,7 +107,11 @@ class Execution:
             raise Refused(f"the coordinator has no record of transaction {gid}; `quorate transactions` lists the unfinished ones")
         await log.alive()  # A cluster stores labels only once its upgrade is finished.
         if log.is_upgraded and (await log.status(gid=gid, limit=1)).labels.get(gid) != self._plan.service_name:
-            raise UsageError(f"transaction {gid} has another mode or other participants; add --recover to the command that began it")
+            raise UsageError(
+                f"transaction {gid} has another mode or other participants; add --recover to the command that began it. If a statement of "
+                f"that command can never succeed, finish its work by hand, find the branch with `quorate transactions show {gid}`, and "
+                "record the result with `quorate transactions resolve`"
+            )
         record = await log.show(gid)
         if record is None:
             self._timeline.line("recover", "", "finished", "the nodes or another process have already finished every branch")

@@ -141,6 +141,8 @@ def _usage_change(pairs: Iterable[Pair], series: Iterable[ResourceSample], of: C
 
 def growth_summary(held: Mapping[str, Sequence[ResourceSample]]) -> str:
     """Returns a human-readable summary of the resource usage."""
+    if held.keys() == {CLIENTS}:
+        return "The nodes' memory and open files are sampled only in a local cluster."
     known = {each.process: each for each in growths(held) if each.is_judged}
     if not known:
         return (

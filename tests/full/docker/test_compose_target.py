@@ -49,7 +49,7 @@ def processes(compose):
 
 
 def keys(compose):
-    return compose.shell("quorate --compose range --keys-only").split()
+    return compose.shell("quorate --compose range --keys").split()
 
 
 @contextmanager
@@ -122,7 +122,7 @@ def test_the_status_and_the_dashboard_show_all_nodes_and_an_active_fault(compose
     pages = [httpx.get(f"http://127.0.0.1:{port}/", trust_env=False, timeout=60).text for port in compose.http_ports.values()]
 
     for text in (compose.shell("quorate --compose status"), *pages):
-        assert [True] * 3 == [words in text for words in ("3 of 3 voters are up", "raft", "3ms")], text
+        assert [True] * 3 == [words in text for words in ("3 of 3 voters are up", "raft", "delay 3 ms")], text
     assert "`quorate --compose chaos heal`" in compose.shell("quorate --compose chaos run one-way", code=5)
 
 
@@ -147,11 +147,12 @@ def test_faults_end_although_their_command_is_killed(compose):
 def test_healing_repairs_what_docker_commands_broke_and_followed_logs_continue(compose):
     with started(compose, "quorate --compose logs n1 --follow --lines 1", " n1 ") as following:
         compose.shell("docker compose kill n1 proxy && docker compose pause n2")
-        assert "Run `quorate --compose start n1`" in compose.shell("quorate --compose status || true")
+        assert "proxy between the nodes is not running; run `quorate --compose start`" in compose.shell("quorate --compose status || true")
         healed = json.loads(compose.shell("quorate --compose chaos heal --json"))
 
         assert (True, ["n1"], ["n2"]) == (healed["healed"], healed["started"], healed["resumed"])
         assert any("incarnation=2" in line for line in following.stdout)
+    assert "Started the fault proxy." in compose.shell("docker compose kill proxy && quorate --compose start")
 
 
 def test_a_container_that_exits_by_itself_is_a_violation(compose, tmp_path):

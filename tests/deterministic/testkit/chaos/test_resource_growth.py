@@ -114,3 +114,7 @@ def test_a_mostly_unresponsive_node_is_judged_by_the_available_samples() -> None
 
     assert STEADY == growth_summary({"n1": held[:100] + held[500:]})
     assert UNKNOWN == growth_summary({"n1": held[:5] + held[500:505]})
+
+
+def test_nodes_that_cannot_be_sampled_are_not_blamed_on_a_short_run() -> None:
+    assert "only in a local cluster" in growth_summary({CLIENTS: []})

@@ -7,7 +7,8 @@ import sys
 import pytest
 
 from quorate.sync import connect
-from quorate.testkit.chaos import record
+from quorate.testkit.chaos import record, scenario_files
+from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
 from tests.full.testkit.chaos.scripts import FOLDER, play
 from tests.support.cluster.processes import running_cluster
 from tests.support.runs import require_passed
@@ -95,3 +96,13 @@ def test_a_run_does_not_risk_the_keys_of_a_cluster_that_it_did_not_start(quorate
         ran = quorate(*cluster.options, "chaos", "run", "control-lying-disks", "--out", str(tmp_path / "out"))
 
     assert (5, True) == (ran.code, "could destroy the keys" in ran.err), ran
+
+
+async def test_replicas_are_compared_at_one_index_although_they_are_never_seen_at_the_same_one(remote):
+    class BusyNodes:
+        async def ask(self, name, *_, **__):
+            return {"index": int(name[1:]), "digest": name}
+
+    replicas = await ClusterUnderTest.running(scenario_files.named("one-way"), "", remote).replicas(BusyNodes())
+
+    assert (set(remote.names), 1) == (set(replicas), len(set(replicas.values())))

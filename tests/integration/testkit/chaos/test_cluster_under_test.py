@@ -1,11 +1,13 @@
 """The setup of a chaos run's cluster: where clients connect, and which running clusters are suitable."""
 
 from collections.abc import Mapping
+from itertools import count
 from pathlib import Path
 
 import pytest
 from aiohttp import web
 
+from quorate.cluster.client.status import GroupStatus, MemberStatus
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.wire.tcp import split_address
 from quorate.testkit.chaos import scenario_files
@@ -129,3 +131,16 @@ def test_a_running_cluster_needs_the_settings_that_the_scenario_requires(tmp_pat
     with pytest.raises(UnsuitableCluster, match=r"--set log\.segment_mib=1"):
         ClusterUnderTest.running(scenario, "", LocalCluster.open(tmp_path / "usual"))
     assert not ClusterUnderTest.running(scenario, "", LocalCluster.open(tmp_path / "fitting")).is_ours
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+async def test_a_cluster_that_its_owner_keeps_writing_to_converges_unless_a_node_is_stuck(tmp_path: Path, is_stuck: bool) -> None:
+    stand = ClusterUnderTest(LocalCluster.create(tmp_path / "c"), scenario_files.named("one-way"), is_ours=False)
+    indexes, members = count(10), tuple(map(MemberStatus, stand.names))
+
+    class BusyNodes:
+        async def group(self, name: str) -> GroupStatus:
+            index = 5 if is_stuck and name == "n3" else next(indexes)
+            return GroupStatus(role="leader" if name == "n1" else "follower", leader="n1", commit=index, applied=index, members=members)
+
+    assert is_stuck == bool(await stand.converge(BusyNodes(), 0.3 if is_stuck else 30))
