@@ -19,6 +19,7 @@ from quorate.platforms import new_fast_loop
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
     from quorate.cluster.local import LocalCluster
+    from quorate.cluster.local.directory import ClusterRecord
     from quorate.cluster.security.tls.credentials import Credentials
     from quorate.cluster.targets import ComposeCluster, Target
 
@@ -147,6 +148,11 @@ class Invocation:
         try:
             return self.local_cluster()
         except NoLocalCluster as error:
+            if not self.data and (proxy := self.environment.get("QUORATE_FAULTS__PROXY")):
+                raise UsageError(
+                    f"no target is selected; inside a node's container, give --proxy {proxy} to chaos commands, and use `docker compose` "
+                    "on the host to kill and start nodes or to read their logs"
+                ) from None
             raise HintedError(error, "" if self.data else OTHER_TARGETS) from None
 
     def refuse_credentials(self, error: type[QuorateError] = UsageError) -> None:
@@ -160,6 +166,8 @@ class Invocation:
             from quorate.cluster.targets import ComposeCluster
 
             self._project = ComposeCluster(credentials=self.credentials())
+            if self._project.warning:
+                output.error_line(f"warning: {self._project.warning}")
             self._project.wait_started()
         return self._project
 
@@ -178,19 +186,22 @@ class Invocation:
         if named:
             return named
         self._warn_of_unknown_variables()
+        nodes = self._local_record().remaining
+        if not any(node.running for node in nodes.values()):
+            raise Unavailable(f"no node of the local cluster in {self.directory()} is running; start the cluster with `quorate up`")
+        return ",".join(node.client for node in nodes.values())
+
+    def _local_record(self) -> "ClusterRecord":
         from quorate.cluster.local.directory import Directory, NoLocalCluster
 
         directory = Directory(self.directory())
         try:
-            nodes = directory.read().remaining
+            return directory.read()
         except NoLocalCluster:
             raise NoLocalCluster(
                 f"no cluster to connect to: there is no local cluster in {directory.path}; start one with `quorate up`, or specify "
                 "nodes with --endpoints HOST:PORT,... or QUORATE_ENDPOINTS, or a Compose project with --compose"
             ) from None
-        if not any(node.running for node in nodes.values()):
-            raise Unavailable(f"no node of the local cluster in {directory.path} is running; start the cluster with `quorate up`")
-        return ",".join(node.client for node in nodes.values())
 
     def credentials(self) -> "Credentials":
         """Returns the credentials to connect with.
@@ -198,13 +209,12 @@ class Invocation:
         The sources, in order of precedence, are the flags, the environment and the local cluster. The certificate authority and the user
         identity are looked up independently, so they can come from different sources.
         """
-        from quorate.cluster.local.directory import Directory
         from quorate.cluster.security.tls.credentials import VARIABLES, Credentials
 
         named = {VARIABLES[name]: value for name, value in self.named_credentials.items()}
         sources = [named, self.environment]
         if not (self.compose or self.named_endpoints()):
-            local = Directory(self.directory()).read().credentials.as_environment()
+            local = self._local_record().credentials.as_environment()
             if not local and not named:
                 return Credentials()  # Any credentials in the environment are meant for another cluster.
             sources.append(local)

@@ -79,7 +79,7 @@ chaos_report.add_to(chaos_app)
 def heal(
     invocation: Invocation,
     id: Annotated[
-        str | None, typer.Argument(metavar="[ID]", show_default=False, help="The ID of the link fault to heal. Default: heal all faults.")
+        str | None, typer.Argument(metavar="[ID]", show_default=False, help="The ID of the fault to heal. Default: heal all faults.")
     ] = None,
 ) -> None:
     """Heal all faults, no matter who injected them, and verify that the cluster has recovered.
@@ -88,7 +88,7 @@ def heal(
     a local cluster refuses to start because its data is damaged, the data is moved aside and the node rejoins with an empty disk. It is
     safe to run this command more than once.
 
-    If ID is given, only that link fault is healed. If the fault has already ended, the command succeeds and reports how the fault ended.
+    If ID is given, only that link, disk or clock fault is healed. If a link fault has already ended, the command reports how it ended.
 
     Exits with code 1 if the cluster is not healthy afterwards.
 
@@ -120,12 +120,19 @@ async def _heal(cluster: "Target", *, json: bool) -> bool:
 
 
 async def _heal_one(cluster: "Target", id: str, *, json: bool) -> bool:
+    from quorate.cluster.client.faults import LINK
+    from quorate.testkit.chaos.faults.devices import NodeFaults, restart_if_stopped
     from quorate.testkit.chaos.faults.links import ProxyClient, control_address
 
-    async with ProxyClient(control_address(cluster)) as control:
-        answer = await control.heal(id, verify=False)
-    ended = answer.get("transactions")
-    how = str(ended.get(id)) if isinstance(ended, dict) else "healed"
+    nodes, how = NodeFaults(cluster), "healed"
+    affected = [name for name, fault in await nodes.reported() if fault.id == id and fault.kind != LINK]
+    for name in affected:
+        await nodes.heal(name, by=id)
+        await restart_if_stopped(cluster, name)
+    if not affected:
+        async with ProxyClient(control_address(cluster)) as control:
+            ended = (await control.heal(id, verify=False)).get("transactions")
+        how = str(ended.get(id)) if isinstance(ended, dict) else how
     if json:
         output.document({"id": id, "ended": how})
     else:

@@ -107,9 +107,12 @@ def run(
     chosen = _engine(found, engine) or ("" if invocation.selection else ENGINE_DEFAULT)
     if invocation.data or not invocation.selection:
         invocation.refuse_credentials(Misused)
-    target = invocation.target() if invocation.selection else None
-    options = _run_options(found, scenario or "", chosen, seed, duration_s, out, check_limit, workload)
-    record = _run(options, target, quiet=invocation.json)
+    try:
+        target = invocation.target() if invocation.selection else None
+        options = _run_options(found, scenario or "", chosen, seed, duration_s, out, check_limit, workload)
+        record = _run(options, target, quiet=invocation.json)
+    except BadRequest as error:  # Its usual exit code would read as a verdict.
+        raise Misused(error.message) from None
     if invocation.json:
         output.line(record.to_json())
     else:
@@ -224,7 +227,7 @@ def _show(record: "RunRecord", directory: Path) -> None:
     output.line()
     output.line(f"Target: {record.target}")
     output.line(f"Replay: {record.command}")
-    output.line(f"Report, record, history and node logs: {directory}")
+    output.line(f"Report, record, history and available logs: {directory}")
 
 
 def _ms(time: float | None) -> str:

@@ -4,7 +4,9 @@ Everything is read from the containers and nothing from the Compose file, becaus
 QUORATE_ENGINE, need not be set any more. For the same reason, containers are only started and stopped, and never recreated.
 """
 
+import json
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from signal import Signals
 from threading import Lock
 
@@ -113,9 +115,19 @@ class ComposeCluster(Target):
     def setting(self, name: str) -> str:
         return next(iter(self._nodes.values())).environment.get(f"QUORATE_{name.upper().replace('.', '__')}", "").lower()
 
+    @property
+    def warning(self) -> str:
+        """A message that names the configured members that have no container, or an empty string if there are none."""
+        with suppress(ValueError):  # The members are configured in another way.
+            members = json.loads(next(iter(self._nodes.values())).environment.get("QUORATE_MEMBERS", ""))
+            if missing := [name for name in members if name not in self._nodes]:
+                command = f"QUORATE_ENGINE={self.engine} {self._compose.name} up --detach"
+                return f"{self.description} has no container for {', '.join(missing)}; run `{command}`"
+        return ""
+
     def wait_started(self) -> None:
         """Waits for the nodes if the project has only just been started, because `docker compose up --detach` does not."""
-        if any(each.process.state != "running" for each in self._states.values()):
+        if self.warning or any(each.process.state != "running" for each in self._states.values()):
             return  # The nodes may be unable to become ready, and the command may be the one that repairs that.
         if any(node.health != "starting" for node in self._nodes.values()):
             return

@@ -10,6 +10,7 @@ script's keys are removed from it.
 import argparse
 import asyncio
 import secrets
+import shlex
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -161,6 +162,8 @@ async def laboratory(options: argparse.Namespace, engine: str, faults: Sequence[
         if options.engine not in (None, cluster.engine):
             raise BadRequest(f"{cluster.description} runs {cluster.engine} instead of {options.engine}; omit --engine")
         check_possible(cluster, map(parse, filter(None, faults)))
+        if down := [name for name in cluster.names if not cluster.is_running(name)]:
+            raise NotReady(f"these nodes are not running: {', '.join(down)}; run `quorate {shlex.join(cluster.options)} start`")
         await asyncio.to_thread(cluster.wait_ready, *cluster.names)
         lab = Laboratory(cluster, await stack.enter_async_context(FaultInjector(cluster)), options.seed, owns_cluster=target is None)
         try:

@@ -92,6 +92,7 @@ class ClusterUnderTest:
             raise UnsuitableCluster(
                 f"{target.description} {', '.join(lacking)}; start a cluster for {scenario.name} in a separate directory "
                 f"with `{_command(scenario, engine or target.engine)} --data DIR`, or {_to_start_own(target)}"
+                + (f"; to test {target.engine}, omit --engine" if engine not in ("", scenario.engine, target.engine) else "")
             )
         try:
             check_possible(target, scenario.faults)
@@ -205,7 +206,7 @@ class ClusterUnderTest:
     async def _faulty_links(self) -> list[str]:
         """Returns descriptions of the proxy's active faults and of the links that have Toxiproxy-style toxics."""
         if not self.control:
-            return []
+            return await NodeFaults(self.cluster).link_faults()
         async with ProxyClient(self.control) as control:
             transactions, links = await control.faults(), await control.links()
         return [str(each["id"]) for each in transactions] + [f"toxics on {name}" for name, link in links.items() if link.counts["toxics"]]

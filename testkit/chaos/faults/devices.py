@@ -12,7 +12,9 @@ from errno import EIO, ENOSPC
 from pathlib import Path
 from random import Random
 
+from quorate.cluster.client.faults import FAULTS_METHOD, LINK, ActiveFault, FaultReport
 from quorate.cluster.client.probe import has_stopped
+from quorate.cluster.client.status import decode
 from quorate.cluster.storage.segments import HEADER_BYTES, PREFIX, SUFFIX, SegmentHeader
 from quorate.cluster.storage.wal import BATCH_HEADER, MARKER, aligned
 from quorate.cluster.targets import Capability, Process, Target
@@ -68,6 +70,19 @@ class NodeFaults:
         if not isinstance(response, dict):
             raise Unavailable(f"{name} returned an invalid disk and clock status: {response!r:.80}")
         return DeviceState(**response)
+
+    async def reported(self) -> list[tuple[str, ActiveFault]]:
+        """Returns each active fault that a node knows of, with the name of that node."""
+        found: list[tuple[str, ActiveFault]] = []
+        with suppress(Unavailable):  # The caller may be about to heal the links that lead to the nodes.
+            for name, status in (await finish_in_thread(self._cluster.statuses)).items():
+                if status is not None and status.reports_faults:
+                    found += [(name, fault) for fault in decode(FaultReport, await self._call(name, FAULTS_METHOD)).active]
+        return found
+
+    async def link_faults(self) -> list[str]:
+        """Describes the link faults that the nodes know of, for a caller that was not given their proxy."""
+        return sorted({f"{fault.text} (add --proxy HOST:PORT to end it)" for _, fault in await self.reported() if fault.kind == LINK})
 
     async def set_disk(self, name: str, faults: Mapping[str, object], *, ttl_s: float, by: str) -> None:
         """Replaces all current disk faults of a node. The `by` argument is the ID of the new fault."""

@@ -113,6 +113,7 @@ class Healer:
 
     async def _probe_links(self) -> None:
         if self._proxy is None:
+            self._result.problems += await self._node_faults.link_faults()
             return
         response = await self._proxy.heal()
         probes = response.get("probes")

@@ -98,6 +98,7 @@ def test_a_user_with_only_docker_can_run_chaos(compose, tmp_path):
     assert "PASSED" in (tmp_path / "report.html").read_text()
     refused = compose.shell("docker compose exec -T n1 quorate --proxy proxy:8474 chaos run leader-kill-loop", code=5)
     assert "needs control of the nodes' processes" in refused
+    assert "--proxy proxy:8474" in compose.shell("docker compose exec -T n1 quorate chaos heal", code=2)
 
 
 def test_volumes_of_release_0_4_open_and_each_engine_keeps_its_data(project, tmp_path):
@@ -153,6 +154,7 @@ def test_healing_repairs_what_docker_commands_broke_and_followed_logs_continue(c
         assert (True, ["n1"], ["n2"]) == (healed["healed"], healed["started"], healed["resumed"])
         assert any("incarnation=2" in line for line in following.stdout)
     assert "Started the fault proxy." in compose.shell("docker compose kill proxy && quorate --compose start")
+    assert "no container for n3" in compose.shell("docker compose rm --stop --force n3 && quorate --compose put a b --timeout 60")
 
 
 def test_a_container_that_exits_by_itself_is_a_violation(compose, tmp_path):

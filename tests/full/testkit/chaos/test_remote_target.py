@@ -52,9 +52,9 @@ def test_a_run_waits_for_a_short_fault_and_tests_the_named_cluster(remote, quora
 
 def test_the_proxy_of_another_cluster_is_refused(remote, quorate, tmp_path):
     with running_cluster(tmp_path / "other", nodes=1) as other:
-        ran = quorate("--endpoints", other.endpoints, "--proxy", remote.proxy_address, "chaos", "drop", "10%")
+        ran = quorate("--endpoints", other.endpoints, "--proxy", remote.proxy_address, "chaos", "run", "one-way")
 
-    assert (2, True) == (ran.code, "belongs to another cluster" in ran.err), ran
+    assert (64, True) == (ran.code, "belongs to another cluster" in ran.err), ran
 
 
 def test_healing_restores_the_client_links_that_it_needs_itself(remote, quorate):
@@ -106,3 +106,19 @@ async def test_replicas_are_compared_at_one_index_although_they_are_never_seen_a
     replicas = await ClusterUnderTest.running(scenario_files.named("one-way"), "", remote).replicas(BusyNodes())
 
     assert (set(remote.names), 1) == (set(replicas), len(set(replicas.values())))
+
+
+def test_healing_without_the_proxy_reports_the_link_fault_that_remains(remote, quorate):
+    succeeded(quorate(*options(remote), "chaos", "delay", "1ms", "--for", "10m"))
+    ran = quorate("--endpoints", remote.endpoints, "chaos", "heal")
+
+    assert (1, True) == (ran.code, "add --proxy" in ran.out), ran
+
+
+def test_a_clock_fault_is_healed_by_the_id_that_the_status_shows(quorate, tmp_path):
+    with running_cluster(tmp_path / "one", nodes=1, settings={"faults": {"files": True, "admin": True}}) as cluster:
+        where = "--endpoints", cluster.endpoints
+        clock, disk = (quorate.json(*where, "chaos", *fault.split(), "--for", "10m") for fault in ("clock n1 +1s", "slow-disk n1 1ms"))
+        succeeded(quorate(*where, "chaos", "heal", clock["id"]))
+
+        assert [disk["id"]] == [each["id"] for each in quorate.json(*where, "status")["faults"]["active"]]
