@@ -221,7 +221,7 @@ def _show(record: "RunRecord", directory: Path) -> None:
         band = bands[gap.fault]
         touched = ", ".join(f"{what}: {count:,}" for what, count in band.touched.items() if count)
         times = [_ms(time) for time in (gap.first_error_ms, gap.election_ms, gap.unavailable_ms, gap.heal_to_first_success_ms)]
-        rows.append([f"{band.start_ms / 1_000:.1f} s", band.text, touched or "nothing", *times])
+        rows.append([f"{band.start_ms / 1_000:.1f} s", band.text, touched or ("nothing" if band.touched else "not counted"), *times])
     titles = ("AT", "FAULT", "AFFECTED", "FIRST ERROR", "ELECTION", "UNAVAILABLE", "RECOVERY AFTER HEAL")
     output.table([Column(title) for title in titles], rows)
     output.line()

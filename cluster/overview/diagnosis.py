@@ -36,6 +36,10 @@ def _quorum_nodes(view: View) -> set[str]:
 
 def describe_state(view: View) -> str:
     """Returns a description of the cluster's state, with advice on what to do."""
+    engines = {node.name: node.reported.engine for node in view.nodes if node.reported and node.reported.engine}
+    if len(set(engines.values())) > 1:  # Such a node looks as if it had lost its disk, but must not be replaced.
+        listed = ", ".join(f"{name}: {engine}" for name, engine in engines.items())
+        return f"The nodes run different engines ({listed}). Restart them with the same one; with Compose, set QUORATE_ENGINE for `up`."
     leader = view.leader
     total = len(view.nodes)
     if leader is None or leader.group is None:

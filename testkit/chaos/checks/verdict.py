@@ -123,7 +123,7 @@ def _inconclusive(evidence: Evidence) -> Iterator[str]:
     if not evidence.bands:
         yield "No fault was injected."
     elif len(untouched) == len(evidence.bands):
-        yield "No fault affected any frame or process."
+        yield "No fault is known to have affected any frame or process."
     else:
         yield from (
             f"A fault, or a part of it, affected no frame or process: {band.text}." for band in untouched if band.id not in evidence.drawn

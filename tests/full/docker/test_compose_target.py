@@ -49,7 +49,7 @@ def processes(compose):
 
 
 def keys(compose):
-    return compose.shell("quorate --compose range --keys").split()
+    return compose.shell("quorate --compose range --keys --timeout 60 || test $? = 1").removeprefix("no keys").split()
 
 
 @contextmanager
@@ -130,7 +130,7 @@ def test_the_status_and_the_dashboard_show_all_nodes_and_an_active_fault(compose
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_run_heals_the_containers_and_removes_its_keys(compose, number, tmp_path):
     steps = [{"at": f"{at}s", "for": "5m", "fault": fault} for at, fault in ((0, "drop 5%"), (0, "kill n1"), (5, "pause n2"))]
-    (tmp_path / "long.yaml").write_text(json.dumps({"name": "long", "doc": "It lasts.", "duration": "10m", "schedule": steps}))
+    (tmp_path / "long.yaml").write_text(json.dumps({"name": "long", "doc": "It lasts.", "duration": "305s", "schedule": steps}))
     with started(compose, f"quorate --compose chaos run {tmp_path}/long.yaml --out {tmp_path}", "pause n2, for") as run:
         os.killpg(run.pid, number)
         assert "The run was interrupted." in run.communicate()[0]

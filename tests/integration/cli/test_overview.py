@@ -223,3 +223,9 @@ def test_the_groups_of_services_are_left_out() -> None:
     groups = {"default": GroupStatus(role="leader", term=1), "_transactions": GroupStatus(role="follower", term=1)}
 
     assert "" == other_groups(View([NodeView("n1", "127.0.0.1:1", NodeStatus(node="n1", groups=groups))], True))
+
+
+def test_nodes_with_different_engines_are_named_as_the_cause() -> None:
+    nodes = [NodeView(name, "", NodeStatus(node=name, engine=engine)) for name, engine in (("n1", "zab"), ("n2", "raft"))]
+
+    assert describe_state(View(nodes, is_local=True)).startswith("The nodes run different engines (n1: zab, n2: raft).")

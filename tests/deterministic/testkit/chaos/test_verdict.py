@@ -76,14 +76,18 @@ def test_notes_accompany_every_verdict_without_changing_it(change: dict[str, Any
         ({"troubles": ("The run was interrupted.",)}, I, "The run was interrupted."),
         ({"unhealed": "n1 is still faulty"}, I, "The cluster was not fully healed: n1 is still faulty."),
         ({"bands": ()}, I, "No fault was injected."),
-        ({"bands": (replace(KILLED, touched={"processes": 0}),)}, I, "No fault affected any frame or process."),
-        ({"bands": (replace(KILLED, touched={}),), "drawn": frozenset({"1"})}, I, "No fault affected any frame or process."),
+        ({"bands": (replace(KILLED, touched={"processes": 0}),)}, I, "No fault is known to have affected any frame or process."),
+        (
+            {"bands": (replace(KILLED, touched={}),), "drawn": frozenset({"1"})},
+            I,
+            "No fault is known to have affected any frame or process.",
+        ),
         (
             {"bands": (KILLED, replace(KILLED, touched={}))},
             I,
             "A fault, or a part of it, affected no frame or process: kill leader (n1).",
         ),
-        ({"idle": frozenset({"1"})}, I, "No fault affected any frame or process."),
+        ({"idle": frozenset({"1"})}, I, "No fault is known to have affected any frame or process."),
         (
             {"bands": (KILLED, replace(KILLED, id="2", text="delay 5ms + drop 1%")), "idle": frozenset({"2"})},
             I,
