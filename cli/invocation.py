@@ -145,6 +145,8 @@ class Invocation:
         from quorate.cluster.local import NoLocalCluster
 
         self.refuse_credentials()
+        if not self.data and self.hidden_local_cluster():
+            output.error_line("warning: this command acts on the local cluster, and not on the one that QUORATE_ENDPOINTS names")
         try:
             return self.local_cluster()
         except NoLocalCluster as error:
@@ -282,7 +284,7 @@ class Invocation:
 
     def stale_endpoints_hint(self) -> str:
         """Returns advice about QUORATE_ENDPOINTS if that variable selected the cluster, and an empty string otherwise."""
-        if self.selection or not self.named_endpoints():
+        if self.compose or self.endpoints or not self.named_endpoints():
             return ""
         return self.hidden_local_cluster() or "check QUORATE_ENDPOINTS, which selected these nodes"
 

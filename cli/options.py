@@ -11,7 +11,7 @@ import typer
 from quorate.cli.exits import HintedError, UsageError
 from quorate.cli.invocation import TIMEOUT_S, Invocation
 from quorate.cluster.replicated_log import Consistency
-from quorate.errors import QuorateError
+from quorate.errors import QuorateError, Unavailable
 
 P = ParamSpec("P")
 CONSISTENCIES = {"linearizable": Consistency.LINEARIZABLE, "leader": Consistency.LEADER, "local": Consistency.LOCAL}
@@ -119,7 +119,8 @@ def common_options(
             except HintedError as hinted:
                 raise HintedError(hinted.error, hinted.hint, context.obj.addressed) from None
             except QuorateError as error:
-                raise HintedError(error, "", context.obj.addressed) from None
+                hint = context.obj.stale_endpoints_hint() if context.obj.proxy and isinstance(error, Unavailable) else ""
+                raise HintedError(error, hint, context.obj.addressed) from None
 
         # Typer derives the options of a command from its signature and its annotations.
         _, *own = inspect.signature(function).parameters.values()

@@ -177,3 +177,13 @@ def test_a_stale_endpoints_variable_is_named(quorate, monkeypatch, capsys, tmp_p
 )
 def test_a_suggested_command_selects_the_same_cluster(invocation, advice, expected):
     assert expected == invocation.addressed(advice)
+
+
+def test_a_command_says_that_it_acts_on_the_local_cluster_despite_the_endpoints_variable(quorate, monkeypatch, tmp_path):
+    LocalCluster.create(tmp_path / "local")
+    monkeypatch.setattr(NodeRecord, "running", True)
+
+    assert (
+        "acts on the local cluster"
+        in quorate("logs", environment={"QUORATE_LOCAL": str(tmp_path / "local"), "QUORATE_ENDPOINTS": CHOSEN}).err
+    )
