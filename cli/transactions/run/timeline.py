@@ -3,6 +3,7 @@
 Invariant: a line reports something that has happened. It comes from a participant, from the transaction's events or from the log.
 """
 
+import asyncio
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -72,6 +73,9 @@ class Timeline:
         """Waits for a participant's work, which returns a description of itself, and reports how it ended."""
         try:
             detail = await work
+        except asyncio.CancelledError:
+            self.line(phase, name, "stopped", "it had not succeeded when the transaction timed out or was interrupted")
+            raise
         except Exception as error:
             self._ended(phase, name, reason_of(error), is_success=False)
             raise

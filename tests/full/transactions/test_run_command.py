@@ -265,7 +265,7 @@ async def test_an_interrupted_run_cancels_its_work(shell: Shell, service: WebSer
     shell.process.send_signal(signal.SIGINT)
     ran = await running
 
-    assert (Exit.INTERRUPTED, "cancel done") == (ran.code, ran.story("a"))
+    assert (Exit.INTERRUPTED, "try stopped, cancel done") == (ran.code, ran.story("a"))
     assert Exit.NO == (await shell.recover(ran)).code
 
 
