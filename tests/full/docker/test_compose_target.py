@@ -152,7 +152,7 @@ def test_healing_repairs_what_docker_commands_broke_and_followed_logs_continue(c
         healed = json.loads(compose.shell("quorate --compose chaos heal --json"))
 
         assert (True, ["n1"], ["n2"]) == (healed["healed"], healed["started"], healed["resumed"])
-        assert any("incarnation=2" in line for line in following.stdout)
+        assert any("log opened" in line for line in following.stdout)
     assert "Started the fault proxy." in compose.shell("docker compose kill proxy && quorate --compose start")
     assert "no container for n3" in compose.shell("docker compose rm --stop --force n3 && quorate --compose put a b --timeout 60")
 

@@ -82,7 +82,7 @@ def test_a_soak_run_names_a_dead_node_without_rejecting_the_history(running: Pat
     words = [sys.executable, str(FOLDER / "soak.py"), "--data", str(running), "--seed", "2"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as soaking:
         assert soaking.stdout is not None
-        assert soaking.stdout.readline().startswith("ROUND")
+        assert ["Target", "\n", "ROUND "] == [soaking.stdout.readline()[:6] for _ in range(3)]
         LocalCluster.open(running, attached=False).signal("n2", signal.SIGABRT)
         output = soaking.stdout.read()
 

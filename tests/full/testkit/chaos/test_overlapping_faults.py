@@ -80,6 +80,11 @@ async def test_a_node_without_a_log_cannot_have_it_shortened(cluster: LocalClust
     [follower] = (await injector.begin(parse("kill one-follower"))).nodes
     await asyncio.to_thread(cluster.wipe, follower)
 
+    def have_new_leaders() -> bool:  # The follower may have led another group.
+        others = [status for name, status in cluster.statuses().items() if name != follower]
+        return all(each and each.ready and all(group.leader != follower for group in each.groups.values()) for each in others)
+
+    await until(have_new_leaders, "the other nodes are ready", blocking=True)
     with pytest.raises(NotAFault, match="has not created one yet"):
         await injector.begin(parse(f"shorten-log {follower}"))
 
