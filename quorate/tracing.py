@@ -8,7 +8,8 @@ Invariants:
 """
 
 import sys
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import TYPE_CHECKING, Literal, Self
 from urllib.parse import parse_qsl, urlencode
@@ -117,13 +118,44 @@ def span(name: str, attributes: Attributes, parent: Parent = None) -> Span:
 
 
 def request_span(name: str, attributes: Attributes, caller: str) -> Span:
-    """Starts a span under the caller's span, or under the current one if the server's instrumentation already continues that trace."""
-    if _tracer() is None:
-        return NO_SPAN
-    from opentelemetry.trace import INVALID_TRACE_ID, get_current_span
+    """Starts a span under the caller's span, or under the current one if the server's instrumentation already continues that trace.
 
-    theirs, ours = (get_current_span(each).get_span_context().trace_id for each in (_extract(caller), None))
-    return span(name, attributes, None if theirs in (ours, INVALID_TRACE_ID) else caller)
+    The span keeps the current baggage in either case.
+    """
+    if (tracer := _tracer()) is None:
+        return NO_SPAN
+    from opentelemetry.trace import get_current_span, set_span_in_context
+
+    theirs = _extract(caller)
+    is_other_trace = _trace_id(theirs) not in (0, _trace_id(None))
+    return _OpenTelemetrySpan(tracer, name, attributes, set_span_in_context(get_current_span(theirs)) if is_other_trace else None)
+
+
+@contextmanager
+def request_baggage(headers: Iterable[tuple[str, str]]) -> Iterator[None]:
+    """Makes the baggage in a request's headers current, as the application's propagators read it.
+
+    Instrumentation that already continues the request's trace has read the baggage, and whatever the server has removed stays removed.
+    """
+    if _tracer() is None:
+        yield
+        return
+    from opentelemetry import baggage, context
+
+    fields: dict[str, str] = {}
+    for name, text in headers:
+        key = name.lower()
+        fields[key] = f"{fields[key]},{text}" if key in fields else text
+    theirs = _extract(fields)
+    inner = outer = context.get_current()
+    if not _trace_id(theirs) or _trace_id(theirs) != _trace_id(None):
+        for name, value in {**baggage.get_all(theirs), **baggage.get_all()}.items():
+            inner = baggage.set_baggage(name, value, inner)
+    context.attach(inner)
+    try:
+        yield
+    finally:
+        context.attach(outer)
 
 
 def message_span(
@@ -177,6 +209,13 @@ def restore() -> None:
             if own.is_active or trace.get_current_span() is not own.inner:
                 return
             context.attach(own.outer)
+
+
+def _trace_id(context: "Context | None") -> int:
+    """Returns the id of the trace in a context, or in the current one for None. The id is 0 if there is no trace."""
+    from opentelemetry.trace import get_current_span
+
+    return get_current_span(context).get_span_context().trace_id
 
 
 def _extract(parent: Parent) -> "Context | None":

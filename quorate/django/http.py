@@ -37,7 +37,7 @@ class TransactionMiddleware:
         if header is None:
             return self._get_response(request)
         try:
-            transaction = RequestTransaction(coordinator, header)
+            transaction = RequestTransaction(coordinator, header, request.headers.items())
         except BadRequest as error:
             return HttpResponseBadRequest(error.message, content_type="text/plain; charset=utf-8")
         with transaction:

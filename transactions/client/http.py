@@ -89,8 +89,9 @@ class TransactionMiddleware:
         except QuorateError as error:
             await _refuse(send, error)
             return
-        async with joined:
-            await self._serve(scope, receive, send, joined)
+        with tracing.request_baggage((key.decode("latin-1"), value.decode("latin-1")) for key, value in scope["headers"]):
+            async with joined:
+                await self._serve(scope, receive, send, joined)
 
     async def _serve(self, scope: Message, receive: Receive, send: Send, joined: JoinedTransaction | None) -> None:
         failure: Exception | None = None
@@ -193,20 +194,21 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
             joined = coordinator.join(header)
         except QuorateError as error:
             return web.Response(status=400, text=error.message)
-        async with joined:
-            try:
-                response = await handler(request)
-            except web.HTTPException as vote:
-                vote.headers[HEADER] = await _vote(joined, vote.status)
-                raise
-            if response.prepared:
-                raise BadRequest(
-                    f"the handler for {request.path} sent its response headers before the service could vote, so transaction "
-                    f"{joined.gid} is rolled back; to stream inside a transaction, return web.Response(body=an_async_generator) "
-                    "instead of calling prepare()"
-                )
-            response.headers[HEADER] = await _vote(joined, response.status)
-            return response
+        with tracing.request_baggage(request.headers.items()):
+            async with joined:
+                try:
+                    response = await handler(request)
+                except web.HTTPException as vote:
+                    vote.headers[HEADER] = await _vote(joined, vote.status)
+                    raise
+                if response.prepared:
+                    raise BadRequest(
+                        f"the handler for {request.path} sent its response headers before the service could vote, so transaction "
+                        f"{joined.gid} is rolled back; to stream inside a transaction, return web.Response(body=an_async_generator) "
+                        "instead of calling prepare()"
+                    )
+                response.headers[HEADER] = await _vote(joined, response.status)
+                return response
 
     return join
 

@@ -7,10 +7,12 @@ Invariants:
 - No block outlives its request, because the server reuses the thread.
 """
 
+from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from types import TracebackType
 from typing import Protocol, Self
 
+from quorate import tracing
 from quorate.errors import BadRequest
 from quorate.sync.bridge.calls import shared_channel
 from quorate.sync.transactions.transaction import JoinedTransaction
@@ -31,7 +33,8 @@ class CanJoin(Protocol):
 class RequestTransaction:
     """The transactional work of one request. Enter it around the application, and call `finish` before the response starts.
 
-    `header` is the request's `Quorate-Transaction` header, or None. The constructor raises BadRequest if it is invalid.
+    `header` is the request's `Quorate-Transaction` header, or None. The constructor raises BadRequest if it is invalid. `headers` has
+    the names and values of all its headers, from which a joined request gets its trace baggage.
 
     Example:
         ```python
@@ -42,13 +45,17 @@ class RequestTransaction:
         ```
     """
 
-    def __init__(self, coordinator: CanJoin, header: str | None) -> None:
+    def __init__(self, coordinator: CanJoin, header: str | None, headers: Iterable[tuple[str, str]] = ()) -> None:
+        self._headers = headers
         self.joined = None if header is None else coordinator.join(header)
 
     def __enter__(self) -> Self:
         self._stack = ExitStack()
         if self.joined is not None:
-            self._stack.enter_context(self.joined)
+            with ExitStack() as entering:
+                entering.enter_context(tracing.request_baggage(self._headers))
+                entering.enter_context(self.joined)
+                self._stack = entering.pop_all()
         self._blocks = shared_channel().blocks
         self._outer_count = len(self._blocks)
         return self

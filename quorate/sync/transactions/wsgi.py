@@ -56,8 +56,9 @@ class TransactionMiddleware:
         self._coordinator = coordinator
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        headers = ((key.removeprefix("HTTP_").replace("_", "-"), value) for key, value in environ.items() if key.startswith("HTTP_"))
         try:
-            transaction = RequestTransaction(self._coordinator, environ.get(WSGI_HEADER))
+            transaction = RequestTransaction(self._coordinator, environ.get(WSGI_HEADER), headers)
         except BadRequest as error:
             text = error.message.encode()
             start_response("400 Bad Request", [("Content-Type", "text/plain; charset=utf-8"), ("Content-Length", str(len(text)))])
