@@ -120,7 +120,11 @@ services:
     <<: *server
     hostname: rabbitmq
     command: [rabbitmq-server]
-    environment: {RABBITMQ_DEFAULT_USER: shop, RABBITMQ_DEFAULT_PASS: shop}
+    environment:
+      RABBITMQ_DEFAULT_USER: shop
+      RABBITMQ_DEFAULT_PASS: shop
+      # With Erlang's busy waiting, a restart takes minutes while the other containers use every core.
+      RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: +sbwt none +sbwtdcpu none +sbwtdio none
     volumes: ["rabbitmq:/var/lib/rabbitmq"]
     healthcheck: {test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/5672"], interval: 2s, retries: 90}
 
