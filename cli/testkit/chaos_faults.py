@@ -164,7 +164,7 @@ def _started_line(injection: "Injection") -> str:
 
 
 def _ended_lines(injection: "Injection") -> list[str]:
-    touched = ", ".join(f"{what} {count:,}" for what, count in injection.touched.items()) or "nothing"
+    touched = ", ".join(f"{what} {count:,}" for what, count in injection.touched.items()) or "not counted"
     return [f"{injection.text}: ended. Affected: {touched}.", *injection.notes]
 
 

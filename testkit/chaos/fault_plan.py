@@ -130,6 +130,7 @@ class FaultPlan:
         """
         if planned.drawn:
             self.drawn.add(str(planned.number))
+            self.idle.add(str(planned.number))  # An attempt is no evidence of an effect.
         text = f"{planned.text} (failed partway)"
         self._bands[planned.number] = FaultBand(
             str(planned.number), planned.fault.verb, text, self._names, (), start_ms, self._now_ms(), {"attempts": 1}

@@ -77,6 +77,9 @@ class _Expiry:
         self.fault_id, self._measure = fault_id, measure
         self._timer = asyncio.get_running_loop().call_later(ttl_ms / 1000, self.end_now, end) if ttl_ms else None
 
+    def effects_of(self, fault_id: str) -> dict[str, int]:
+        return self._measure() if self._measure is not None and fault_id == self.fault_id else self.effects.get(fault_id, {})
+
     def end_now(self, end: Callable[[], None]) -> None:
         self.after(0, end)
         end()
@@ -108,6 +111,7 @@ class FaultService:
             "fault_clock": Method(self._clock, (int, int, int, str), audited("fault: clock")),
             "fault_heal": Method(self._heal, (bool, bool, str), audited("fault: heal")),
             "fault_status": Method(self._status, (), OPERATOR),
+            "fault_effects": Method(self._effects, (str,), OPERATOR),
             "fault_crash": Method(self._crash, (bool, int, int), audited("fault: crash")),
         }
 
@@ -175,6 +179,10 @@ class FaultService:
                     expiry.end_now(end)
                 effects |= expiry.effects.get(fault_id, {})
         connection.reply(id, effects)
+
+    def _effects(self, connection: ServerConnection, id: int, fault_id: str) -> None:
+        """Responds with the nonzero effects that an active or recently ended fault has had."""
+        connection.reply(id, self._disk_expiry.effects_of(fault_id) | self._clock_expiry.effects_of(fault_id))
 
     def _status(self, connection: ServerConnection, id: int) -> None:
         files, clock = self._faulty_files, self._skewed_clock

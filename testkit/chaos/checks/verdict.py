@@ -126,7 +126,11 @@ def _inconclusive(evidence: Evidence) -> Iterator[str]:
         yield "No fault is known to have affected any frame or process."
     else:
         yield from (
-            f"A fault, or a part of it, affected no frame or process: {band.text}." for band in untouched if band.id not in evidence.drawn
+            f"A fault, or a part of it, affected no frame or process: {band.text}."
+            if band.touched
+            else f"The effects of a fault were not counted, for example because another program restarted its node: {band.text}."
+            for band in untouched
+            if band.id not in evidence.drawn
         )
     counts = [("before", evidence.acknowledged_before), ("after", evidence.acknowledged_after)]
     if evidence.majority_ms:

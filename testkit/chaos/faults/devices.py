@@ -97,6 +97,10 @@ class NodeFaults:
         """
         return await self._call(name, "fault_heal", disk, clock, by)
 
+    async def effects(self, name: str, *, by: str) -> object:
+        """Returns the effects that a node has counted for the fault with this ID, without ending the fault."""
+        return await self._call(name, "fault_effects", by)
+
     async def crash(self, name: str, *, torn: bool, seed: int, stall_ms: int) -> int:
         """Crashes a node and returns the approximate number of unsynced bytes."""
         response = await self._call(name, "fault_crash", torn, seed, stall_ms)
@@ -120,14 +124,16 @@ class DeviceInjector(Injector):
     def __init__(self, cluster: Target, node_faults: NodeFaults) -> None:
         self._cluster = cluster
         self._node_faults = node_faults
-        self._before: dict[tuple[str, str], tuple[DeviceState, Process]] = {}
-        """The device state and process identity before each fault, keyed by (fault ID, node name)."""
+        self._before: dict[tuple[str, str], Process] = {}
+        """The node's process before each fault, keyed by (fault ID, node name)."""
+        self._saved: dict[tuple[str, str], object] = {}
+        """The effects that `save_effects` has read, under the same keys."""
 
     async def begin(self, injection: Injection) -> None:
         fault = injection.fault
         for name in injection.nodes:
-            # The state is recorded before the fault is set, because `end` restores only the nodes that are recorded here.
-            await self._note_state(injection, name)
+            # The process is recorded before the fault is set, because `end` restores only the nodes that are recorded here.
+            await self._note_process(injection, name)
             if isinstance(fault, Clock):
                 offset_ms, drift_ppm = fault.offset_ms, fault.drift_ppm
                 await self._node_faults.set_clock(name, offset_ms=offset_ms, drift_ppm=drift_ppm, ttl_s=injection.ttl_s, by=injection.id)
@@ -138,31 +144,44 @@ class DeviceInjector(Injector):
         """Prepares to end a fault that another process started."""
         for name in injection.nodes:
             with suppress(Unavailable):
-                await self._note_state(injection, name)
+                await self._note_process(injection, name)
 
-    async def _note_state(self, injection: Injection, name: str) -> None:
-        self._before[injection.id, name] = await self._node_faults.state(name), await finish_in_thread(self._cluster.process, name)
+    async def _note_process(self, injection: Injection, name: str) -> None:
+        await self._node_faults.state(name)  # If the node cannot have the fault, this fails while there is nothing to heal.
+        self._before[injection.id, name] = await finish_in_thread(self._cluster.process, name)
+
+    async def save_effects(self, injection: Injection, name: str) -> None:
+        """Reads what a node has counted for a fault so far, because another fault may be about to end the node's process."""
+        with suppress(Unavailable, BadRequest):  # A node of an earlier release refuses the request.
+            process = await finish_in_thread(self._cluster.process, name)
+            if process.state == "running" and process == self._before.get((injection.id, name)):
+                self._saved[injection.id, name] = await self._node_faults.effects(name, by=injection.id)
 
     async def end(self, injection: Injection) -> None:
         for name in injection.nodes:
-            before, process = self._before.pop((injection.id, name), (None, Process("unknown")))
-            if before is None:
-                continue
-            current = await finish_in_thread(self._cluster.process, name)
-            if current.identity not in ("", process.identity):  # The counters of the old process are lost.
-                injection.add("nodes that died with it", 1)
-            with suppress(Unavailable):  # A node that is down restarts with healthy devices.
-                await self._end(injection, name)
+            if (before := self._before.pop((injection.id, name), None)) is not None:
+                await self._end(injection, name, before)
 
-    async def _end(self, injection: Injection, name: str) -> None:
+    async def _end(self, injection: Injection, name: str, before: Process) -> None:
         is_clock = isinstance(injection.fault, Clock)
-        effects = await self._node_faults.heal(name, disk=not is_clock, clock=is_clock, by=injection.id)
-        injection._add_effects(effects, EFFECTS[type(injection.fault)], name)
-        if is_clock:
-            return
+        counted = self._saved.pop((injection.id, name), None)
+        has_survived = False
+        with suppress(Unavailable):  # A node that is down restarts with healthy devices.
+            latest = await self._node_faults.heal(name, disk=not is_clock, clock=is_clock, by=injection.id)
+            has_survived = (await finish_in_thread(self._cluster.process, name)).identity in ("", before.identity)
+            if has_survived:
+                counted = latest
+            if not injection.ends_itself:
+                await self._restart_if_stopped(name)
+        if has_survived or counted is not None:
+            injection._add_effects(counted, EFFECTS[type(injection.fault)], name)
+        else:
+            injection.notes.append(f"the effects on {name} were not counted, because it was restarted or did not respond")
+
+    async def _restart_if_stopped(self, name: str) -> None:
         after = await self._node_faults.state(name)
         # If a newer fault also stops the replica, the node is restarted when that fault ends.
-        if not injection.ends_itself and not STOPPING & after.disk.keys():
+        if not STOPPING & after.disk.keys():
             await restart_if_stopped(self._cluster, name)
 
 

@@ -158,6 +158,8 @@ class FaultInjector:
             injection.nodes = await self._resolve(fault.nodes, seed)
             if fault.nodes and not injection.nodes:
                 raise NotAFault(f"{fault.verb}: no node in this cluster matches {','.join(fault.nodes)!r}")
+            if not isinstance(fault, DeviceFault):
+                await self._save_device_effects(injection.nodes)
         elif any(name in LEADER_SELECTORS for name in nodes_in(fault)):
             await self._leader()
         self.ongoing[injection.id] = injection
@@ -172,6 +174,11 @@ class FaultInjector:
         if isinstance(fault, (Restart, Transfer, ForcePromotion, DamageSnapshot)):
             await self.end(injection)
         return injection
+
+    async def _save_device_effects(self, names: tuple[str, ...]) -> None:
+        for other in [each for each in self.ongoing.values() if isinstance(each.fault, DeviceFault)]:
+            for name in set(other.nodes).intersection(names):
+                await self._devices.save_effects(other, name)
 
     def _injector_of(self, fault: Fault) -> Injector:
         if isinstance(fault, LinkFault):

@@ -32,6 +32,7 @@ async def _transfer(client: Client, injection: Injection) -> None:
 
 async def _promote_by_hand(client: Client, injection: Injection) -> None:
     for name in injection.nodes:
+        was_primary = all(group.role == "leader" for group in (await client.status(name)).groups.values())
         *others, default = await every_group(client)
         for group in others:
             try:
@@ -40,4 +41,4 @@ async def _promote_by_hand(client: Client, injection: Injection) -> None:
             except ChangeRefused as error:
                 injection.notes.append(f"{name} is not the primary of every group: {error.message}")
         await default.reconfigure(Promotion(name), timeout=CHANGE_S)
-        injection.add("primaries made by hand", 1)
+        injection.add("primaries made by hand", int(not was_primary))

@@ -42,6 +42,7 @@ class ProcessInjector(Injector):
             if not await finish_in_thread(self._cluster.is_running, name):
                 raise NotAFault(f"{fault.verb}: {name} is not running; start it with `quorate start {name}`, or heal the cluster")
         injection.restore += names
+        affected_count = len(names)
         match fault:
             case Kill(lose_unsynced=True) | Kill(torn_tail=True):
                 await self._fail_power(injection, torn=fault.torn_tail)
@@ -52,8 +53,10 @@ class ProcessInjector(Injector):
             case Restart():
                 await finish_in_thread(self._cluster.restart, *names)
             case Pause():
+                states = [(await finish_in_thread(self._cluster.process, name)).state for name in names]
+                affected_count -= states.count("paused")
                 await self._pause(injection)
-        injection.add("processes", len(names))
+        injection.add("processes", affected_count)
 
     async def _fail_power(self, injection: Injection, *, torn: bool) -> None:
         """Simulates a power failure in which the most recent writes are lost, either completely or in part."""

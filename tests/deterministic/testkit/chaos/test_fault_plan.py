@@ -223,7 +223,7 @@ def test_no_node_counts_as_healthy_while_a_failed_injection_may_have_taken_effec
     text = "remove n1 (failed partway)"
 
     assert (FaultBand("1", "remove", text, ("n1", "n2", "n3"), (), 0.0, 1.0, {"attempts": 1}),) == made.bands
-    assert {"1"} == made.drawn
+    assert {"1"} == made.drawn == made.idle
 
 
 def test_randomly_drawn_faults_are_recorded_as_such(fakes: Fakes) -> None:

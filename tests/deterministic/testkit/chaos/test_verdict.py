@@ -85,6 +85,11 @@ def test_notes_accompany_every_verdict_without_changing_it(change: dict[str, Any
         (
             {"bands": (KILLED, replace(KILLED, touched={}))},
             I,
+            "The effects of a fault were not counted, for example because another program restarted its node: kill leader (n1).",
+        ),
+        (
+            {"bands": (KILLED, replace(KILLED, touched={"processes": 0}))},
+            I,
             "A fault, or a part of it, affected no frame or process: kill leader (n1).",
         ),
         ({"idle": frozenset({"1"})}, I, "No fault is known to have affected any frame or process."),

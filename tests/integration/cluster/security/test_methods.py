@@ -61,6 +61,7 @@ TABLE = [
     (USERS, ("watch_progress", "default", 1)),
     (USERS, ("topics_leave", 1)),
     *((OPERATOR, (method,)) for method in ("status", "security", "access_refused", "backup_piece", "fault_status", "finish_upgrade")),
+    (OPERATOR, ("fault_effects", "")),
     *((OPERATOR, (method, "none")) for method in ("snapshot", "digest", "backup", "replicas_check", "fault_state")),
     (OPERATOR, ("replica_rebuild", "none", "n9")),
     (OPERATOR, ("active_faults",)),
