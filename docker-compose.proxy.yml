@@ -11,6 +11,9 @@ x-image: &image
 
 x-node: &node
   <<: *image
+  # A node accepts several spellings of an engine, such as Multi-Paxos and multipaxos. This gives them the same data directory.
+  entrypoint: [bash, -c, 'data=$${QUORATE_DATA//[-_ ]/}; QUORATE_DATA=$${data,,} exec quorate "$$@"', quorate]
+  command: [node]
   stop_grace_period: 20s
 
 # A node connects to each peer through the proxy's port for that pair (routes). Clients use the proxy's published ports.
@@ -82,7 +85,7 @@ services:
       - "127.0.0.1:${QUORATE_PORT_2:-7002}:7002"
       - "127.0.0.1:${QUORATE_PORT_3:-7003}:7003"
       - "127.0.0.1:${QUORATE_CONTROL:-8474}:8474"
-    volumes: ["./docker-compose.proxy.toml:/etc/quorate/proxy.toml:ro"]
+    volumes: ["proxy:/data", "./docker-compose.proxy.toml:/etc/quorate/proxy.toml:ro"]
 
 # The networks are internal, so a node cannot bypass the proxy through the host.
 networks:
@@ -101,3 +104,5 @@ volumes:
   n1-engines:
   n2-engines:
   n3-engines:
+  # The proxy stores nothing, but without this volume each of its containers would leave an anonymous one behind.
+  proxy:

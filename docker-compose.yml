@@ -12,6 +12,9 @@ x-image: &image
 
 x-node: &node
   <<: *image
+  # A node accepts several spellings of an engine, such as Multi-Paxos and multipaxos. This gives them the same data directory.
+  entrypoint: [bash, -c, 'data=$${QUORATE_DATA//[-_ ]/}; QUORATE_DATA=$${data,,} exec quorate "$$@"', quorate]
+  command: [node]
   stop_grace_period: 20s
   depends_on: [proxy]
 
@@ -80,6 +83,7 @@ services:
       start_period: 10s
       retries: 3
     ports: ["127.0.0.1:${QUORATE_CONTROL:-8474}:8474"]
+    volumes: ["proxy:/data"]
 
 volumes:
   n1:
@@ -88,3 +92,5 @@ volumes:
   n1-engines:
   n2-engines:
   n3-engines:
+  # The proxy stores nothing, but without this volume each of its containers would leave an anonymous one behind.
+  proxy:

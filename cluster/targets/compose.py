@@ -110,7 +110,7 @@ class ComposeCluster(Target):
 
     @property
     def engine(self) -> str:
-        return self.setting("engine") or "raft"
+        return "".join(filter(str.isalpha, self.setting("engine"))) or "raft"  # A node also accepts spellings such as Multi-Paxos.
 
     def setting(self, name: str) -> str:
         return next(iter(self._nodes.values())).environment.get(f"QUORATE_{name.upper().replace('.', '__')}", "").lower()

@@ -108,7 +108,7 @@ def test_volumes_of_release_0_4_open_and_each_engine_keeps_its_data(project, tmp
         project.shell(f"QUORATE_IMAGE={older} docker compose --file {tmp_path}/docker-compose.yml up --build --detach")
         project.shell("quorate --compose put older 1")
         found = []
-        for engine in ("zab", "", "zab", "raft"):
+        for engine in ("zab", "", "ZAB", "Raft"):
             project.shell(f"QUORATE_ENGINE={engine} docker compose up --no-build --detach")
             found.append(keys(project))
             project.shell(f"quorate --compose put {engine or 'unset'} 1")
