@@ -28,7 +28,7 @@ EXITS = {Outcome.COMMITTED: Exit.OK, Outcome.ROLLED_BACK: Exit.NO}
 
 
 class Execution:
-    """One run of the command. The constructor raises UsageError if a participant needs a package that is not installed."""
+    """One run of the command. The constructor raises UsageError if a participant needs a package or a file that is missing."""
 
     def __init__(self, plan: Plan, report: Report, command: str) -> None:
         self._plan = plan

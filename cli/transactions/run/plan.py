@@ -5,7 +5,7 @@ Invariant: no error quotes a URL, or an argument that might be a misplaced URL, 
 
 import json
 import re
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 from hashlib import blake2b
 from urllib.parse import urlsplit
@@ -90,13 +90,13 @@ class Plan:
     def service_name(self) -> str:
         """The name of this process's service and the label of its transaction.
 
-        The log stores no statement or URL, so only a run with the same plan may finish a branch. The coordinator itself tells databases
-        apart, and a service's URL counts without its credentials.
+        The log stores no statement or URL, so only a run with the same plan may finish a branch. The coordinator itself identifies
+        databases, and a service's URL counts without its credentials.
         """
-        servers = [
-            (name, replace(each, url="" if each.is_database else each.url.rpartition("@")[2])) for name, each in self.servers.items()
+        work = [
+            (name, "" if each.is_database else each.url.rpartition("@")[2], each.do, each.confirm, each.cancel)
+            for name, each in self.servers.items()
         ]
-        work = [(name, each.url, each.do, each.confirm, each.cancel) for name, each in servers]
         digest = blake2b(json.dumps([self.is_demo, sorted(self.groups), work]).encode(), digest_size=8).hexdigest()
         return f"{'demo' if self.is_demo else 'run'}-{self.mode}-{digest}"
 

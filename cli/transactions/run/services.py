@@ -60,8 +60,13 @@ class ServiceParticipant(Participant):
         return response.description
 
     async def _call(self, suffix: str, gid: str) -> str:
-        while (response := await self._post(suffix, gid)).status == HTTPStatus.TOO_EARLY:  # noqa: ASYNC110
+        response = await self._post(suffix, gid)
+        while response.status == HTTPStatus.TOO_EARLY:
             await asyncio.sleep(IN_PROGRESS_DELAY_S)
+            try:
+                response = await self._post(suffix, gid)
+            except Refused as error:  # The service had begun the work before it became unreachable, so a rollback must cancel it.
+                raise Uncertain(error.message) from None
         if not response.is_success:
             raise (Refused if response.status == HTTPStatus.CONFLICT else Uncertain)(response.description)
         if response.vote is not None and not suffix:

@@ -3,15 +3,18 @@
 Only this module needs the `transactions` extra.
 """
 
+import os
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
-from sqlalchemy import CursorResult, Result, event, text
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy import CursorResult, Result, event, make_url, text
+from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from quorate.cli.exits import UsageError
 from quorate.cli.transactions.run.participant import Participant
-from quorate.cli.transactions.run.plan import Mode
-from quorate.cli.transactions.run.timeline import CHECK, WORK, reason_of
+from quorate.cli.transactions.run.plan import Mode, Plan
+from quorate.cli.transactions.run.timeline import CHECK, WORK, Timeline, reason_of
 from quorate.cluster.client import Client
 from quorate.text import counted
 from quorate.transactions import Coordinator, Refused, Transaction
@@ -20,6 +23,10 @@ from quorate.transactions.actions.actions import XaAction
 
 class DatabaseParticipant(Participant):
     """Runs the statements of each phase as an action or one of its handlers."""
+
+    def __init__(self, name: str, plan: Plan, timeline: Timeline) -> None:
+        super().__init__(name, plan, timeline)
+        _check_file_exists(name, plan.servers[name].url)
 
     def declare(self, coordinator: Coordinator, client: Client) -> None:
         own = self._own = self._plan.servers[self.name]
@@ -58,6 +65,23 @@ class DatabaseParticipant(Participant):
             if not (await _execute(session, query)).scalar():
                 raise Refused(f"`{' '.join(query.split())}` did not return true")
         return f"{counted(len(self._own.check), 'condition')} met" if self._own.check else "the database responds"
+
+
+def _check_file_exists(name: str, address: str) -> None:
+    """Refuses a missing SQLite file, which the first connection would create."""
+    try:
+        url = make_url(address.strip())
+    except (ArgumentError, ValueError):
+        return  # The coordinator explains an invalid URL.
+    if url.get_backend_name() != "sqlite":
+        return
+    path = url.database or ""
+    if "uri" in url.query and path.startswith("file:"):
+        path = unquote(urlsplit(path).path)
+    if not os.path.isfile(path):
+        raise UsageError(
+            f"the SQLite database {name} must be an existing file, got {path!r}; write sqlite:///relative.db or sqlite:////absolute.db"
+        )
 
 
 async def _execute_all(session: AsyncSession, statements: list[str]) -> str:

@@ -73,3 +73,14 @@ def test_repeated_and_late_phases_do_not_change_a_demo_account(phases: str, bala
         account = account.after(phase, 30)
 
     assert (balance, 0) == (account.balance, account.pending)
+
+
+@pytest.mark.parametrize("url", ["sqlite:///{}", "sqlite+aiosqlite:///{}?timeout=5", "sqlite:///file:{}?uri=true"])
+def test_an_sqlite_file_must_exist(quorate: Command, tmp_path, url: str) -> None:
+    path = tmp_path / "shop.db"
+    words = "transactions", "run", "--mode", "saga", "--database", f"a={url.format(path)}", "--do", "a=x", "--cancel", "a=x"
+    ran = quorate(*words)
+
+    assert (Exit.USAGE, True, False) == (ran.code, f"must be an existing file, got '{path}'" in ran.err, path.exists())
+    path.touch()
+    assert "no cluster to connect to" in quorate(*words).err

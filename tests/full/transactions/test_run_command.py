@@ -269,6 +269,22 @@ async def test_an_interrupted_run_cancels_its_work(shell: Shell, service: WebSer
     assert Exit.NO == (await shell.recover(ran)).code
 
 
+async def test_a_service_that_goes_down_with_its_work_in_progress_is_cancelled(shell: Shell, port: int) -> None:
+    async def answer_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"[3]")
+        server.close()
+        writer.write(b"HTTP/1.0 425 Too Early\r\nContent-Length: 0\r\n\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(answer_once, "127.0.0.1", port) as server:
+        ran = await shell.run(f"tcc {calls('a')} --deadline 5")
+
+    assert Exit.UNCERTAIN == ran.code
+    async with (service := WebService()).listen(port):
+        assert Exit.NO == (await shell.type(f"{ran.events[-1]['next']} --deadline 60")).code
+    assert {"/a/cancel"} == {call.path for call in service.calls}
+
+
 async def test_an_unreachable_participant_rolls_the_transaction_back(shell: Shell, port: int) -> None:
     shell.missing = ()
     shell.environment["bank"] = f"postgresql://app:{PASSWORD}@127.0.0.1:{port}/bank"
