@@ -30,7 +30,7 @@ COLUMNS = (
     Column("STORAGE"),
 )
 STORAGE_SHOWN = 8
-"""The number of characters of a storage ID that the table shows. This prefix is enough to tell disks apart. --json prints the full ID."""
+"""The number of characters of a storage ID that the table shows. This prefix is enough to distinguish disks. --json prints the full ID."""
 
 MEMBER_HELP = """Show and change the members of the cluster.
 

@@ -15,7 +15,7 @@ from quorate.errors import Unavailable
 
 
 class MemberClient(Client):
-    """A client whose endpoints are the members that the node knows. It tells them apart by name, because client addresses can be equal."""
+    """A client whose endpoints are the members that the node knows. It identifies them by name, because client addresses can be equal."""
 
     def __init__(self, node: HostingNode, group: str, routes: Mapping[str, str], timeout_s: float, *, exactly_once: bool = True) -> None:
         self._replicas, self._routes = (node.replica(DEFAULT_GROUP), node.replica(group)), routes

@@ -30,7 +30,7 @@ WRONG_NODE = "address leads to another node"
 def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" = None) -> View:
     """Returns a `View` built by querying the nodes at `endpoints`, and then any other members that those nodes report.
 
-    Nodes are told apart by name. From here, the address that a member advertises may lead nowhere, or to a different node.
+    Nodes are identified by name. From here, the address that a member advertises may lead nowhere, or to a different node.
     """
     queried: dict[str, NodeView] = {}
     nodes: dict[str, NodeView] = {}

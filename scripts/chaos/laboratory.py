@@ -34,6 +34,7 @@ from quorate.testkit.chaos.faults.injector import FaultInjector
 from quorate.testkit.chaos.faults.requirements import check_possible
 from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.chaos.target_options import add_target_options, selected_target
+from quorate.testkit.chaos.workloads.leftovers import delete_keys, new_run_id, run_prefix
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.histories.recorder import Recorder
@@ -56,7 +57,7 @@ class Laboratory:
     injector: FaultInjector
     seed: int
     owns_cluster: bool
-    prefix: str = field(default_factory=lambda: f"chaos/{secrets.token_hex(4)}/")
+    prefix: str = field(default_factory=lambda: run_prefix(new_run_id()))
     """The prefix of all keys that the script writes."""
     recorder: Recorder = field(init=False)
     keys: str = field(init=False)
@@ -80,7 +81,7 @@ class Laboratory:
         if not healed.healed:
             raise NotReady(f"the cluster could not be healed, and keeps the keys under {self.prefix}: {'; '.join(healed.problems)}")
         async with Client(self.cluster.endpoints, timeout=READY_S) as client:
-            await client.delete_prefix(self.prefix)
+            await delete_keys(client, self.prefix)
 
     def address(self, *names: str) -> str:
         """Returns the endpoints for a client that should connect only to the given nodes."""
