@@ -1,0 +1,146 @@
+"""The syntax tree of a generated application program, and the rules that keep a program free of deadlocks of its own making.
+
+Invariant: a node runs at most once, and its id names its effect: a row, a key, a message or a booking.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from enum import StrEnum, auto
+
+MODES = {"shop": "local", "ledger": "xa", "bank": "xa", "stock": "at"}
+"""The mode of each database. A program opens nested sessions in this order."""
+IDS_MAX = 1000
+"""The number of ids that each run of a program reserves."""
+
+
+class Api(StrEnum):
+    ASYNCIO = auto()
+    SYNC = auto()
+    DJANGO = auto()
+
+
+class Kind(StrEnum):
+    """source.py shows the code of each kind."""
+
+    # Effects
+    INSERT = auto()
+    ADD = auto()
+    UPDATE = auto()
+    OUTBOX = auto()
+    INBOX = auto()
+    KEY = auto()
+    SEND = auto()
+    ACK = auto()
+    ORDINARY_WRITE = auto()
+    ALLOWED_WRITE = auto()
+    # Scopes
+    BEGIN = auto()
+    SESSION = auto()
+    SAVEPOINT = auto()
+    TCC = auto()
+    STEP = auto()
+    ATTEMPT = auto()
+    CALL = auto()
+    # Other wrappers
+    GATHER = auto()
+    TASK_GROUP = auto()
+    BRANCH = auto()
+    SPAWN = auto()
+    THREAD = auto()
+    DETACH = auto()
+    TIMEOUT = auto()
+    CATCH = auto()
+    # Delays
+    SLEEP = auto()
+    SLOW_QUERY = auto()
+    # Failures
+    RAISE = auto()
+    REFUSE = auto()
+    BAD_INSERT = auto()
+    MISTYPED_CALL = auto()
+    CANCEL = auto()
+    OUTAGE = auto()
+    LEAVE = auto()
+    CRASH = auto()
+
+
+IN_SESSION = frozenset({Kind.INSERT, Kind.ADD, Kind.UPDATE, Kind.OUTBOX, Kind.INBOX, Kind.SAVEPOINT, Kind.SLOW_QUERY, Kind.BAD_INSERT})
+CONCURRENT = frozenset({Kind.BRANCH, Kind.SPAWN, Kind.THREAD, Kind.CALL})
+"""The kinds whose children run in another task or thread."""
+FAULTS = frozenset({Kind.OUTAGE, Kind.LEAVE, Kind.CRASH})
+"""The kinds that affect the whole process."""
+PARTS = {Kind.GATHER: Kind.BRANCH, Kind.TASK_GROUP: Kind.BRANCH, Kind.STEP: Kind.ATTEMPT}
+"""The kinds that have only one kind of children."""
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class Node:
+    id: int
+    kind: Kind
+    children: tuple["Node", ...] = ()
+    database: str = ""
+    seconds: float = 0
+    """A delay, a time limit, or the duration of an action's compensation."""
+    target: int = 0
+    """The row that an UPDATE changes."""
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.id}"
+
+    def walk(self) -> Iterator["Node"]:
+        yield self
+        for child in self.children:
+            yield from child.walk()
+
+    @property
+    def fault(self) -> Kind | None:
+        return next((node.kind for node in self.walk() if node.kind in FAULTS), None)
+
+
+@dataclass(frozen=True)
+class Place:
+    """What surrounds a node, as far as it restricts what the node can be."""
+
+    api: Api
+    parent: Kind | None = None
+    session: str = ""
+    """The database of the variable `session`, if this task may use that variable."""
+    held: str = ""
+    """The database of the innermost enclosing session block."""
+    inside: frozenset[Kind] = frozenset()
+
+    def within(self, node: Node) -> "Place":
+        place = replace(self, parent=node.kind, inside=self.inside | {node.kind})
+        if node.kind is Kind.SESSION:
+            return replace(place, session=node.database, held=node.database)
+        if node.kind is Kind.TCC:
+            return replace(place, session="shop")
+        return replace(place, session="") if node.kind in CONCURRENT or node.kind in (Kind.DETACH, Kind.STEP) else place
+
+    def allows(self, node: Node) -> bool:
+        if self.parent in PARTS or node.kind in PARTS.values():
+            return PARTS.get(self.parent) is node.kind
+        if self.parent is Kind.DETACH:
+            return node.kind in (Kind.BEGIN, Kind.SEND, Kind.ORDINARY_WRITE, Kind.SLEEP)
+        match node.kind:
+            case Kind.SESSION:
+                order = ["", *MODES]
+                return order.index(node.database) > order.index(self.held) or node.database == self.held == self.session
+            case Kind.UPDATE:
+                return self.session == "stock"
+            case Kind.ADD:
+                return bool(self.session) and Kind.TCC not in self.inside
+            case Kind.REFUSE:
+                return self.parent is Kind.ATTEMPT
+            case Kind.TIMEOUT:
+                return self.api is Api.ASYNCIO
+            case Kind.TCC | Kind.DETACH:
+                return self.api is not Api.DJANGO or Kind.TCC not in self.inside  # Django refuses both inside atomic().
+            case Kind.ACK | Kind.CALL | Kind.CANCEL:
+                return Kind.CALL not in self.inside
+        return bool(self.session) or node.kind not in IN_SESSION
+
+
+def is_valid(node: Node, place: Place) -> bool:
+    inner = place.within(node)
+    return place.allows(node) and bool(node.children or node.kind not in PARTS) and all(is_valid(each, inner) for each in node.children)
