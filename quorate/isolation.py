@@ -17,6 +17,8 @@ on_transition: Callable[[Any, Any], None] | None = None
 """If set, each transaction calls this function with itself and the `Status` that it has just reached."""
 is_in_outage = False
 """True while a test has made its cluster unavailable. Requests then fail without being retried until their deadline."""
+database_ids: dict[object, str] = {}
+"""The unique id of each database that was read while `redirect` was set. A database keeps it when a test empties all its tables."""
 
 _tracked: WeakValueDictionary[int, object] = WeakValueDictionary()
 _numbers = count()

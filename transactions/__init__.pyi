@@ -28,6 +28,7 @@ from .outbox.outbox import Outbox as Outbox
 from .outbox.publisher import Publisher as Publisher
 from .outbox.rabbitmq import RabbitMQ as RabbitMQ
 from .outbox.redis_streams import RedisStreams as RedisStreams
+from .sql.migrations import alembic_filter as alembic_filter
 from .topics.client.topics import TopicMessage as TopicMessage
 
 # Type checkers learn the old names from these lines. They mirror quorate/_renamed.py, which defines the names at run time.

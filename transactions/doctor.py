@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, QuorateError
@@ -18,7 +19,9 @@ from quorate.transactions.errors import Outcome
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import Mode, SqlDatabase
+from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.tables import Tables
+from quorate.transactions.sql.witnesses import CONTENTS, REMEDY, describe_loss
 
 PASS_INTERVAL_S = 1.0
 """The delay between the two passes that search for orphans. If a process is already finishing a branch, the delay gives it time
@@ -92,6 +95,10 @@ async def _examine(
             if mode == "at":
                 await _dry_run_undo(database, tables, connection)
             await tables.dry_run(connection)
+            if lost := await _lost_tables(database, connection):
+                findings.append(Finding(name, "tables", False, f"{'; '.join(map(describe_loss, lost))}. {REMEDY}"))
+                if "quorate_branches" in lost:
+                    return findings
             if not await tables.coordinator_id(connection):
                 findings.append(
                     Finding(name, "tables", True, "not used yet; the tables are created when an application declares this database")
@@ -113,6 +120,18 @@ async def _examine(
             else Finding(name, "orphan", False, f"{orphan.branch}: {orphan.reason}")
         )
     return findings
+
+
+async def _lost_tables(database: SqlDatabase, connection: AsyncConnection) -> list[str]:
+    lost = []
+    for table in CONTENTS:
+        try:
+            if await connection.run_sync(database.dialect.has_lost, table):
+                lost.append(table)
+        except DBAPIError as error:
+            if database.dialect.failure(error) is not Failure.FORBIDDEN:  # This user may have no need for the table.
+                raise
+    return lost
 
 
 async def _dry_run_undo(database: SqlDatabase, tables: Tables, connection: AsyncConnection) -> None:

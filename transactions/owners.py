@@ -15,6 +15,8 @@ from quorate.errors import BadRequest
 
 SERVICE_LENGTH_MAX = 63
 """The maximum length of a service's name, which is that of a DNS label."""
+REASSIGNED_MAX = 50
+"""The maximum number of transactions that one request hands to another owner. Each can have a hundred branches."""
 
 Claims = Mapping[str, Mapping[str, str]]
 """Describes, for each thing that only one service may have, the process that has it. See `is_collision`."""
@@ -35,6 +37,15 @@ def owner_of(qualified_name: str) -> str:
 
 def handlers_of(qualified_name: str) -> list[str]:
     return qualified_name.split("+")[1:]
+
+
+def with_owner(qualified_name: str, owner: str) -> str:
+    return qualified(plain_name(qualified_name), owner, handlers_of(qualified_name))
+
+
+def identity_digest(identity: str) -> str:
+    """Returns the hexadecimal part of a database's identity, which is unique on its own and safe to embed in SQL."""
+    return identity.rpartition(":")[2]
 
 
 def check_service(name: str | None) -> str:

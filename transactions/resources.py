@@ -167,8 +167,8 @@ class DatabaseResource(ResourceManager):
         """Raises BadRequest unless `found` is the identity that `open` read, under which running transactions register their branches."""
         if found != self.identity:
             raise BadRequest(
-                f"the URL of database {self.name} led to {self.identity} and now leads to {found}, which is another database; correct "
-                "the URL, or restart this process if the change is intended"
+                f"the URL of database {self.name} led to {self.identity} and now leads to {found}, which is another database or has "
+                "lost the rows of quorate_branches; correct the URL, or restart this process if the change is intended"
             )
 
     @abstractmethod

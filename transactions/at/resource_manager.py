@@ -25,11 +25,12 @@ from quorate.transactions.at.rows import Identity
 from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.undo_table import UndoTable
 from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.owners import identity_digest
 from quorate.transactions.records import Mode, row_key, row_scope
 from quorate.transactions.resources import BranchId, UndoingResource
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase
 from quorate.transactions.sql.open_transaction import OpenTransaction
-from quorate.transactions.sql.tables import check_branch, identity_digest
+from quorate.transactions.sql.tables import check_branch
 
 T = TypeVar("T")
 

@@ -13,9 +13,10 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest
 from quorate.transactions.at.dialects.base import ImageDialect
+from quorate.transactions.owners import identity_digest
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 from quorate.transactions.sql.dialect import Dialect, Failure, verbatim
-from quorate.transactions.sql.tables import Tables, identity_digest, remove_old_rows
+from quorate.transactions.sql.tables import Tables, remove_old_rows
 
 PARKED = -1
 """The special `position` value of a branch that has been left for an operator to resolve. Other branches do not wait for such a branch."""

@@ -75,6 +75,8 @@ class Inbox:
             # Another connection would block on the caller's transaction. A table that is created here disappears if that transaction rolls
             # back.
             create_now(connection, dialect, INBOX)
+            if not self._is_created:
+                dialect.ensure_witness(connection, INBOX.name)
             self._is_created = True
         # By default, sqlite3 begins its transaction only at the first write.
         will_begin = dialect.has_one_writer and getattr(connection.connection.driver_connection, "isolation_level", None) is not None

@@ -133,7 +133,8 @@ def create_statement(connection: AsyncConnection | Connection, table: Table, sch
 
 async def create(connection: AsyncConnection, dialect: Dialect, *tables: Table) -> None:
     """Creates the tables that are missing."""
-    await connection.run_sync(create_now, dialect, *tables)
+    for table in tables:
+        await dialect.ensure_table(connection, table.name, create_statement(connection, table))
 
 
 def create_now(connection: Connection, dialect: Dialect, *tables: Table) -> None:

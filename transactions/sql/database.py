@@ -21,6 +21,7 @@ from quorate.transactions.resources import BranchId, BranchResult, DecidingResou
 from quorate.transactions.sql.branch import LocalWork, SqlWork
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
+from quorate.transactions.sql.migrations import guard_autogenerate
 from quorate.transactions.sql.open_transaction import OpenTransaction, Stage
 from quorate.transactions.sql.tables import REMOVED_MAX, Mark, Row, Tables, check_branch, row
 
@@ -56,6 +57,7 @@ class SqlDatabase(DecidingResource, LocalResource):
         self.connections = Connections(name, database)
         if mode not in get_args(Mode):
             raise self.connections.bad(f'mode must be "xa", "at" or "local", got {mode!r}. TCC actions use mode="local"')
+        guard_autogenerate()
         self.name = name
         url = self.engine.url
         self.address = blake2b(repr((url.host, url.port, url.database, url.query.get("host"))).encode(), digest_size=6).hexdigest()
@@ -103,7 +105,7 @@ class SqlDatabase(DecidingResource, LocalResource):
                     await tables.check_recovery(connection)
                 self._role_reset = await self.dialect.role_reset(connection)
                 await connection.commit()
-                known = await tables.open(connection, coordinator)
+                known = await tables.open(connection, coordinator, creates=creates_identity)
                 if known == coordinator:
                     self._unique_id = await tables.unique_id(connection, creates=creates_identity)
                     self.identity = connection.info[IDENTITY_KEY] = await tables.identity(connection, self._unique_id)

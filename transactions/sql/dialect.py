@@ -9,8 +9,8 @@ prevent this, or refuses to commit. See docs/guides/transactions/durability.md.
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from enum import Enum
-from functools import partial
 from typing import NamedTuple
 
 from sqlalchemy import text
@@ -19,7 +19,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import QuorateError
+from quorate.logs import application_logger
 from quorate.transactions.resources import BranchId
+from quorate.transactions.sql import witnesses
 
 CONNECTIONS_MAX = 64
 """The size of an engine's connection pool.
@@ -211,23 +213,46 @@ class Dialect(ABC):
         that follows an error.
         """
         await connection.run_sync(self.ensure_table_now, name, create)
+        await connection.run_sync(self.ensure_witness, name)  # An administrator or an older release may have created the table.
 
     def ensure_table_now(self, connection: Connection, name: str, create: str) -> None:
-        """Does the work of `ensure_table` on a synchronous connection."""
-        look = f"SELECT 1 FROM {name} WHERE 1 = 0"
-        execute = partial(connection.exec_driver_sql, execution_options=VERBATIM)
+        """Creates a missing table on a synchronous connection, and logs an error if the table has existed before."""
+        if self._has_table(connection, name):
+            return
+        if self.has_lost(connection, name):
+            message = f"{witnesses.describe_loss(name)}; an empty one replaces it. {witnesses.REMEDY}"
+            application_logger().error(message, database=connection.engine.url.database)
         try:
-            execute(look)
+            connection.exec_driver_sql(create, execution_options=VERBATIM)
+        except DBAPIError:
+            with suppress(DBAPIError):
+                if self._has_table(connection, name):  # PostgreSQL fails one of two concurrent CREATE TABLE statements.
+                    return
+            raise
+        self.ensure_witness(connection, name)
+
+    def has_lost(self, connection: Connection, name: str) -> bool:
+        """Returns True if one of Quorate's tables has been dropped. See witnesses.py."""
+        return witnesses.has_witness(connection, name) and not self._has_table(connection, name)
+
+    def _has_table(self, connection: Connection, name: str) -> bool:
+        try:
+            connection.exec_driver_sql(f"SELECT 1 FROM {name} WHERE 1 = 0", execution_options=VERBATIM)
         except DBAPIError as error:
             if self.failure(error) is not Failure.MISSING:
                 raise
-            try:
-                execute(create)
-            except DBAPIError as refusal:
-                try:
-                    execute(look)  # PostgreSQL fails one of two concurrent CREATE TABLE statements.
-                except DBAPIError:
-                    raise refusal from None
+            return False
+        return True
+
+    def ensure_witness(self, connection: Connection, name: str) -> None:
+        try:
+            if witnesses.contents_of(name) and not witnesses.has_witness(connection, name):
+                connection.exec_driver_sql(witnesses.witness_statement(connection, name), execution_options=VERBATIM)
+        except DBAPIError as error:
+            if self.failure(error) is Failure.LOST:
+                raise
+            # Another process was faster, or the user lacks a privilege that transactions do not need.
+            application_logger().info("did not create the witness that reveals the loss of a table", table=name, reason=first_line(error))
 
     async def insert(self, connection: AsyncConnection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
         """Inserts a row. Returns False if its key already exists.

@@ -15,6 +15,7 @@ from sqlalchemy import Connection, bindparam, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
+from quorate import isolation
 from quorate.errors import BadRequest
 from quorate.transactions.owners import as_owner
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
@@ -107,10 +108,10 @@ class Tables:
             f"phase SMALLINT NOT NULL, operation VARCHAR(16) NOT NULL, PRIMARY KEY (gid, branch, phase)){options}",
         )
 
-    async def open(self, connection: AsyncConnection, coordinator: str) -> str:
-        """Creates the tables if they are missing, and returns the id of the first coordinator that used this database."""
+    async def open(self, connection: AsyncConnection, coordinator: str, *, creates: bool = True) -> str:
+        """Returns the id of the first coordinator that used this database. With `creates`, missing tables are created first."""
         try:
-            for name, create in zip((self.coordinator, self.branches), self.create(), strict=True):
+            for name, create in zip((self.coordinator, self.branches), self.create(), strict=True) if creates else ():
                 await self._dialect.ensure_table(connection, name, create)
             # Without this check, a missing privilege would not show until a transaction commits.
             await verbatim(connection, f"INSERT INTO {self.branches} SELECT '', '', 0, '' FROM {self.coordinator} WHERE 1 = 0")
@@ -233,12 +234,17 @@ class Tables:
         """Returns the random id that is stored in this database, or an empty string. With `creates`, a missing id is created."""
         select = f"SELECT operation FROM {self.branches} WHERE gid = '{IDENTITY}'"
         known = await scalar(connection, select)
+        url = connection.engine.url
+        place = url.host, url.port, url.database, url.query.get("host"), self.schema
+        remembered = {} if isolation.redirect is None else isolation.database_ids
         if known is None and creates:
             insert = f"INSERT INTO {self.branches} (gid, branch, phase, operation) VALUES ('{IDENTITY}', '', 0, :id)"
-            await self._dialect.insert(connection, insert, {"id": token_hex(8)})
+            await self._dialect.insert(connection, insert, {"id": remembered.get(place) or token_hex(8)})
             await connection.commit()
             known = await scalar(connection, select)
-        return str(known or "")
+        if known:
+            remembered[place] = str(known)
+        return remembered.get(place, "")
 
     async def identity(self, connection: AsyncConnection, unique_id: str) -> str:
         """Returns the identity of this database, such as "orders.public:3fa9c81d5e6b".
@@ -255,11 +261,6 @@ class Tables:
 
     async def remove_old(self, connection: AsyncConnection, horizon_ms: int) -> int:
         return await remove_old_rows(connection, self.branches, horizon_ms)
-
-
-def identity_digest(identity: str) -> str:
-    """Returns the hexadecimal part of a database's identity, which is unique on its own and safe to embed in SQL."""
-    return identity.rpartition(":")[2]
 
 
 async def remove_old_rows(connection: AsyncConnection, table: str, horizon_ms: int) -> int:

@@ -28,6 +28,7 @@ from quorate.transactions import (
     RollingBack as RollingBack,
     TransactionEvent as TransactionEvent,
     WriteOutsideAction as WriteOutsideAction,
+    alembic_filter as alembic_filter,
     allow_writes as allow_writes,
     branch_key as branch_key,
 )

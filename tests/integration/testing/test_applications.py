@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.databases import postgresql
+from tests.support.databases import mariadb, postgresql
 from tests.support.documentation.pages import blocks, page
 from tests.support.paths import ROOT
+from tests.support.transactions.services import new_stock
 from tests.support.waiting import PATIENCE_S
 
-__all__ = ["postgresql"]
+__all__ = ["mariadb", "postgresql"]
 
 SUITE = ROOT / "tests/support/application_tests"
 
@@ -45,6 +46,14 @@ def test_all_cases_pass_under_xdist() -> None:
 @pytest.mark.full
 def test_a_database_serves_the_clusters_of_many_tests(postgresql) -> None:
     run_pytest(SUITE, "database_cases.py", DATABASE_URL=postgresql.url(asyncio.run(postgresql.new_database()), "psycopg"))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
+def test_a_suite_may_empty_all_tables_while_its_application_runs(tmp_path: Path, kind: str, request: pytest.FixtureRequest) -> None:
+    server = kind != "sqlite" and request.getfixturevalue(kind)
+    url = asyncio.run(new_stock(server, tmp_path, "shop"))
+    run_pytest(SUITE, "-x", "emptying_cases.py", DATABASE_URL=url, MODES="at local xa" if server else "at local")
 
 
 @pytest.mark.full

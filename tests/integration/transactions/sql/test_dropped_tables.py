@@ -1,0 +1,110 @@
+"""Alembic's autogenerate spares Quorate's tables, and a table that has been dropped anyway is reported."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from sqlalchemy import inspect, text
+
+from quorate import Client
+from quorate.transactions import Coordinator
+from quorate.transactions.administration import Administration
+from quorate.transactions.doctor import examine
+from quorate.transactions.sql.witnesses import CONTENTS
+from tests.support.transactions.services import cluster, new_stock, sql, stock_of
+from tests.support.waiting import PATIENCE_S
+
+__all__ = ["cluster"]
+
+WITH_ROWS = ["quorate_branches", "quorate_dead_letters", "quorate_inbox", "quorate_outbox", "quorate_undo"]
+
+
+@pytest.fixture(params=["sqlite", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("postgresql", "mariadb"))])
+def host(request: pytest.FixtureRequest):
+    return request.param != "sqlite" and request.getfixturevalue(request.param)
+
+
+async def use_all_tables(cluster: Client, url: str) -> None:
+    coordinator = Coordinator(cluster, service="shop")
+    shop = coordinator.database("shop", url, mode="at")
+    outbox = shop.outbox(lambda topic, message: None)
+    async with coordinator:
+        async with coordinator.begin(), shop.session() as session:
+            await session.execute(text("UPDATE stock SET n = n - 1"))
+        async with shop.engine.begin() as connection:
+            await shop.is_first_delivery(connection, "billing", "1")
+            await outbox.send(connection, "reminders", 7, delay=86_400)
+            assert {"stock", *CONTENTS} == set(await connection.run_sync(lambda plain: inspect(plain).get_table_names()))
+
+
+def losses_in(report: str) -> list[str]:
+    return sorted(re.findall(r"(quorate_\w+) has been dropped", report))
+
+
+@pytest.mark.parametrize("dropped", [list(CONTENTS), pytest.param(["quorate_outbox"], marks=pytest.mark.full)], ids=["all", "one"])
+async def test_the_next_start_reports_dropped_tables_once_and_works(cluster: Client, tmp_path: Path, host, dropped, caplog) -> None:
+    url, lost = await new_stock(host, tmp_path, "shop"), [each for each in WITH_ROWS if each in dropped]
+    await use_all_tables(cluster, url)
+    assert [] == losses_in(caplog.text)
+    await sql(url, *(f"DROP TABLE {table}" for table in dropped))
+
+    await (log := Administration(cluster)).open()
+    findings = await examine("shop", url, log, finish=False, mode="at", all_addresses={})
+    assert [lost] == [losses_in(each.detail) for each in findings if not each.is_fine]
+    for _ in range(2):
+        await use_all_tables(cluster, url)
+        assert lost == losses_in(caplog.text)
+    assert 7 == await stock_of(url)
+
+
+@pytest.mark.full
+async def test_the_tables_of_an_older_release_get_witnesses(cluster: Client, tmp_path: Path, host, caplog, monkeypatch) -> None:
+    url = await new_stock(host, tmp_path, "shop")
+    with monkeypatch.context() as older:
+        older.setattr("quorate.transactions.sql.witnesses.CONTENTS", {})
+        await use_all_tables(cluster, url)
+    await use_all_tables(cluster, url)
+    await sql(url, *(f"DROP TABLE {table}" for table in CONTENTS))
+    await use_all_tables(cluster, url)
+
+    assert WITH_ROWS == losses_in(caplog.text)
+
+
+ENV_PY = """
+from alembic import context
+from sqlalchemy import MetaData, create_engine
+from quorate.sync.transactions import Coordinator, alembic_filter
+
+url, options = {url!r}, dict()
+{setup}
+with create_engine(url).connect() as connection:
+    context.configure(connection=connection, target_metadata=MetaData(), **options)
+    context.run_migrations()
+"""
+SETUPS = {
+    "": {"stock", "quorate_votes", *CONTENTS},
+    "options['include_name'] = alembic_filter()": {"stock", "quorate_votes"},
+    "options['include_name'] = alembic_filter(lambda name, kind, parents: name != 'stock')": {"quorate_votes"},
+    "Coordinator(service='shop').database('shop', url, mode='local')": {"stock", "quorate_votes"},
+}
+
+
+@pytest.mark.full
+async def test_autogenerate_drops_only_the_tables_of_the_application(cluster: Client, tmp_path: Path, host) -> None:
+    def alembic(*words: str) -> None:
+        subprocess.run([sys.executable, "-m", "alembic", *words], cwd=tmp_path, check=True, timeout=PATIENCE_S)
+
+    url = await new_stock(host, tmp_path, "shop")
+    await use_all_tables(cluster, url)
+    await sql(url, "CREATE TABLE quorate_votes (id INT PRIMARY KEY)")
+    plain_url = url.replace("+aiosqlite", "").replace("+asyncpg", "+psycopg").replace("+asyncmy", "+pymysql")
+    alembic("init", "migrations")
+
+    for setup, expected in SETUPS.items():
+        (tmp_path / "migrations/env.py").write_text(ENV_PY.format(url=plain_url, setup=setup))
+        alembic("revision", "--autogenerate")
+        [revision] = (tmp_path / "migrations/versions").glob("*.py")
+        assert expected == set(re.findall(r"(?:_table\(|table_name=)'(\w+)'", revision.read_text())), setup
+        revision.unlink()

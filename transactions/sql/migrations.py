@@ -1,0 +1,69 @@
+"""Keeps Alembic's autogenerate from dropping Quorate's tables, which the application's metadata does not contain.
+
+Invariant: Alembic is used only if the application has imported it.
+"""
+
+import sys
+from collections.abc import Callable
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from quorate.logs import application_logger
+from quorate.transactions.arguments import require
+from quorate.transactions.sql.witnesses import CONTENTS
+
+if TYPE_CHECKING:
+    from alembic.operations.ops import UpgradeOps
+
+
+def alembic_filter(include_name: Callable[[Any, Any, Any], bool] | None = None) -> Callable[[str | None, str, Any], bool]:
+    """Returns an `include_name` filter that hides Quorate's tables from Alembic's autogenerate, in every schema.
+
+    Args:
+        include_name: The application's own `include_name` filter, which decides about all other names.
+
+    Returns:
+        The function to pass to Alembic's `context.configure` as `include_name`.
+
+    Raises:
+        BadRequest: If `include_name` is not a function.
+
+    Example:
+        ```python
+        context.configure(connection=connection, target_metadata=metadata, include_name=alembic_filter())
+        ```
+    """
+    require(include_name is None or callable(include_name), "include_name", "a function or None", include_name)
+
+    def is_included(name: str | None, kind: str, parent_names: Any) -> bool:
+        return not (kind == "table" and name in CONTENTS) and (include_name is None or include_name(name, kind, parent_names))
+
+    return is_included
+
+
+def guard_autogenerate() -> None:
+    """Protects the tables without the filter, in an Alembic process that imports the declaration of a database."""
+    if "alembic" in sys.modules:
+        _register_comparator()
+
+
+@cache
+def _register_comparator() -> None:
+    from alembic import util
+    from alembic.autogenerate import comparators
+
+    # Before Alembic 1.18, comparators have no priority and run in the order of their registration.
+    options: dict[str, Any] = {"priority": util.DispatchPriority.LAST} if hasattr(util, "DispatchPriority") else {}
+    comparators.dispatch_for("schema", **options)(_keep_tables)
+
+
+def _keep_tables(context: object, upgrade: "UpgradeOps", schemas: object) -> Any:
+    from alembic.operations.ops import DropTableOp
+
+    if kept := {each.table_name for each in upgrade.ops if isinstance(each, DropTableOp)} & CONTENTS.keys():
+        upgrade.ops[:] = [each for each in upgrade.ops if getattr(each, "table_name", None) not in kept]  # This keeps their indexes too.
+        application_logger().warning(
+            "Quorate's tables were left out of this migration, which would have dropped them; pass "
+            "`include_name=quorate.transactions.alembic_filter()` to `context.configure`",
+            tables=",".join(sorted(kept)),
+        )
