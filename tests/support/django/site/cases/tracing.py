@@ -2,10 +2,13 @@
 
 from unittest import mock
 
-from django.test import TransactionTestCase
+from django.http import JsonResponse
+from django.test import RequestFactory, TransactionTestCase
+from opentelemetry import baggage
 from shop.actions import hooks, reserve
 
-from quorate.django import coordinator, outbox
+from quorate.django import TransactionMiddleware, coordinator, outbox
+from quorate.transactions.header import HEADER
 from tests.support.tracing import recording
 
 
@@ -17,3 +20,10 @@ class Tracing(TransactionTestCase):
 
         assert {f"transaction > action {reserve.name} > create orders", f"transaction > commit {reserve.name} > own"} == spans.paths()
         assert f"{spans['create orders'].context.span_id:016x}" in outbox.pending()[-1].headers["traceparent"]
+
+    def test_a_joined_request_has_the_baggage_of_its_caller(self):
+        middleware = TransactionMiddleware(lambda _: JsonResponse(dict(baggage.get_all())))
+        with recording():
+            response = middleware(RequestFactory().get("/", headers={HEADER: "1" * 32, "baggage": "tenant=7"}))
+
+        assert (b'{"tenant": "7"}', {}) == (response.content, baggage.get_all())
