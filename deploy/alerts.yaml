@@ -167,7 +167,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.job }}: no connected process can finish some transaction branches"
-          action: "Run `quorate transactions` to see which database, action or handler they need."
+          action: "Run `quorate transactions` to see which database, action or handler they need, and the command that hands them to another owner."
           runbook: docs/operations/runbooks.md#transactions-do-not-finish
 
       - alert: QuorateTransactionsStuck

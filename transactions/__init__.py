@@ -1,7 +1,7 @@
 """Distributed transactions with a coordinator that is backed by a replicated log.
 
 ```python
-coordinator = Coordinator("127.0.0.1:7001")
+coordinator = Coordinator("127.0.0.1:7001", service="orders")
 bank = coordinator.database("bank", "postgresql+asyncpg://...", mode="xa")
 async with coordinator, coordinator.begin(timeout=10):
     async with bank.session() as session:

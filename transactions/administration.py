@@ -1,5 +1,6 @@
 """An administrative client for the coordinator. It lists unfinished transactions, retries branches and resolves heuristic outcomes."""
 
+import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -18,14 +19,16 @@ from quorate.transactions.commands import (
 from quorate.transactions.encoding import Done, ResultTag
 from quorate.transactions.errors import DuplicateTransaction, Outcome
 from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, CoordinatorLog, check_same_service
-from quorate.transactions.owners import gid_suffix, plain_name, scoped_key
-from quorate.transactions.records import Branch, TransactionRecord, describe_row
+from quorate.transactions.owners import REASSIGNED_MAX, gid_suffix, owner_of, plain_name, scoped_key
+from quorate.transactions.records import ACTIVE, Branch, BranchState, TransactionRecord, describe_row
 from quorate.transactions.status_report import StatusReport
 from quorate.transactions.verdicts import wait_for_verdict
 
 LOCKS_SHOWN_MAX = 1_000
 UNDO_WAIT_S = 2.0
 """How long a request for a rollback waits for the rollback to complete. After this time, the outcome is reported as "rolling back"."""
+REASSIGN_POLL_S = 0.2
+"""The interval at which `reassign` checks its branches. The leader scans them about as often."""
 PAGE_COUNT = 100
 """The number of transactions that one query reads. It is small, because the records include the arguments of actions."""
 
@@ -45,6 +48,14 @@ class OutcomeLookup(NamedTuple):
     outcome: Outcome
     """The outcome, which is UNKNOWN if the log has no record of the transaction. Otherwise it is the decision."""
     reason: str = ""
+
+
+class Reassignment(NamedTuple):
+    """The numbers of an owner's branches that were waiting, that were handed to the new owner, and that are still unfinished."""
+
+    waiting_count: int
+    reassigned_count: int
+    unfinished_count: int
 
 
 class Administration(CoordinatorLog):
@@ -136,6 +147,44 @@ class Administration(CoordinatorLog):
         """Retries open branches immediately, and returns the number of branches that were retried."""
         reply = await self._client.call("transactions_retry", gid, database, timeout=timeout, repeatable=True)
         return reply if isinstance(reply, int) else 0
+
+    async def reassign(self, old: str, new: str, *, timeout: float = CALL_TIMEOUT_S) -> Reassignment:
+        """Hands the actions that wait for one owner to another, and waits up to `timeout` seconds for them to finish.
+
+        Raises Refused if branches are waiting, but none of them can be reassigned.
+        """
+        left = waiting = await self._branches_of(old, timeout)
+        reassigned = await self._reassign(waiting, old, new, timeout)
+        if waiting and not reassigned:
+            raise Refused(
+                f"no branch of {old} can be reassigned to {new}. The new owner must be connected and have the same action, handlers and "
+                "database, and the old owner must be gone; `quorate transactions` shows the possible owners"
+            )
+        loop = asyncio.get_running_loop()
+        until = loop.time() + timeout
+        while left & reassigned and loop.time() < until:
+            await asyncio.sleep(REASSIGN_POLL_S)
+            left = left & await self._branches_of(old, timeout)
+            reassigned |= await self._reassign(left, old, new, timeout)  # A new leader does not know the earlier request.
+        return Reassignment(len(waiting), len(reassigned), len(left))
+
+    async def _branches_of(self, owner: str, timeout: float) -> set[tuple[str, str]]:
+        """Returns the gid and the id of each of the owner's actions that has not followed its transaction's decision yet."""
+        return {
+            (each.gid, branch.id)
+            async for each in self.unfinished(timeout=timeout)
+            for branch in each.branches
+            if each.state != ACTIVE and branch.state in (BranchState.OPEN, BranchState.HEURISTIC) and owner_of(branch.action) == owner
+        }
+
+    async def _reassign(self, branches: set[tuple[str, str]], old: str, new: str, timeout: float) -> set[tuple[str, str]]:
+        gids, reassigned = sorted({gid for gid, _ in branches}), set[tuple[str, str]]()
+        for start in range(0, len(gids), REASSIGNED_MAX):
+            reply = await self._call_if_supported("transactions_reassign", gids[start : start + REASSIGNED_MAX], old, new, timeout=timeout)
+            if not isinstance(reply, list):
+                raise Refused("the coordinator's leader runs an older release, which cannot reassign branches; upgrade the nodes first")
+            reassigned.update(map(tuple, reply))
+        return reassigned
 
     async def commit_restored(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> Outcome:
         """Commits a transaction that was undecided in a restored backup, and returns its outcome. Raises Refused for any other one."""

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from msgpack import Packer, packb, unpackb
 
-from quorate.transactions.owners import plain_name
+from quorate.transactions.owners import plain_name, with_owner
 
 GROUP = "_transactions"
 """The group that holds the coordinator's log."""
@@ -140,6 +140,10 @@ class Branch(NamedTuple):
             return self.resource
         return "" if self.mode == Mode.ACTION and not self.resource else None
 
+    def reassigned_to(self, owner: str) -> "Branch":
+        """Returns an action's branch in the form in which the leader sends it to the owner that an operator has chosen."""
+        return self._replace(action=with_owner(self.action, owner), note=REASSIGNED)
+
     def contradicts(self, decision: State) -> bool:
         """Returns True if the branch has finished, but is not known to have followed the decision."""
         if self.state == _RESOLVED:
@@ -151,6 +155,8 @@ registration: Callable[[Branch], Registration] = itemgetter(slice(8))
 """Returns the fields of a branch that are sent in a command."""
 
 
+REASSIGNED = "reassigned"
+"""The `note` of a branch in an order to a new owner. It is never stored in the log."""
 RESTORED = "it was undecided in the backup and may have ended either way; run `quorate transactions commit` or `rollback`"
 """The `reason` of an undecided transaction in a restored cluster."""
 

@@ -3,7 +3,9 @@
 For each transaction, it shows the participants that are pending, how long they have been pending, and their last errors.
 """
 
-from collections.abc import Mapping
+import re
+import shlex
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from quorate.transactions.owners import handlers_of, owner_of, plain_name, qualified
@@ -12,6 +14,8 @@ from quorate.transactions.resources import TOPICS
 
 STATES = {State.ACTIVE: "undecided", State.COMMITTED: "committed", State.ROLLED_BACK: "rolled back"}
 BRANCH_STATES = {state: state.name.lower().replace("_", " ") for state in BranchState}
+REASSIGNMENT_ADVICE = re.compile(r"; (if \S+ is the same service, run `quorate transactions reassign [^`]+`)")
+"""Finds each part of `reassignment_advice` in a reason. It has no field of its own, because older releases must be able to read reports."""
 
 
 class PendingBranch(NamedTuple):
@@ -128,3 +132,9 @@ def missing_process(branch: Branch) -> str:
         return ""
     handlers = " and ".join(f"a {kind} handler" for kind in handlers_of(branch.action))
     return f"it needs the action {qualified(plain_name(branch.action), owner)}{f' with {handlers}' if handlers else ''}"
+
+
+def reassignment_advice(branch: Branch, owners: Iterable[str]) -> str:
+    """Returns a clause for each of the owners, with the command that hands the branch to it."""
+    command = f"quorate transactions reassign --from {shlex.quote(owner_of(branch.action))} --to"
+    return "".join(f"; if {owner} is the same service, run `{command} {shlex.quote(owner)}`" for owner in owners)

@@ -3,7 +3,7 @@
 Names, reasons and errors come from other programs, so their control characters are escaped before they reach the terminal.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -11,7 +11,7 @@ from quorate.cli import output
 from quorate.cli.output import Column
 from quorate.text import visible
 from quorate.transactions.records import BranchState, Mode, State
-from quorate.transactions.status_report import BRANCH_STATES, STATES, StatusReport, UnfinishedTransaction, participant
+from quorate.transactions.status_report import BRANCH_STATES, REASSIGNMENT_ADVICE, STATES, StatusReport, UnfinishedTransaction, participant
 from quorate.units import format_duration
 
 if TYPE_CHECKING:
@@ -34,7 +34,18 @@ def show_all(found: StatusReport) -> None:
 
 def _row(each: UnfinishedTransaction, now_ms: int) -> list[str]:
     since = _duration(each.since_ms, now_ms)
-    return [each.transaction.gid, STATES[each.transaction.state], since, printable(each.waits_for), printable(each.reason)]
+    return [each.transaction.gid, STATES[each.transaction.state], since, printable(each.waits_for), _reason(each.reason)]
+
+
+def _reason(reason: str) -> str:
+    return printable(REASSIGNMENT_ADVICE.sub("", reason))
+
+
+def show_advice(found: StatusReport, addressed: Callable[[str], str]) -> None:
+    """Prints each suggested command once, outside the table so that it can be copied. `addressed` adds the cluster's options to it."""
+    for advice in dict.fromkeys(advice for each in found.shown for advice in REASSIGNMENT_ADVICE.findall(each.reason)):
+        output.line()
+        output.line(printable(addressed(advice)))
 
 
 def show_one(each: UnfinishedTransaction, now_ms: int) -> None:
@@ -67,7 +78,7 @@ def _branches(each: UnfinishedTransaction, now_ms: int) -> Iterator[list[str]]:
             yield [*cells, "", "", printable(branch.note)]
         else:
             next_attempt = f"in {_duration(now_ms, attempts.next_ms)}" if attempts.next_ms else ""
-            yield [*cells, str(attempts.attempt_count), next_attempt, printable(attempts.reason)]
+            yield [*cells, str(attempts.attempt_count), next_attempt, _reason(attempts.reason)]
 
 
 class Lock(NamedTuple):

@@ -47,7 +47,7 @@ def transactions(
         int, typer.Option("--limit", metavar="N", min=1, max=LIMIT_MAX, help="The maximum number of transactions to list.")
     ] = LIMIT,
 ) -> None:
-    from quorate.cli.transactions.listing import show_all
+    from quorate.cli.transactions.listing import show_advice, show_all
 
     found = _with_log(invocation, lambda log: log.status(limit=limit, timeout=invocation.timeout))
     if invocation.json:
@@ -57,6 +57,7 @@ def transactions(
         output.line("no unfinished transactions")
         return
     show_all(found)
+    show_advice(found, invocation.addressed)
     if found.total > len(found.shown):
         output.error_line(f"{found.total - len(found.shown):,} more not shown; use --limit to show up to {LIMIT_MAX:,}")
 
@@ -72,7 +73,7 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
 
     - `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
     """
-    from quorate.cli.transactions.listing import printable, show_one
+    from quorate.cli.transactions.listing import printable, show_advice, show_one
     from quorate.transactions.errors import Outcome
 
     _check(gid)
@@ -91,6 +92,7 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
     elif found.shown:
         output.line(f"outcome: {outcome.value}")
         show_one(found.shown[0], found.now_ms)
+        show_advice(found, invocation.addressed)
     elif is_known:
         output.line(f"{outcome.value}; all branches have finished")
     else:
@@ -190,6 +192,32 @@ def retry(
         branches = "1 branch" if count == 1 else f"{count:,} branches"
         output.line(f"retrying {branches} now" if count else "no pending branches")
     if not count:
+        raise ExitWith(Exit.NO)
+
+
+@transactions_app.command("reassign")
+@common_options()
+def reassign(
+    invocation: Invocation,
+    old: Annotated[str, typer.Option("--from", metavar="OWNER", show_default=False, help="The owner for which the branches are waiting.")],
+    new: Annotated[str, typer.Option("--to", metavar="OWNER", show_default=False, help="The connected owner that is to finish them.")],
+) -> None:
+    """Hand the waiting actions of a service that has been renamed or moved to its new owner, and wait for them to finish.
+
+    `quorate transactions` prints this command with both owners. The new owner runs its own confirm and cancel handlers, so it must be the
+    same service. The exit code is 1 if no branch is waiting or some are still unfinished, and 5 if none can be reassigned.
+
+    Example:
+
+    - `quorate transactions reassign --from srv/shop-41/steps --to shop`
+    """
+    if not old or not new:
+        raise UsageError("--from and --to must not be empty; `quorate transactions` shows the owners")
+    waiting, reassigned, unfinished = _with_log(invocation, lambda log: log.reassign(old, new, timeout=invocation.timeout))
+    state = f"{unfinished:,} still unfinished, and `quorate transactions` shows why" if unfinished else "all have finished"
+    text = f"reassigned {reassigned:,} of {waiting:,} branches to {new}; {state}" if waiting else f"no branch is waiting for {old}"
+    invocation.report({"waiting": waiting, "reassigned": reassigned, "unfinished": unfinished}, invocation.addressed(text))
+    if unfinished or not waiting:
         raise ExitWith(Exit.NO)
 
 

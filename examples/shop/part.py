@@ -20,7 +20,7 @@ NAME, DATABASE, START = os.environ["NAME"], os.environ["DATABASE"], 1_000_000_00
 GOODS = ("xa", "3pc", "at", "tcc", "saga", "messages", "outbox")
 """Each mode has its own balance, so that a discrepancy shows which mode caused it."""
 
-coordinator = Coordinator(os.environ["QUORATE_ENDPOINTS"])
+coordinator = Coordinator(os.environ["QUORATE_ENDPOINTS"], service=NAME)
 xa = coordinator.database(f"{NAME}_xa", DATABASE, mode="xa")
 at = coordinator.database(f"{NAME}_at", DATABASE, mode="at")
 local = coordinator.database(NAME, DATABASE, mode="local")

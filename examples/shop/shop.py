@@ -19,7 +19,7 @@ from quorate.transactions import Coordinator, RabbitMQ, Refused, branch_key
 WAREHOUSE, BANK, DATABASE = os.environ["WAREHOUSE"], os.environ["BANK"], os.environ["DATABASE"]
 PRICE = 100
 
-coordinator = Coordinator(os.environ["QUORATE_ENDPOINTS"])
+coordinator = Coordinator(os.environ["QUORATE_ENDPOINTS"], service="shop")
 xa = coordinator.database("shop_xa", DATABASE, mode="xa")
 at = coordinator.database("shop_at", DATABASE, mode="at")
 local = coordinator.database("shop", DATABASE, mode="local")

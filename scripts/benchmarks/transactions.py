@@ -160,7 +160,7 @@ class Load:
 
     def __init__(self, client: Client, urls: Sequence[str]) -> None:
         self._client = client
-        self._tx = Coordinator(client)
+        self._tx = Coordinator(client, service="benchmark")
         memory, one_put = MemoryCoordinator(client, MemoryLog), MemoryCoordinator(client, OnePutLog)
         self._coordinators = self._tx, memory, one_put
         self._xa, self._automatic = TwoPhaseTransfers(self._tx, *urls), AtTransfers(self._tx, *urls)
@@ -178,7 +178,7 @@ class Load:
             "quorate": partial(self._move, self._xa),
             "memory": partial(self._move, TwoPhaseTransfers(memory, *engines)),
             "one-put": partial(self._move, TwoPhaseTransfers(one_put, *engines)),
-            "local": partial(self._move, LocalSessions(Coordinator(client), *engines)),
+            "local": partial(self._move, LocalSessions(Coordinator(client, service="benchmark"), *engines)),
             "keys": self._keys,
             "decisions": self._decisions,
             "puts": self._put,

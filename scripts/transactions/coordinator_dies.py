@@ -36,7 +36,7 @@ async def pay(endpoints: str, *urls: str) -> None:
     if not endpoints:
         await naive_payment(*urls, 100)
         return
-    coordinator = Coordinator(endpoints)
+    coordinator = Coordinator(endpoints, service="demo")
     databases = declare(coordinator, *urls)
     async with coordinator, coordinator.begin(timeout=60):
         for database, cents in zip(databases, (-100, 100)):
@@ -51,7 +51,7 @@ async def kill_leader(setup: BankAndShop) -> None:
 
 async def coordinator_dies(setup: BankAndShop, seconds: float) -> None:
     urls = setup.url("bank"), setup.url("shop")
-    coordinator = Coordinator(setup.cluster.endpoints)
+    coordinator = Coordinator(setup.cluster.endpoints, service="demo")
     declare(coordinator, *urls)
     rows = [("COORDINATOR", "ANOTHER CUSTOMER WAITS", "BANK", "SHOP")]
     for name, arguments in ("naive", ("", setup.bank, setup.shop)), ("quorate", (setup.cluster.endpoints, *urls)):

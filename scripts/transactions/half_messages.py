@@ -22,7 +22,7 @@ SELL = "import asyncio, sys, half_messages; asyncio.run(half_messages.sell(*sys.
 
 async def sell(endpoints: str, url: str, order: str) -> None:
     """Runs in the process that will be killed."""
-    coordinator = Coordinator(endpoints)
+    coordinator = Coordinator(endpoints, service="demo")
     shop = coordinator.database("shop", url, mode="local")
     async with coordinator, coordinator.begin() as transaction:
         await transaction.send("orders", order)
@@ -37,7 +37,7 @@ async def half_count(setup: BankAndShop) -> int:
 
 
 async def half_messages(setup: BankAndShop) -> None:
-    coordinator = Coordinator(setup.cluster.endpoints)
+    coordinator = Coordinator(setup.cluster.endpoints, service="demo")
     coordinator.database("shop", setup.url("shop"), mode="local")  # This process answers the broker's status checks.
     rows = [("STEP", "SHOP", "HALF MESSAGES", "THE CONSUMER HAS RECEIVED")]
     received: list[str] = []

@@ -35,7 +35,7 @@ async def refund(session: AsyncSession, cents: int) -> None:
 
 
 async def long_locks(setup: BankAndShop, seconds: float) -> None:
-    coordinator = Coordinator(setup.cluster.endpoints)
+    coordinator = Coordinator(setup.cluster.endpoints, service="demo")
     change = coordinator.database("bank", setup.url("bank"), mode="xa").action(add)
     reserve = coordinator.database("reservations", setup.url("bank"), mode="local").action(add)
     reserve.cancel(refund)

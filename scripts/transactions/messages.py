@@ -87,7 +87,7 @@ class MemoryWork(Work):
 
 async def measure(endpoints: str, in_flight: int, lasts_s: float, rounds: int) -> None:
     async with connect(endpoints) as client:
-        coordinator, memory = Coordinator(client), Memory()
+        coordinator, memory = Coordinator(client, service="demo"), Memory()
         coordinator._participants.add_resource(memory)
 
         async def write() -> None:

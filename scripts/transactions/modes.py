@@ -181,7 +181,7 @@ async def observe(payments: Payments, service: Service, arriving: int = CENTS) -
 
 async def modes(setup: BankAndShop, seconds: float) -> None:
     await setup.execute("DROP TRIGGER slow_vote ON account", database="shop")
-    coordinator = Coordinator(setup.cluster.endpoints)
+    coordinator = Coordinator(setup.cluster.endpoints, service="demo")
 
     async def service() -> None:
         await asyncio.sleep(SERVICE_S)

@@ -16,7 +16,7 @@ from quorate.transactions import Coordinator, OutboxMessage
 
 
 async def local_message_table(setup: BankAndShop) -> None:
-    coordinator = Coordinator(setup.cluster.endpoints)
+    coordinator = Coordinator(setup.cluster.endpoints, service="demo")
     bank, shop = (coordinator.database(name, setup.url(name), mode="local") for name in ("bank", "shop"))
     rows = [("STEP", "BANK", "SHOP", "MESSAGES IN BANK'S TABLE")]
     broker_started = asyncio.Event()

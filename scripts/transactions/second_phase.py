@@ -24,7 +24,7 @@ from quorate.transactions import Coordinator
 
 
 async def second_phase(setup: BankAndShop, seconds: float) -> None:
-    coordinator = Coordinator(setup.cluster.endpoints)
+    coordinator = Coordinator(setup.cluster.endpoints, service="demo")
     bank, shop = (coordinator.database(name, setup.url(name), mode="xa") for name in ("bank", "shop"))
 
     async def pay() -> None:

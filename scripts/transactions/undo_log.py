@@ -16,7 +16,7 @@ from quorate.transactions import Coordinator
 
 async def undo_log(setup: BankAndShop) -> None:
     await setup.execute("DROP TRIGGER slow_vote ON account", f"ALTER TABLE account ADD CHECK (balance <= {BALANCE + 100})", database="shop")
-    coordinator = Coordinator(setup.cluster.endpoints)
+    coordinator = Coordinator(setup.cluster.endpoints, service="demo")
     bank, shop = (coordinator.database(name, setup.url(name), mode="at") for name in ("bank", "shop"))
     rows = [("STEP", "BANK", "SHOP", "UNDO RECORDS IN BANK", "BANK'S ROW")]
 

@@ -15,7 +15,7 @@ from quorate.transactions import Coordinator, RolledBack
 
 
 async def xa(setup: BankAndShop) -> None:
-    coordinator = Coordinator(setup.cluster.endpoints)
+    coordinator = Coordinator(setup.cluster.endpoints, service="demo")
     bank, shop = (coordinator.database(name, setup.url(name), mode="xa") for name in ("bank", "shop"))
     rows = [("STEP", "BANK", "SHOP", "PREPARED IN BANK", "BANK'S ROW")]
 

@@ -33,7 +33,7 @@ from quorate.transactions.client.participants import BranchFinisher
 from quorate.transactions.errors import RolledBack
 from quorate.transactions.log import unfinished_upgrade
 from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name, qualified
-from quorate.transactions.records import Branch, BranchState
+from quorate.transactions.records import REASSIGNED, Branch, BranchState
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 
 P = ParamSpec("P")
@@ -203,7 +203,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
         if commit and owner_of(branch.action) and "confirm" not in handlers_of(branch.action):
             handler = None  # The release that made the call had no confirm handler, so its function has done all the work.
         args, kwargs, *recorded = unpack_value(branch.arguments) if handler is not None else ([], dict[str, object]())
-        if recorded:
+        if recorded and branch.note != REASSIGNED:
             self._check_source(branch.action, "confirm" if commit else "cancel", recorded[0])
         if handler in self._result_takers:
             kwargs.setdefault(RESULT, unpack_value(branch.details) if branch.details else None)

@@ -11,7 +11,7 @@ from msgpack import unpackb
 from quorate import tracing
 from quorate.cluster.client import Subscription
 from quorate.errors import BadRequest, QuorateError
-from quorate.logs import application_logger
+from quorate.logs import application_logger, warn_once
 from quorate.tasks import cancel_all, wait_until_set
 from quorate.transactions.client.context import error_text
 from quorate.transactions.client.participants import Participants
@@ -31,6 +31,11 @@ ORDERS_MAX = 32
 The limit protects a recovering database from being flooded. Each participant has its own limit, because a single hanging participant could
 use up a shared limit.
 """
+UNNAMED = (
+    "this service has actions but no name, so a release with another path or other databases will not finish the actions that this one "
+    'leaves behind; name it with Coordinator(service="..."), QUORATE_SERVICE or Django\'s QUORATE["SERVICE"]. If it is already deployed, '
+    'first read "Unnamed services" in docs/reference/compatibility.md'
+)
 
 
 class Order(NamedTuple):
@@ -90,6 +95,8 @@ class Worker:
                 await self._log.claim({}, checks=False, timeout=RELEASE_TIMEOUT_S)
 
     async def run(self) -> None:
+        if self._participants.actions and not self._participants.service:
+            warn_once(UNNAMED)
         try:
             while True:
                 with suppress(QuorateError):  # The leader has changed, or there is none, so the worker subscribes again.

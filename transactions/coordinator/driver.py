@@ -87,6 +87,8 @@ class RetryState:
     """The error of the last attempt."""
     reset_count: int = 0
     """The value of `Candidates.reset_count` at the last attempt. If that value has changed since, the backoff no longer applies."""
+    owner: str = ""
+    """The owner to which an operator has reassigned the branch. See reassignment.py."""
 
 
 class Candidates:
@@ -185,6 +187,16 @@ class Driver:
                 yield
         return count
 
+    def reassign(self, gid: str, branch: str, owner: str) -> None:
+        """Lets another owner finish a branch. Repeating the call keeps the branch's backoff and its last error."""
+        if (attempts := self.attempts(gid, branch)) is None or attempts.owner != owner:
+            self._attempts.setdefault(gid, {})[branch] = RetryState(owner=owner)
+
+    def as_assigned(self, gid: str, branch: Branch) -> Branch:
+        """Returns the branch under its new owner if it has been reassigned, unless its original owner has returned."""
+        attempts = self.attempts(gid, branch.id)
+        return branch if attempts is None or not attempts.owner or self.capable_workers(branch) else branch.reassigned_to(attempts.owner)
+
     def attempts(self, gid: str, branch: str) -> RetryState | None:
         return self._attempts.get(gid, {}).get(branch)
 
@@ -279,9 +291,10 @@ class Driver:
         for branch in transaction.due_branches:
             if (spared and branch.worker == spared) or self._awaits_reconnect(transaction, branch, now_ms):
                 continue
-            needed = capability(branch)
+            assigned = self.as_assigned(transaction.gid, branch)
+            needed = capability(assigned)
             if (capable := candidates.get(needed)) is None:
-                capable = candidates[needed] = Candidates(self.capable_workers(branch), self._reset_count(needed))
+                capable = candidates[needed] = Candidates(self.capable_workers(assigned), self._reset_count(needed))
             if not capable.workers:
                 continue
             attempts = self.attempts(transaction.gid, branch.id)
@@ -289,6 +302,6 @@ class Driver:
                 attempts = self._attempts.setdefault(transaction.gid, {})[branch.id] = RetryState()
             elif attempts.next_ms > now_ms and attempts.reset_count == capable.reset_count:
                 continue
-            due.orders.append((capable.choose(branch, attempts), BranchOrder(transaction, branch)))
+            due.orders.append((capable.choose(branch, attempts), BranchOrder(transaction, assigned)))
             attempts.next_ms, attempts.reset_count = now_ms + BACKOFF_MS.delay(attempts.count), capable.reset_count
             attempts.count += 1

@@ -27,6 +27,7 @@ from quorate.transactions.coordinator.claims import ClaimTable
 from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
 from quorate.transactions.coordinator.groups import GroupWorker, expire, finish_prepared, roll_back_unknown
 from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction, is_batch
+from quorate.transactions.coordinator.reassignment import reassign
 from quorate.transactions.coordinator.retention import cleanup_horizon_ms, expire_idempotency_keys
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.coordinator.unfinished import build_report, local_machine, samples, status_line
@@ -101,6 +102,7 @@ class TransactionsService(Service):
             "transactions_failed": Method(self._failed, (str, str, str), PARTICIPANT),
             "transactions_unfinished": Method(self._unfinished, (str, int), READER),
             "transactions_retry": Method(self._retry, (str, str), PARTICIPANT),
+            "transactions_reassign": Method(self._reassign, (list, str, str), PARTICIPANT),
             "transactions_settled": Method(self._settled, (str, int), PARTICIPANT),
         }
 
@@ -206,6 +208,9 @@ class TransactionsService(Service):
     def _retry(self, connection: ServerConnection, id: int, gid: str, database: str) -> None:
         retry = partial(self._leading().retry, self.node.clock.now_ms(), gid=gid, database=database)
         self.node.replica(GROUP).read_for(connection, id, retry, Consistency.LOCAL)  # A read may run twice, which does no harm here.
+
+    def _reassign(self, connection: ServerConnection, id: int, gids: list[object], old: str, new: str) -> None:
+        connection.reply(id, reassign(self._leading(), gids, old, new))
 
     def _settled(self, connection: ServerConnection, id: int, gid: str, timeout_ms: int) -> None:
         """Responds once the transaction has been decided or the timeout has expired."""

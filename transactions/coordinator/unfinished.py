@@ -4,18 +4,26 @@ The log contains the decisions, but only the leader knows the attempt count and 
 metrics, except for its own count of decisions, and the count of branches without an owner, which is 0 except on the leader.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import nsmallest
-from itertools import filterfalse, islice
+from itertools import chain, filterfalse, islice
 from operator import attrgetter
 
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import HostingNode, StatusLine
 from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS, Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
+from quorate.transactions.coordinator.reassignment import Successors
 from quorate.transactions.records import GROUP, Branch, BranchState, Mode, State, TransactionRecord, capability
-from quorate.transactions.status_report import PendingBranch, StatusReport, UnfinishedTransaction, missing_process, participant
+from quorate.transactions.status_report import (
+    PendingBranch,
+    StatusReport,
+    UnfinishedTransaction,
+    missing_process,
+    participant,
+    reassignment_advice,
+)
 from quorate.units import format_duration
 
 SHOWN_MAX = 1_000
@@ -63,7 +71,8 @@ def build_report(
         undecided = filterfalse(_state_of, machine.unfinished.values())  # Oldest first.
         found += islice(undecided, count - len(found))
         found = list(_within(SHOWN_BRANCHES_MAX, found))
-    return StatusReport(unix_ms, len(machine.unfinished), tuple(_unfinished(each, driver, now_ms, unix_ms) for each in found))
+    successors = Successors(driver)
+    return StatusReport(unix_ms, len(machine.unfinished), tuple(_unfinished(each, driver, successors, now_ms, unix_ms) for each in found))
 
 
 def decided(machine: CoordinatorMachine) -> Iterator[TransactionRecord]:
@@ -87,40 +96,46 @@ def _urgency(transaction: TransactionRecord) -> tuple[bool, int]:
     return all(branch.state != BranchState.HEURISTIC for branch in transaction.branches), transaction.decided_ms
 
 
-def _unfinished(transaction: TransactionRecord, driver: Driver | None, now_ms: int, unix_ms: int) -> UnfinishedTransaction:
+def _unfinished(
+    transaction: TransactionRecord, driver: Driver | None, successors: Successors, now_ms: int, unix_ms: int
+) -> UnfinishedTransaction:
     awaited = []
     if transaction.state != State.ACTIVE:
         for branch in transaction.branches:
             if branch.state in (BranchState.OPEN, BranchState.HEURISTIC):
-                awaited.append(_pending_branch(transaction.gid, branch, driver, now_ms, unix_ms))
+                awaited.append(_pending_branch(transaction.gid, branch, driver, successors, now_ms, unix_ms))
     bare = tuple(branch._replace(arguments=b"", details=b"") for branch in transaction.branches)
     return UnfinishedTransaction(transaction._replace(branches=bare), tuple(awaited))
 
 
-def _pending_branch(gid: str, branch: Branch, driver: Driver | None, now_ms: int, unix_ms: int) -> PendingBranch:
+def _pending_branch(gid: str, branch: Branch, driver: Driver | None, successors: Successors, now_ms: int, unix_ms: int) -> PendingBranch:
     if branch.state == BranchState.HEURISTIC:
         cause = branch.note or ("it has no cancel handler" if branch.mode == Mode.ACTION else "")
         return PendingBranch(branch.id, participant(branch), True, 0, 0, 0, cause)
     attempts = driver.attempts(gid, branch.id) if driver is not None else None
-    worker_count = len(driver.capable_workers(branch)) if driver is not None else None
+    worker_count = len(driver.capable_workers(driver.as_assigned(gid, branch))) if driver is not None else None
     if worker_count == 0:
-        return PendingBranch(branch.id, participant(branch), False, 0, attempts.count if attempts else 0, 0, missing_process(branch))
+        missing = missing_process(branch) + reassignment_advice(branch, successors.of(branch))
+        return PendingBranch(branch.id, participant(branch), False, 0, attempts.count if attempts else 0, 0, missing)
     if driver is None or attempts is None:
         return PendingBranch(branch.id, participant(branch), False, worker_count, 0, 0, "")
     wait_ms = 0 if driver.is_backoff_reset(branch, attempts) else attempts.next_ms - now_ms
     return PendingBranch(branch.id, participant(branch), False, worker_count, attempts.count, unix_ms + wait_ms, attempts.error)
 
 
-def _ownerless_count(driver: Driver | None, unix_ms: int) -> int:
-    """Returns the number of branches that no connected process has been able to finish for a while, or 0 on a follower."""
+def _ownerless(driver: Driver | None, unix_ms: int) -> list[Branch]:
+    """Returns the branches that no connected process has been able to finish for a while. A follower knows of none."""
     if driver is None:
-        return 0
-    waiting = (each for each in decided(driver.machine) if abs(unix_ms - each.decided_ms) >= HEARTBEAT_TIMEOUT_MS)
-    needed = Counter(capability(branch) for transaction in waiting for branch in transaction.open_branches)
+        return []
+    needed: defaultdict[str, list[Branch]] = defaultdict(list)
+    for transaction in decided(driver.machine):
+        if abs(unix_ms - transaction.decided_ms) >= HEARTBEAT_TIMEOUT_MS:
+            for branch in transaction.open_branches:
+                needed[capability(driver.as_assigned(transaction.gid, branch))].append(branch)
     for capabilities in {worker.capabilities for worker in driver.workers.values() if worker.lost_ms is None} if needed else ():
         for offered in capabilities:
             needed.pop(offered, None)
-    return needed.total()
+    return list(chain.from_iterable(needed.values()))
 
 
 def samples(machine: CoordinatorMachine, driver: Driver | None, unix_ms: int) -> Iterator[Sample]:
@@ -135,7 +150,7 @@ def samples(machine: CoordinatorMachine, driver: Driver | None, unix_ms: int) ->
     awaited = Counter(participant(branch) for branch in branches if branch.state == BranchState.OPEN)
     for name, count in awaited.items():
         yield _gauge("awaited_branches", count, {"participant": name})
-    yield _gauge("ownerless_branches", _ownerless_count(driver, unix_ms))
+    yield _gauge("ownerless_branches", len(_ownerless(driver, unix_ms)))
     yield _gauge("heuristic_branches", sum(branch.state == BranchState.HEURISTIC for branch in branches) + _restored_count(machine))
     for state, count in machine.counts.items():
         yield Sample(DECISIONS, "counter", DECISIONS_HELP, {"decision": LABELS[state]}, count)
@@ -150,8 +165,9 @@ def status_line(machine: CoordinatorMachine, driver: Driver | None, unix_ms: int
         return StatusLine("Transactions", "none unfinished", path="/transactions")
     since_ms = max((abs(unix_ms - transaction.decided_ms) for transaction in decided(machine)), default=0)
     how = f"{len(machine.unfinished):,} unfinished, the oldest began {format_duration(max(0, unix_ms - first.began_ms))} ago"
-    if ownerless_count := _ownerless_count(driver, unix_ms):
-        how += f"; no connected process can finish {ownerless_count:,} of their branches"
+    if ownerless := _ownerless(driver, unix_ms):
+        how += f"; no connected process can finish {len(ownerless):,} of their branches"
+        how += reassignment_advice(ownerless[0], Successors(driver).of(ownerless[0]))
     return StatusLine("Transactions", how, is_alarming=since_ms > ALARMING_MS or _restored_count(machine) > 0, path="/transactions")
 
 

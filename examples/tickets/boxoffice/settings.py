@@ -26,6 +26,7 @@ else:
 
 QUORATE = {
     "ENDPOINTS": os.environ["QUORATE_ENDPOINTS"],
+    "SERVICE": "boxoffice",
     "DATABASES": {"default": {"NAME": "boxoffice"}},
     "OUTBOX": {"PUBLISHER": "boxoffice.tasks.publish", "LEASE": 10},
 }

@@ -1,7 +1,7 @@
 """Distributed transactions without `await`: the names, arguments and errors of `quorate.transactions`.
 
 ```python
-coordinator = Coordinator("127.0.0.1:7001")
+coordinator = Coordinator("127.0.0.1:7001", service="orders")
 bank = coordinator.database("bank", "postgresql://...", mode="xa")
 
 with coordinator.begin(timeout=10), bank.session() as session:

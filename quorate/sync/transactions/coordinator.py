@@ -53,12 +53,12 @@ class Coordinator:
         make_id: A function that returns the given number of random bytes as hexadecimal digits. Tests can replace it to get reproducible
             ids.
         service: The name of the service that this process belongs to. Only processes of the same service finish each other's actions, and
-            idempotency keys are unique within it. The default is the environment variable QUORATE_SERVICE. Without a name, the service is
-            derived from the path of each action's module and from the declared databases.
+            idempotency keys are unique within it. The default is the environment variable QUORATE_SERVICE. A service with actions logs a
+            warning if it has no name, because its next release might not be recognized as the same service.
 
     Example:
         ```python
-        coordinator = Coordinator("127.0.0.1:7001")
+        coordinator = Coordinator("127.0.0.1:7001", service="orders")
         bank = coordinator.database("bank", "postgresql://...", mode="xa")
         shop = coordinator.database("shop", "mariadb://...", mode="xa")
 

@@ -73,7 +73,7 @@ class Bystander:
 
     def __init__(self, cluster: LocalCluster, client: Client) -> None:
         self._cluster = cluster
-        self._coordinator = Coordinator(client)
+        self._coordinator = Coordinator(client, service="benchmark")
         self._keys = self._coordinator.keys()
         self._group = client.group(GROUP)
         self._committed = asyncio.Event()
@@ -126,7 +126,7 @@ class Bystander:
 async def recover(endpoints: str, count: int) -> tuple[Calls, float]:
     """Confirms and compensates steps until all transactions have ended. Returns the handler calls, and the time at which that was so."""
     client, calls = connect(endpoints, timeout=TIMEOUT_S), Calls()
-    coordinator, log = Coordinator(client), Administration(client)
+    coordinator, log = Coordinator(client, service="benchmark"), Administration(client)
 
     @coordinator.action
     async def reserve(number: int, step: int) -> None: ...
@@ -174,7 +174,7 @@ async def measure(cluster: LocalCluster, processes: Executor, count: int) -> Non
     async with connect(cluster.endpoints, timeout=TIMEOUT_S) as client, asyncio.timeout(TIMEOUT_S):
         bystander = Bystander(cluster, client)
         async with bystander.running():
-            async with Coordinator(cluster.endpoints) as owner:
+            async with Coordinator(cluster.endpoints, service="benchmark") as owner:
                 pids = [cluster.pid(name) for name in cluster.names]
                 began, empty_bytes = time.monotonic(), sum(map(resident_bytes, pids))
                 await closed_loop.measure((leave_unfinished(client, owner._opened(), number) for number in range(count)), IN_FLIGHT)

@@ -24,7 +24,7 @@ IN_FLIGHT = 8
 
 async def main() -> None:
     endpoints, kind, bank, shop, works = json.loads(sys.stdin.readline())
-    coordinator = Coordinator(endpoints)
+    coordinator = Coordinator(endpoints, service="benchmark")
     transfers = KINDS[kind](coordinator, bank, shop)
 
     async def work(account: int) -> None:

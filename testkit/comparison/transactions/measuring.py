@@ -65,7 +65,7 @@ class Run:
         return results
 
     async def _measure_without_crashes(self) -> None:
-        coordinator = Coordinator(self._endpoints)
+        coordinator = Coordinator(self._endpoints, service="benchmark")
         kinds = {name: kind(coordinator, *self._observers[name].urls) for name, kind in KINDS.items()}
         async with coordinator:
             serving = [asyncio.create_task(kind.serve()) for kind in kinds.values()]

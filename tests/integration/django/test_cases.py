@@ -70,3 +70,11 @@ def test_the_cases_pass_in_parallel_and_without_migrations(project: Project) -> 
 def test_the_mixin_works_with_pytest_django(project: Project, fixtures: str) -> None:
     options = ["-c", os.devnull, "-pno:cacheprovider", f"-ousefixtures={fixtures}"]
     assert "4 passed" in project.run("pytest", *options, "-k", "not Overrides", "--pyargs", "cases.isolation")
+
+
+@pytest.mark.full
+@only("sqlite")
+@pytest.mark.parametrize(("service", "count"), [(None, 1), ("shop", 0)])
+def test_a_project_with_actions_warns_once_unless_it_is_named(project: Project, service: str | None, count: int) -> None:
+    project.settings["QUORATE"]["SERVICE"] = service
+    assert count == project.manage("test", "--noinput", "cases.tracing").count("has actions but no name")

@@ -87,6 +87,7 @@ TABLE = [
     (PARTICIPANT, ("transactions_horizon",)),
     (PARTICIPANT, ("transactions_failed", "", "", "")),
     (PARTICIPANT, ("transactions_unfinished", "", 1)),
+    (PARTICIPANT, ("transactions_reassign", [], "old", "new")),
     (PARTICIPANT, ("transactions_retry", "", "")),
     (PARTICIPANT, ("transactions_settled", "", 0)),
     (PARTICIPANT, ("query", "_transactions", 0, b"")),

@@ -251,7 +251,8 @@ async def test_another_service_leaves_a_step_alone_and_a_retired_one_is_still_co
     async with old:
         gid = await rolled_back(old, book)
     async with only_connected(cluster, release(cluster, calls, "cancel", service="library")[0]):
-        assert f"{NO_PROCESS}the action book@travel with a cancel handler" == await reason_of(cluster, gid)
+        advice = "if library is the same service, run `quorate transactions reassign --from travel --to library`"
+        assert f"{NO_PROCESS}the action book@travel with a cancel handler; {advice}" == await reason_of(cluster, gid)
 
     new, retired = release(cluster, calls, "cancel")
     retired.retire()
