@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import count
 from random import Random
 
-from tests.support.transactions.programs.syntax import PARTS, Api, Kind, Node, Place
+from tests.support.transactions.programs.syntax import CONCURRENT, IN_SESSION, PARTS, Api, Kind, Node, Place
 
 DEPTH_MAX = 5
 OUTAGE_S = 7.0
@@ -30,12 +30,12 @@ LEAVES = {
 }
 WRAPPERS = {
     Kind.SESSION: 9,
-    Kind.SAVEPOINT: 16,
+    Kind.SAVEPOINT: 50,
     Kind.TCC: 4,
     Kind.STEP: 6,
     Kind.CALL: 3,
     Kind.BEGIN: 3,
-    Kind.GATHER: 4,
+    Kind.GATHER: 6,
     Kind.TASK_GROUP: 2,
     Kind.SPAWN: 3,
     Kind.THREAD: 1,
@@ -59,8 +59,9 @@ class _Generator:
         rng = self._rng = Random(f"{seed}/program")
         self._api = api
         self._ids = count(1)
-        self._left_count = rng.choice((3, 5, 7, 10))
-        self._failure_share = rng.choice((0, 0.15, 0.4))
+        self._left_count = rng.choice((2, 3, 3, 4, 6, 9))
+        """The number of statements after which the open wrappers get only the least that makes them useful."""
+        self._failure_share = rng.choice((0, 0.2, 0.4))
         is_local = rng.random() < 0.15 and api is not Api.DJANGO
         self._databases = ["shop"] if is_local else rng.choice((["ledger"], ["ledger", "bank"], ["stock"], ["ledger", "bank", "stock"]))
         self._weights = {
@@ -105,7 +106,10 @@ class _Generator:
     def _statement(self, place: Place, depth: int) -> list[Node]:
         rng = self._rng
         self._left_count -= 1
-        weights = {kind: weight for kind, weight in self._weights.items() if kind in LEAVES or (depth < DEPTH_MAX and self._left_count > 0)}
+        wrappers = () if depth >= DEPTH_MAX else WRAPPERS if self._left_count >= 0 else () if place.parent in _BRANCHES else _BRANCHES
+        weights = {kind: weight for kind, weight in self._weights.items() if kind in LEAVES or kind in wrappers}
+        if place.parent is Kind.SAVEPOINT:  # The database itself undoes the session's statements, so the other effects matter more.
+            weights = {kind: weight / 4 if kind in IN_SESSION else weight for kind, weight in weights.items()}
         if place.parent is Kind.DETACH:
             weights[Kind.BEGIN] = 12
         while True:
@@ -119,7 +123,7 @@ class _Generator:
             node = self._filled(node, place, depth)
         statements = [node, *self._update_after(node)]
         can_fail = any(each.kind in _FAILING for each in node.walk())
-        if can_fail and place.parent is not Kind.DETACH and rng.random() < 0.6:
+        if can_fail and place.parent is not Kind.DETACH and rng.random() < (0.3 if kind is Kind.GATHER else 0.75):
             return [self._node(Kind.CATCH, *statements)]
         return statements
 
@@ -133,7 +137,8 @@ class _Generator:
     def _filled(self, node: Node, place: Place, depth: int) -> Node:
         rng, inner, kind = self._rng, place.within(node), node.kind
         if kind in (Kind.STEP, Kind.ATTEMPT, Kind.TCC):
-            node = replace(node, seconds=self._delay_s())
+            is_slow = kind is Kind.ATTEMPT and place.inside & CONCURRENT
+            node = replace(node, seconds=rng.choice(self._delays_s[2:]) if is_slow else self._delay_s())
         elif kind is Kind.TIMEOUT or (kind is Kind.BEGIN and rng.random() < 0.1):
             node = replace(node, seconds=self._instant_s())
         if kind in PARTS:
@@ -150,6 +155,8 @@ class _Generator:
         return replace(node, children=tuple(body))
 
 
+_BRANCHES = (Kind.SESSION, Kind.TCC, Kind.STEP, Kind.ATTEMPT)
+"""The wrappers that are also effects."""
 _FAILING = (Kind.RAISE, Kind.REFUSE, Kind.BAD_INSERT, Kind.MISTYPED_CALL, Kind.ORDINARY_WRITE, Kind.TIMEOUT)
 _FRAGILITY = {Kind.SAVEPOINT: 2, Kind.SESSION: 0.3, Kind.TCC: 0.4, Kind.CALL: 0.5}
 """Favours the failures that a transaction can survive."""

@@ -68,9 +68,9 @@ def _wrong_outcomes(history: History) -> Iterator[Violation]:
             yield Violation(Rule.OUTCOME, f"{first or 'nothing'}, then {final}", f"{block} ended with {history.error(block) or 'no error'}")
     for action in history.of_kind(Kind.STEP, Kind.TCC):
         block = history.transaction(action)
-        if history.has_returned(action) and history.detail(block, What.REPORTED) == "rolled back":
-            if history.time(block, What.REPORTED) < history.time(action, What.COMPENSATED) < NEVER:
-                yield Violation(Rule.OUTCOME, "rolled back too early", f"{action} had not been compensated")
+        is_reported_undone = history.has_returned(action) and history.detail(block, What.REPORTED) == "rolled back"
+        if is_reported_undone and history.time(block, What.REPORTED) < history.time(action, What.COMPENSATED) < NEVER:
+            yield Violation(Rule.OUTCOME, "rolled back too early", f"{action} had not been compensated")
 
 
 # Effects

@@ -1,4 +1,4 @@
-"""The application as a Django project, whose database is `shop`. TCC actions, savepoints, the outbox and the inbox use Django's API there."""
+"""The application as a Django project on the database `shop`. TCC actions, savepoints, the outbox and the inbox use Django's API there."""
 
 import re
 from collections.abc import Callable, Mapping

@@ -18,6 +18,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NamedTuple
 
+from sqlalchemy.event import listen
+from sqlalchemy.pool import ConnectionPoolEntry, Pool
+
 from quorate import transactions
 from quorate.sync import transactions as sync_transactions
 from tests.support.relay import Relay, relay
@@ -49,6 +52,10 @@ class RealHost:
         self._scheduling = threading.Lock()
         self._fault: Future | None = None
         self._fault_time = 0.0
+        # The synchronous API does not expose the pools of its transactions, so all pools of the process are watched.
+        self._checked_out: set[ConnectionPoolEntry] = set()
+        listen(Pool, "checkout", lambda connection, entry, proxy: self._checked_out.add(entry))
+        listen(Pool, "checkin", lambda connection, entry: self._checked_out.discard(entry))
 
     def _record(self, event: Event) -> None:
         os.write(self._journal, f"{json.dumps(event)}\n".encode())
@@ -83,7 +90,7 @@ class RealHost:
             await self._enter(self.app)
 
     async def checked_out(self) -> list[str]:
-        return [name for app in (self.app, self.service) for name, each in app.databases.items() if each.engine.pool.checkedout()]
+        return [repr(each.dbapi_connection) for each in list(self._checked_out)]
 
     async def outcome(self, gid: str) -> str:
         ask = self.app.coordinator.outcome

@@ -65,9 +65,6 @@ class Server:
         self._sqlite.create_function("total_changes", 0, lambda: self._applied.change_count)
         self._sqlite.create_function("sleep", 1, lambda seconds: 0)
 
-    def close(self) -> None:
-        self._sqlite.close()
-
     def begin(self) -> Transaction:
         if self._is_serial and self.open:
             raise Blocked

@@ -4,8 +4,11 @@ There are three processes: the one that runs the programs, a peer of the same se
 """
 
 import asyncio
+import gc
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from contextvars import Context
 from itertools import count
 from random import Random
 from unittest.mock import patch
@@ -157,14 +160,26 @@ class SimulatedWorld:
 
 @contextmanager
 def _simulated_world() -> Iterator[SimulatedWorld]:
-    with ExitStack() as stack:
-        stack.enter_context(patch.dict(DIALECTS, sqlite=SimulatedDialect()))
-        # The scans repair failovers, which do not happen here, and they would cost more than the programs.
-        stack.enter_context(patch("quorate.transactions.client.recovery.SCAN_INTERVAL_S", 600))
-        cluster = stack.enter_context(quiet_cluster(0, SETTINGS))
-        stack.enter_context(patch("time.time_ns", lambda: EPOCH_MS * MILLISECOND + cluster.loop.now_ns))
-        cluster.run_for(3 * SECOND)  # The node creates the groups of its services.
-        yield SimulatedWorld(cluster)
+    with ExitStack() as quiet:
+        with ExitStack() as stack:
+            world = _start(stack)
+            yield world
+            # The cleanup code of the killed coroutines fails without a loop. It runs now, so that it cannot use the next world's loop.
+            quiet.enter_context(warnings.catch_warnings(action="ignore"))
+            quiet.enter_context(patch("sys.unraisablehook", lambda _: None))
+            Context().run(world.cluster.loop.close)
+        vars(world).clear()
+        Context().run(gc.collect)
+
+
+def _start(stack: ExitStack) -> SimulatedWorld:
+    stack.enter_context(patch.dict(DIALECTS, sqlite=SimulatedDialect()))
+    # The scans repair failovers, which do not happen here, and they would cost more than the programs.
+    stack.enter_context(patch("quorate.transactions.client.recovery.SCAN_INTERVAL_S", 600))
+    cluster = stack.enter_context(quiet_cluster(0, SETTINGS))
+    stack.enter_context(patch("time.time_ns", lambda: EPOCH_MS * MILLISECOND + cluster.loop.now_ns))
+    cluster.run_for(3 * SECOND)  # The node creates the groups of its services.
+    return SimulatedWorld(cluster)
 
 
 def simulated_campaign() -> Campaign:
