@@ -4,6 +4,7 @@ from .actions.actions import branch_key as branch_key
 from .actions.writes import WriteOutsideAction as WriteOutsideAction, allow_writes as allow_writes
 from .api.coordinator_client import Coordinator as Coordinator
 from .api.declared_database import Database as Database
+from .client.current import detached as detached
 from .client.events import TransactionEvent as TransactionEvent
 from .client.http import TransactionMiddleware as TransactionMiddleware
 from .client.joining import JoinedTransaction as JoinedTransaction

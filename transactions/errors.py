@@ -96,3 +96,11 @@ class Mixed(QuorateError):
 
     definite = False
     """False, because part of the transaction may have taken effect."""
+
+
+def error_text(error: BaseException) -> str:
+    """Returns the message of an exception, or its class name if it has none. UTF-8 can encode the result, so it can be logged."""
+    try:
+        return str(error).encode(errors="backslashreplace").decode() or type(error).__name__
+    except Exception:
+        return type(error).__name__

@@ -4,7 +4,8 @@ Quorate-Transaction: <gid>; left=8.5                     request: the number of 
 Quorate-Transaction: <gid>; branches=1; voted=shop.3f9a  response: the service joined and has prepared these branches
 Quorate-Transaction: <gid>; failed=1                     response: the service joined and votes no
 
-In either response, `refused` can list the branches that were registered but had no effect. Older releases ignore this parameter.
+In either response, `refused` can list the branches that were registered but had no effect. `readonly=1` means that none of the
+prepared branches has written anything. Older releases ignore both parameters.
 """
 
 from collections.abc import Mapping

@@ -130,15 +130,12 @@ class Branch(NamedTuple):
         return plain_name(self.action or self.resource)
 
     @property
-    def undo_group(self) -> str | None:
-        """The name of this branch's undo group, or None if the branch can be undone independently. The branches of a group are undone in
-        reverse order.
+    def is_undone_in_turn(self) -> bool:
+        """True if later branches might depend on this one's changes, so that a rollback must undo those first.
 
-        Only the latest open branch of a group can be undone, because that branch might depend on the changes of the earlier ones.
+        An XA branch's changes are invisible, and the try phases of the mode SERVICE run concurrently.
         """
-        if self.mode == Mode.AT:
-            return self.resource
-        return "" if self.mode == Mode.ACTION and not self.resource else None
+        return self.mode in (Mode.AT, Mode.ACTION)
 
     def reassigned_to(self, owner: str) -> "Branch":
         """Returns an action's branch in the form in which the leader sends it to the owner that an operator has chosen."""
@@ -191,8 +188,8 @@ class TransactionRecord(NamedTuple):
         """The open branches that can be committed or rolled back now."""
         if self.state != State.ROLLED_BACK:
             return self.open_branches
-        latest = {branch.undo_group: branch for branch in self.open_branches}
-        return tuple(branch for branch in self.open_branches if branch.undo_group is None or latest[branch.undo_group] is branch)
+        latest = next((branch for branch in reversed(self.open_branches) if branch.is_undone_in_turn), None)
+        return tuple(branch for branch in self.open_branches if not branch.is_undone_in_turn or branch is latest)
 
     @property
     def has_ended(self) -> bool:

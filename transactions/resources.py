@@ -82,6 +82,15 @@ class Work(ABC):
         """A description of the changes that a rollback in this process did not undo, or an empty string if there are none."""
         return ""
 
+    @property
+    def has_written(self) -> bool:
+        """False if the branch is known to have only read."""
+        return True
+
+    async def flush(self) -> None:
+        """Sends the session's pending changes at the end of its block, so that generated values and errors appear there."""
+        return
+
     @abstractmethod
     async def prepare(self) -> None:
         """Votes yes by making the branch durable, and closes the session. After that, only `finish` can commit or roll back the branch.

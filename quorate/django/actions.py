@@ -27,7 +27,7 @@ from quorate.sync.transactions.functions import PlainFunction
 from quorate.transactions.actions.actions import TccAction
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.writes import WritePermission
-from quorate.transactions.client.context import current
+from quorate.transactions.client.current import open_transaction
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase, admit
@@ -92,13 +92,13 @@ class _OrmAction(Action[P, T]):
         database = _Database(self._alias, coordinator._participants)
         name = f"{database.name}.{check_name(name_of(function), 'action', 40)}"
         declared: TccAction[..., T] = TccAction(name, function, coordinator._current, database)
-        declared.is_ordered = True  # A later action may refer to the rows of an earlier one.
+        declared._takes_session = False
         declared.empty_handler = PlainFunction(lambda: None, role=f"the confirm phase of {name}", around=_run_phase)
         coordinator._participants.add_action(declared)
         return declared
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        context, connection = current.get(), connections[self._alias]
+        context, connection = open_transaction(), connections[self._alias]
         if context is not None and is_in_transaction(connection):
             refusal = atomic_block_error(f"action {self.name} cannot run", connection)
             context.fail(refusal)

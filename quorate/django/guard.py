@@ -12,9 +12,11 @@ from django.db.backends.utils import CursorWrapper
 
 from quorate.sync.atomic_blocks import note_write
 from quorate.sync.django_internals import has_commit_hook
-from quorate.transactions.actions.writes import StepWrites, admit_write, guarded_transaction
+from quorate.transactions.actions.writes import StepWrites, admit_write
 from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.current import owning_transaction
 from quorate.transactions.sql.routines import is_reading_call
+from quorate.transactions.sql.savepoints import follow_statement
 from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
 
 DRIVER_METHODS = {
@@ -37,10 +39,11 @@ def install_guard(connection: BaseDatabaseWrapper, **_: object) -> None:
 
 
 def _guard(execute: Callable[..., object], sql: Any, parameters: object, many: bool, context: Mapping[str, Any]) -> object:
-    if (transaction := guarded_transaction()) is None:
+    if (transaction := owning_transaction()) is None:
         return execute(sql, parameters, many, context)
     connection = context["connection"]
     text = _text(sql, connection)
+    follow_statement(connection, text)
     step = _admit(transaction, connection, text)
     if step is not None and (many or not is_ordinary(text)):  # A part of the work can remain even if the statement fails.
         _record(step, connection, text)
@@ -57,7 +60,7 @@ def _guarded_cursor(wrap: Callable[[Any], CursorWrapper], cursor: object) -> Cur
     def call(name: str, template: str, /, *args: object, **kwargs: object) -> object:
         plain = wrap(cursor)  # A reference to the guarded wrapper would create a cycle.
         note_write(plain.db)
-        if (transaction := guarded_transaction()) is not None:
+        if (transaction := owning_transaction()) is not None:
             text = template.format(_text(args[0] if args else next(filter(None, map(kwargs.get, FIRST_PARAMETERS)), ""), plain.db))
             if (step := _admit(transaction, plain.db, text)) is not None:
                 step.record(object(), text)

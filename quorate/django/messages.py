@@ -15,6 +15,7 @@ from quorate.django.statements import insert_unless_present
 from quorate.errors import BadRequest
 from quorate.forks import after_fork
 from quorate.sync.django_internals import has_commit_hook, is_in_test_case
+from quorate.transactions.actions.writes import admit_inbox_record
 from quorate.transactions.outbox.inbox import PADDED_TWIN, PADDED_TWIN_ERROR, inbox_insert, inbox_row
 from quorate.transactions.outbox.message import OutboxMessage, decode_headers
 from quorate.transactions.outbox.notifications import CHANNEL
@@ -127,6 +128,7 @@ def is_first_delivery(consumer: str, message_id: str, *, using: str = DEFAULT_DB
             f"is_first_delivery must be called inside `transaction.atomic(using={using!r})`, together with the message's effect. "
             "Otherwise, a crash after this call would lose the message"
         )
+    admit_inbox_record(message_id, using)
     is_first = insert_unless_present(connection, inbox_insert(DIALECTS[connection.vendor]), row)
     if not is_first and connection.vendor == "mysql":
         with connection.cursor() as cursor:

@@ -24,8 +24,9 @@ from quorate.sync.transactions.coordinator import Coordinator
 from quorate.sync.transactions.lifetime import Instance, Lifetime, State
 from quorate.sync.transactions.transaction import Transaction
 from quorate.transactions.api import coordinator_client
-from quorate.transactions.client.context import current
+from quorate.transactions.client.current import open_transaction
 from quorate.transactions.client.events import TransactionEvent
+from quorate.transactions.client.transaction import TIMEOUT_S
 
 _made: list[object] = []
 """The asyncio objects that this process has made from the current configuration."""
@@ -104,14 +105,13 @@ class _ProjectCoordinator(Coordinator):
     def begin(
         self,
         *,
-        timeout: float = coordinator_client.TIMEOUT_S,
-        phases: Literal[2, 3] = 2,
+        timeout: float = TIMEOUT_S,
+        phases: Literal[2, 3] | None = None,
         label: str | None = None,
         idempotency_key: str | None = None,
         on_event: Callable[[TransactionEvent], object] | None = None,
     ) -> Transaction:
-        outer = current.get()
-        if is_outermost := outer is None or outer.is_closed:
+        if is_outermost := open_transaction() is None:
             for connection in connections.all(initialized_only=True):
                 if is_in_transaction(connection) and not is_in_test_case(connection):
                     raise atomic_block_error("a global transaction cannot begin", connection)

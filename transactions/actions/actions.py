@@ -22,15 +22,17 @@ from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
-from quorate.transactions.actions.functions import Function, as_function, outside_transaction
+from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryPolicy
 from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
 from quorate.transactions.actions.writes import StepWrites, WriteOutsideAction, running_step
 from quorate.transactions.arguments import advise, require
 from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.current import detached
 from quorate.transactions.client.origins import origin_of, source_checksum
 from quorate.transactions.client.participants import BranchFinisher
-from quorate.transactions.errors import RolledBack
+from quorate.transactions.client.scopes import Child, Effect, Scope, Stage
+from quorate.transactions.errors import Closed, NotJoined, RolledBack
 from quorate.transactions.log import unfinished_upgrade
 from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name, qualified
 from quorate.transactions.records import REASSIGNED, Branch, BranchState
@@ -208,7 +210,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
         if handler in self._result_takers:
             kwargs.setdefault(RESULT, unpack_value(branch.details) if branch.details else None)
         try:
-            with outside_transaction():
+            with detached():  # A handler behaves the same at the end of the block as in a worker.
                 return await self._finish(id, handler, args, kwargs, commit=commit)
         except TimeoutError as error:
             if not isinstance(error.__cause__, asyncio.CancelledError):
@@ -233,26 +235,39 @@ class CompensableAction(Action[P, T], BranchFinisher):
     ) -> BranchState:
         """Runs the confirm or the cancel handler, and interrupts it after `HANDLER_TIMEOUT_S`."""
 
-    async def _register(
-        self, transaction: TransactionContext, args: tuple[object, ...], kwargs: Mapping[str, object], *, resource: str = ""
-    ) -> BranchId:
-        """Registers the call as a branch.
+    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+        transaction, id = self._current(), ""
+        # A refusal on entry does not fail the transaction. Once a step without a compensation has run, committing is better.
+        async with Child(transaction._scopes, Effect(f"a call of {self.name}", lambda: transaction._withdraw(id))):
+            transaction.check_open()
+            try:
+                self._check_call(transaction, args, kwargs)
+                branch = await transaction.register_action(self, self._packed(transaction, args, kwargs), resource=self.database)
+            except BaseException as error:
+                transaction.fail(error)
+                raise
+            id = branch.branch
+            return await self._run(transaction, branch, args, kwargs)
 
-        If registration fails, this method marks the transaction as failed. The transaction then rolls back even if the application catches
-        the error.
-        """
-        # This check is outside the `try` so that it does not fail the transaction. Once a step without a compensation has run, committing
-        # is better than rolling back.
-        transaction.check_open()
-        try:
-            if self._is_retired:
-                raise BadRequest(f"action {self.name} has been retired, so it cannot be called")
-            if self._result_takers and RESULT not in kwargs and not transaction.log.is_upgraded:
-                raise unfinished_upgrade(f"the `{RESULT}` parameter of a handler of {self.name}")
-            return await transaction.register_action(self, self._packed(transaction, args, kwargs), resource=resource)
-        except BaseException as error:
-            transaction.fail(error)
-            raise
+    @abstractmethod
+    async def _run(self, transaction: TransactionContext, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
+        """Runs a call that has been registered."""
+
+    @abstractmethod
+    def _check_irreversible_call(self, transaction: TransactionContext) -> None:
+        """Raises an error unless the action may be called without a cancel handler."""
+
+    def _check_call(self, transaction: TransactionContext, args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
+        """Refuses a call that could not be finished. Its failing handler would hold up the compensation of all earlier calls."""
+        if self._cancel is None:
+            self._check_irreversible_call(transaction)
+        if self._is_retired:
+            raise BadRequest(f"action {self.name} has been retired, so it cannot be called")
+        if self._result_takers and RESULT not in kwargs and not transaction.log.is_upgraded:
+            raise unfinished_upgrade(f"the `{RESULT}` parameter of a handler of {self.name}")
+        self._function.check_binds(len(args) + self._takes_session, kwargs)
+        for function in filter(None, (self._confirm, self._cancel)):
+            function.check_binds(len(args) + self._takes_session, (*kwargs, RESULT) if function in self._result_takers else kwargs)
 
     async def _store_result(self, transaction: TransactionContext, branch: BranchId, kwargs: Mapping[str, object], result: object) -> None:
         """Stores the function's result if a handler needs it. If that fails, the transaction fails too."""
@@ -291,63 +306,76 @@ class SagaStep(CompensableAction[P, T]):
         super().__init__(name, function, current)
         self._retries = retries
 
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        transaction = self._current()
-        if self._cancel is None and transaction.phases == 3:
-            refusal = BadRequest(
+    def _check_irreversible_call(self, transaction: TransactionContext) -> None:
+        if transaction.phases == 3:
+            raise BadRequest(
                 f"{self.name} has no compensation, but with phases=3 a database can still vote no after the step has run; "
                 f"declare a compensation with `@{self.name}.cancel`, or use phases=2"
             )
-            transaction.fail(refusal)
-            raise refusal
-        branch = await self._register(transaction, args, kwargs)
-        transaction.participants.running_steps[branch] = transaction.interrupt
+        transaction._scopes.check_intact()
+
+    async def _run(self, transaction: TransactionContext, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
         try:
-            async with transaction.interruptible():
-                result = await self._call(transaction, branch, args, kwargs)
-                await self._store_result(transaction, branch, kwargs, result)
+            result = await self._call(transaction, branch, args, kwargs)
+            await self._store_result(transaction, branch, kwargs, result)
         finally:
-            del transaction.participants.running_steps[branch]
+            transaction._on_step_ended(branch.branch)
         if self._cancel is None:
             transaction.mark_last_step(self.described(args, kwargs))
         return result
 
     async def _call(self, transaction: TransactionContext, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
-        """Calls the function, and retries it while its outcome is unknown."""
+        """Calls the function, and retries it while its outcome is unknown. Each attempt is a scope."""
         attempt = 1
         while True:
-            writes = StepWrites(self.name)
+            writes, scope = StepWrites(self.name), Scope(transaction._scopes, f"an attempt of {self.name}")
+            scope.compensated_action = "" if self._cancel is None else self.name
             try:
                 with transaction._work_span("action", self.name, "saga"), _with_branch_key(branch), running_step(writes):
                     return await self._function(*args, **kwargs)
             except Exception as error:
-                if isinstance(error, Refused) and attempt == 1 and not is_interruption(error):
-                    if not writes.lasting_write():
-                        transaction.mark_no_effect(branch.branch)
-                    elif self._confirm is not None:  # Otherwise, the branch stays: a commit keeps the write, and a rollback compensates it.
-                        await self._withdraw(transaction, branch, error)
+                # The transaction's own refusals can come from the middle of a step, so they do not prove that it had no effect.
+                is_refusal = isinstance(error, Refused) and not isinstance(error, Closed | NotJoined) and transaction.failure is not error
+                if is_refusal and attempt == 1 and not is_interruption(error):
+                    scope.end(has_failed=True)
+                    await self._on_refused(transaction, branch, writes)
                     raise
                 # If a retry is refused, an earlier attempt may still have succeeded. For example, that attempt may have booked the seat.
                 is_final = isinstance(error, Refused | WriteOutsideAction) or is_interruption(error)
-                if is_final or not self._retries.allows_retry(error, attempt):
+                if is_final or not self._retries.allows_retry(error, attempt) or not await self._back_off(scope, attempt, error):
                     transaction.fail(error)
                     raise
-            await asyncio.sleep(self._retries.delay_s(attempt))
+            finally:
+                scope.end()
             attempt += 1
 
-    async def _withdraw(self, transaction: TransactionContext, branch: BranchId, refusal: Refused) -> None:
-        """Compensates a refused call at once, because a commit would confirm it. If that is impossible, the transaction fails."""
-        try:
-            with transaction._span.child("rollback", self.name, branch.branch):
-                state = await self.finish(branch, transaction.branches[branch.branch], commit=False)
-            if state is BranchState.ROLLED_BACK:
-                transaction.mark_no_effect(branch.branch)
-            else:
-                transaction.fail(refusal)
-        except Exception as error:
-            transaction.fail(error)  # The rollback retries the compensation.
-            if is_interruption(error):
-                raise
+    async def _back_off(self, failed: Scope, attempt: int, error: Exception) -> bool:
+        """Undoes a failed attempt's effects and waits for the next attempt. Returns False if the transaction can no longer commit."""
+        scopes = failed.tree
+
+        def is_doomed() -> bool:
+            return scopes.failure is not None or scopes.stage >= Stage.CLOSED
+
+        failed.end(has_failed=True)
+        await scopes.undo_discarded()
+        scopes.fail_if_stranded()
+        await scopes.wait_until(is_doomed, self._retries.delay_s(attempt))
+        if scopes.failure not in (None, error):
+            error.add_note(f"{self.name} was not retried, because the transaction has failed: {scopes.failure}")
+        return not is_doomed()
+
+    async def _on_refused(self, transaction: TransactionContext, branch: BranchId, writes: StepWrites) -> None:
+        """Drops a refused call. If it has left a write behind, a commit keeps that write and a rollback compensates it."""
+        if not writes.lasting_write():
+            transaction.mark_no_effect(branch.branch)
+        elif self._confirm is not None:  # A commit would confirm the call, so it is compensated at once.
+            try:
+                await transaction._scopes.undo_discarded()
+                await transaction._withdraw(branch.branch)
+            except Exception as error:
+                transaction.fail(error)  # The rollback retries the compensation.
+                if is_interruption(error):
+                    raise
 
     async def _finish(
         self, branch: BranchId, handler: Function[object] | None, args: list[object], kwargs: dict[str, object], *, commit: bool
@@ -363,8 +391,6 @@ class SagaStep(CompensableAction[P, T]):
 class TccAction(CompensableAction[P, T]):
     """A TCC action. Its try, confirm and cancel phases each run in a separate local transaction."""
 
-    is_ordered = False
-    """True if the action is compensated in turn with the saga steps. The log then stores its branches as it stores theirs."""
     empty_handler: Function[object] | None = None
     """The function that stands in for a missing confirm handler, if the resource writes the phase's barrier row only around a function."""
 
@@ -375,28 +401,25 @@ class TccAction(CompensableAction[P, T]):
         self.database = name.partition(".")[0]
         self._resource = resource
 
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        transaction = self._current()
-        if self._cancel is None:
-            missing = BadRequest(
-                f"{self.name} commits immediately, so it needs a cancel handler; declare one with `@{self._function.name}.cancel`"
-            )
-            transaction.fail(missing)
-            raise missing
-        branch = await self._register(transaction, args, kwargs, resource="" if self.is_ordered else self.database)
+    def _check_irreversible_call(self, transaction: TransactionContext) -> None:
+        raise BadRequest(f"{self.name} commits immediately, so it needs a cancel handler; declare one with `@{self._function.name}.cancel`")
 
+    async def _run(self, transaction: TransactionContext, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
         async def work(session: object) -> tuple[T]:
             return (await self._function(session, *args, **kwargs),)
 
-        async with transaction.interruptible():  # The block might end in another task, and must not commit an unfinished try phase.
-            try:
-                with transaction._work_span("action", self.name, "tcc"):
-                    done = await self._resource.run(branch, Operation.TRY, work)
-            except BaseException as error:
-                transaction.fail(error)
-                raise
-            assert done is not None, f"{branch} is new, so its try phase cannot have run before"
-            await self._store_result(transaction, branch, kwargs, done[0])
+        scope = Scope(transaction._scopes, f"the try phase of {self.name}")
+        scope.compensated_action = self.name
+        try:
+            with transaction._work_span("action", self.name, "tcc"):
+                done = await self._resource.run(branch, Operation.TRY, work)
+        except BaseException as error:
+            transaction.fail(error)
+            raise
+        finally:
+            scope.end()
+        assert done is not None, f"{branch} is new, so its try phase cannot have run before"
+        await self._store_result(transaction, branch, kwargs, done[0])
         return done[0]
 
     async def _finish(
@@ -445,7 +468,10 @@ class XaAction(Action[P, T]):
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         transaction = self._current()
         if transaction.phases == 2:
-            return await self._run(args, kwargs)
+            async with Child(transaction._scopes):
+                if any(scope.runs_checks for scope in transaction._scopes.enclosing()):
+                    await self._can(args, kwargs)
+                return await self._run(args, kwargs)
         transaction.check_open()
         called = [_snapshot(value) for value in (*args, *kwargs.values())]
 

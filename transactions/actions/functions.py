@@ -6,9 +6,9 @@ cannot overtake it.
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar, cast
@@ -16,8 +16,7 @@ from typing import Any, Generic, TypeVar, cast
 from quorate.errors import BadRequest
 from quorate.interruptions import TIMER_SIGNALS, watching_for_interruptions
 from quorate.loops import is_missing_loop_error, needs_event_loop
-from quorate.transactions.client.context import current
-from quorate.transactions.client.responses import is_ending
+from quorate.transactions.arguments import advise
 
 T = TypeVar("T")
 
@@ -50,6 +49,7 @@ class Function(Generic[T]):
         self._function = function
         self._role = role
         self._takes_session = takes_session
+        self._accepted_shape: tuple[object, ...] = ()
         self._refusal = ""
         """The error message for all further calls. It is set when a call reveals that the function is of an unsupported kind."""
         target = _target(function)
@@ -64,6 +64,19 @@ class Function(Generic[T]):
     def runs_in_thread(self) -> bool:
         """True if the next call starts in a worker thread."""
         return not self._runs_on_loop
+
+    def check_binds(self, argument_count: int, keywords: Collection[str]) -> None:
+        """Raises BadRequest unless the function accepts this many positional arguments together with these keyword arguments."""
+        shape = (argument_count, *keywords)
+        if shape == self._accepted_shape:
+            return
+        if problem := _binding_error(self.declared, argument_count, keywords, follow_wrapped=False):
+            raise BadRequest(
+                f"{self._role} cannot receive the arguments of this call ({problem}); correct the call or the parameters of {self.name}"
+            )
+        problem = _binding_error(self.declared, argument_count, keywords, follow_wrapped=True)
+        advise(not problem, f"{self._role} cannot receive the arguments of a call, unless its decorator adapts them", problem)
+        self._accepted_shape = shape
 
     async def __call__(self, /, *args: object, **kwargs: object) -> T:
         """Calls the function once. A thread cannot be interrupted, so a cancellation propagates only after the thread has returned."""
@@ -135,15 +148,16 @@ def as_function(function: Callable[..., Awaitable[T]] | Callable[..., T], *, rol
     return function if isinstance(function, Function) else Function(function, role=role, takes_session=takes_session)
 
 
-@contextmanager
-def outside_transaction() -> Iterator[None]:
-    """Hides the current transaction, so that a confirm or cancel handler behaves the same at the end of the block as in a worker."""
-    transaction_token, ending_token = current.set(None), is_ending.set(False)
+def _binding_error(function: Callable[..., object], argument_count: int, keywords: Collection[str], *, follow_wrapped: bool) -> str:
     try:
-        yield
-    finally:
-        current.reset(transaction_token)
-        is_ending.reset(ending_token)
+        signature = inspect.signature(function, follow_wrapped=follow_wrapped)
+    except (TypeError, ValueError):  # Some built-in functions have no signature.
+        return ""
+    try:
+        signature.bind(*range(argument_count), **dict.fromkeys(keywords))
+    except TypeError as error:
+        return str(error)
+    return ""
 
 
 def name_of(function: Callable[..., object]) -> str:

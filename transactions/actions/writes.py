@@ -18,7 +18,8 @@ from typing import Any, NamedTuple, TypeVar, cast, overload
 
 from quorate.errors import BadRequest, Refused
 from quorate.logs import application_logger
-from quorate.transactions.client.context import TransactionContext, current
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.current import current, decided_owner_in_thread, owning_transaction
 
 F = TypeVar("F", bound=Callable[..., object])
 Check = Callable[[], bool]
@@ -56,8 +57,8 @@ def _excerpt(sql: str) -> str:
     return f"{' '.join(sql.split(maxsplit=3)[:3]):.80} ..."
 
 
-class _Scope(NamedTuple):
-    """What the running code may write. A scope applies to one transaction only."""
+class _Rights(NamedTuple):
+    """What the running code may write. These rights apply to one transaction only."""
 
     transaction: TransactionContext | None = None
     allowed: tuple[object, ...] = ()
@@ -65,13 +66,13 @@ class _Scope(NamedTuple):
     step: StepWrites | None = None
 
 
-_NO_SCOPE = _Scope()
-_scope: ContextVar[_Scope] = ContextVar("quorate_write_scope", default=_NO_SCOPE)
+_NO_RIGHTS = _Rights()
+_rights: ContextVar[_Rights] = ContextVar("quorate_write_scope", default=_NO_RIGHTS)
 
 
-def _current_scope() -> _Scope:
-    scope, transaction = _scope.get(), current.get()
-    return scope if scope.transaction is transaction else _Scope(transaction)
+def _current_rights() -> _Rights:
+    rights, transaction = _rights.get(), current.get()
+    return rights if rights.transaction is transaction else _Rights(transaction)
 
 
 class WritePermission:
@@ -79,16 +80,16 @@ class WritePermission:
 
     def __init__(self, target: object) -> None:
         self._target = target
-        self._outer: list[_Scope] = []
+        self._outer: list[_Rights] = []
 
     def __enter__(self) -> None:
-        self._outer.append(_scope.get())
-        scope = _current_scope()
-        _scope.set(scope._replace(allowed=(*scope.allowed, self._target)))
+        self._outer.append(_rights.get())
+        rights = _current_rights()
+        _rights.set(rights._replace(allowed=(*rights.allowed, self._target)))
 
     def __exit__(self, *_: object) -> None:
         # `reset` could unset the variable. The synchronous API copies only set variables to a thread's task, which would stay permitted.
-        _scope.set(self._outer.pop())
+        _rights.set(self._outer.pop())
 
     async def __aenter__(self) -> None:
         self.__enter__()
@@ -138,53 +139,72 @@ def allow_writes(using: str | Callable[..., object] | None = None) -> object:
 @contextmanager
 def running_step(step: StepWrites) -> Iterator[None]:
     """Attributes the writes in the `with` block to a saga step."""
-    outer, scope = _scope.get(), _current_scope()
-    _scope.set(scope._replace(step=step))
+    outer, rights = _rights.get(), _current_rights()
+    _rights.set(rights._replace(step=step))
     try:
         yield
     except Refused as error:
-        if (write := step.lasting_write()) and scope.transaction is not None:
+        if (write := step.lasting_write()) and rights.transaction is not None:
             reason = (
                 f"step {step.name} raised Refused ({error}) after it had written to a database ({write}), so a rollback must "
                 "compensate it. Roll the write back first, or wrap it in `with allow_writes():` if it should remain"
             )
             error.add_note(reason)  # The message stays unchanged, because applications show it to their users.
-            application_logger().warning("a refused step has left a write behind", gid=scope.transaction.gid, reason=reason)
+            application_logger().warning("a refused step has left a write behind", gid=rights.transaction.gid, reason=reason)
         raise
     finally:
         step.is_running = False
-        _scope.set(outer)
+        _rights.set(outer)
 
 
-def guarded_transaction() -> TransactionContext | None:
-    """Returns the current transaction if it can still be failed. Confirm and cancel handlers run later, so they are never guarded."""
-    transaction = current.get()
-    return transaction if transaction is not None and (not transaction.is_closed or transaction.is_preparing) else None
+def admit_inbox_record(message_id: str, name: str) -> None:
+    """Refuses an inbox record that commits before the transaction does, unless its id is specific to that transaction."""
+    transaction = owning_transaction()
+    if transaction is None or transaction.gid in str(message_id) or any(each in _current_rights().allowed for each in (None, name)):
+        return
+    if action := next(filter(None, (scope.compensated_action for scope in transaction._scopes.enclosing())), ""):
+        refusal = WriteOutsideAction(
+            f"is_first_delivery cannot be used in {action}, because its record would survive a rollback, and the redelivered message "
+            "would be dropped; use `coordinator.begin(idempotency_key=message_id)` instead, or wrap the call in `with allow_writes():` "
+            "if the record should remain"
+        )
+        transaction.fail(refusal)
+        raise refusal
 
 
 def current_step() -> StepWrites | None:
     """Returns the saga step to which the calling code belongs."""
-    return _current_scope().step
+    return _current_rights().step
 
 
 def admit_write(
-    transaction: TransactionContext, sql: str, name: str, *synonyms: object, remedy: str, only_reads: Check, is_temporary: Check
+    transaction: TransactionContext,
+    sql: str,
+    name: str,
+    *synonyms: object,
+    remedy: str,
+    only_reads: Check,
+    is_temporary: Check,
+    decided: Callable[[TransactionContext], object] = decided_owner_in_thread,
 ) -> StepWrites | None:
     """Returns the saga step that must record the write, or None if the write is allowed. Raises WriteOutsideAction otherwise.
 
     `name` and `synonyms` are the values by which a permission can refer to the connection. `remedy` names the proper place for the write.
     `only_reads` recognizes a call that cannot write, and `is_temporary` a write to a temporary table. Both cost queries, so they are lazy.
+    `decided` waits for the decision on behalf of a task that has outlived the block, and returns None if the task is independent.
     """
-    scope = _current_scope()
-    if any(target in scope.allowed for target in (None, name, *synonyms)) or only_reads():
+    rights = _current_rights()
+    if any(target in rights.allowed for target in (None, name, *synonyms)) or only_reads():
         return None
-    if scope.step is not None and scope.step.is_running:
-        return scope.step
-    if is_temporary():
+    if rights.step is not None and rights.step.is_running:
+        return rights.step
+    if is_temporary() or decided(transaction) is None:
         return None
     if SCHEMA_CHANGE.match(sql):  # No session of the transaction could make this change instead.
         application_logger().warning("a schema change is not part of the transaction", gid=transaction.gid, statement=_excerpt(sql))
         return None
+    if not transaction._scopes.is_in_vote:
+        transaction._scopes.admit()
     refusal = WriteOutsideAction(
         f"this write to database {name!r} is not part of transaction {transaction.gid}, so a rollback would not undo it: "
         f"{_excerpt(sql)} {remedy}, move the write out of the transaction, or wrap it in `with allow_writes():` if it should survive a "

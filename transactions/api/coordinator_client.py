@@ -20,7 +20,8 @@ from quorate.transactions.actions.actions import SagaStep
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
 from quorate.transactions.arguments import advise, check_number, require
-from quorate.transactions.client.context import SUFFIX_BYTES, TransactionContext, current, current_context
+from quorate.transactions.client.context import SUFFIX_BYTES, TransactionContext
+from quorate.transactions.client.current import current_context, decided_owner, owning_transaction
 from quorate.transactions.client.events import Observer, TransactionEvent
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
 from quorate.transactions.client.joining import JoinedTransaction
@@ -28,7 +29,7 @@ from quorate.transactions.client.outcomes import find_outcome
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.recovery import Recovery
 from quorate.transactions.client.status_checks import StatusCheckResponder
-from quorate.transactions.client.transaction import Transaction
+from quorate.transactions.client.transaction import TIMEOUT_S, Transaction
 from quorate.transactions.client.worker import Worker
 from quorate.transactions.errors import Outcome
 from quorate.transactions.header import TransactionHeader
@@ -50,8 +51,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 S = TypeVar("S", bound="AsyncSession")
 
-TIMEOUT_S = 30.0
-"""The default timeout of a transaction."""
 DATA = "./.quorate"
 SERVICE_VARIABLE = "QUORATE_SERVICE"
 
@@ -70,7 +69,8 @@ class Coordinator:
     """The application's entry point for distributed transactions.
 
     Declare databases and actions first, and then enter the coordinator with `async with`. If other processes leave unfinished branches of a
-    declared database, or of a declared action of the same service, this process finishes those branches too.
+    declared database, or of a declared action of the same service, this process finishes those branches too. Leaving the
+    `async with` block waits for the transactions that are open in other tasks.
 
     Args:
         endpoints: The client addresses of a cluster, or a `Client` that is connected to one. If this is None, an embedded coordinator runs
@@ -271,9 +271,10 @@ class Coordinator:
         async with AsyncExitStack() as running:
             client = self._cluster = await _open_client(running, self._endpoints, self._data)
             self._log = await self._start(running, client)
-            running.callback(self._leave)
+            running.push_async_exit(self._leave)
             running.push_async_callback(self._participants.stop_services)  # Services may use this Coordinator until they have stopped.
             await self._participants.start_services()
+            running.push_async_callback(self._participants.transactions.wait)
             self._running = running.pop_all()
         return self
 
@@ -281,7 +282,7 @@ class Coordinator:
         """Opens the log and the declared resources, and returns once this process has registered with the leader as a worker."""
         log = CoordinatorLog(client, self._make_id)
         await log.open()
-        topics = self._messages.topics = Topics(client, log.worker, self._make_id, lambda: log.is_upgraded, current.get)
+        topics = self._messages.topics = Topics(client, log.worker, self._make_id, lambda: log.is_upgraded, owning_transaction)
         running.push_async_callback(topics.close)
         running.push_async_callback(self._participants.close)
         await self._participants.open_all(log.id)
@@ -311,8 +312,16 @@ class Coordinator:
             return  # The event loop was closed without cancelling this task, so nothing can be awaited.
         await self._running.aclose()
 
-    def _leave(self) -> None:
-        self._log = None
+    async def _leave(self, kind: type[BaseException] | None, *_: object) -> None:
+        """Waits for the transactions that have begun during the shutdown, unless the shutdown has been cancelled."""
+        try:
+            if kind is not asyncio.CancelledError:
+                await self._participants.transactions.close()
+        finally:
+            try:
+                await self._participants.late_steps.close()
+            finally:
+                self._log = None
 
     # Transactions
 
@@ -320,7 +329,7 @@ class Coordinator:
         self,
         *,
         timeout: float = TIMEOUT_S,
-        phases: Literal[2, 3] = 2,
+        phases: Literal[2, 3] | None = None,
         label: str | None = None,
         idempotency_key: str | None = None,
         on_event: Callable[[TransactionEvent], object] | None = None,
@@ -332,8 +341,9 @@ class Coordinator:
         rolls back the whole transaction.
 
         Args:
-            timeout: The maximum duration of the block, in seconds.
-            phases: 2 for two-phase commit, or 3 to run the check handlers of all actions first, without taking locks.
+            timeout: The maximum duration of the block, in seconds. If a nested block omits it, the outer block's deadline applies.
+            phases: 2 for two-phase commit (the default), or 3 to run the check handlers of all actions first, without taking locks. With
+                3 inside a two-phase transaction, each check runs right before its action.
             label: A text by which operators can find the transaction, such as "order 7". The default is the idempotency key.
             idempotency_key: A text that identifies the request. If a transaction with this key has committed within the last hour, entering
                 the block raises `DuplicateTransaction`. If one is running, entering waits for its outcome. Both texts have at most 100
@@ -347,7 +357,7 @@ class Coordinator:
         Raises:
             BadRequest: If an argument is invalid, or the coordinator has not been entered.
         """
-        if phases not in (2, 3):
+        if phases not in (2, 3, None):
             raise BadRequest(f"phases must be 2 or 3, got {phases!r}")
         check_number(timeout, "timeout")
         advise(timeout > 0, "timeout should be positive; otherwise the transaction times out at once", timeout)
@@ -418,14 +428,13 @@ class Coordinator:
 
         Raises:
             BadRequest: If the body is too large or cannot be encoded, or the topics have reached their memory limit.
+            Closed: If the calling task was created in a transaction that has been rolled back. See `detached`.
             Uncertain: If the message may have been published. A retry is safe if both calls pass the same `id`.
         """
-        context = current.get()
-        if context is not None and context.log is self._opened() and not context.is_closed:
+        if (context := await decided_owner(self._opened())) is not None:
             await context.send(topic, body, key=key, id=id)
-            return
-        self._opened()
-        await self._messages.opened().send(topic, body, key, id)
+        else:
+            await self._messages.opened().send(topic, body, key, id)
 
     def messages(self, topic: str, *, group: str, window: int = WINDOW, lease: float = LEASE_S) -> AsyncGenerator[TopicMessage, None]:
         """Consumes the messages of a topic. The iteration continues until the caller leaves the loop.

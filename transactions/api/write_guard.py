@@ -10,14 +10,18 @@ from typing import Any
 from weakref import WeakSet, ref
 
 from sqlalchemy import event
-from sqlalchemy.engine import Connection, Engine
+from sqlalchemy.engine import AdaptedConnection, Connection, Engine
 
-from quorate.transactions.actions.writes import StepWrites, admit_write, current_step, guarded_transaction
+from quorate.loops import running_loop
+from quorate.transactions.actions.writes import StepWrites, admit_write, current_step
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.current import decided_owner, decided_owner_in_thread, owning_transaction
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.location import Location, may_write_to
 from quorate.transactions.sql.open_transaction import is_autocommit, is_quorate_connection
 from quorate.transactions.sql.routines import is_reading_call
+from quorate.transactions.sql.savepoints import follow_sessions
 from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
 from quorate.transactions.sql.urls import DIALECTS, MARIADB
 
@@ -29,6 +33,7 @@ _may_have_committed: WeakSet[object] = WeakSet()
 
 def guard_engines() -> None:
     """Installs the listeners on all existing and future engines. This function is idempotent."""
+    follow_sessions()
     # A listener for a connection event, such as "before_cursor_execute", would slow down every statement by several microseconds.
     for name in ("do_execute", "do_executemany", "do_execute_no_params"):
         if not event.contains(Engine, name, _before_statement):
@@ -36,7 +41,7 @@ def guard_engines() -> None:
 
 
 def _before_statement(cursor: object, sql: str, *arguments: Any) -> None:
-    if (transaction := guarded_transaction()) is None or (context := arguments[-1]) is None:  # Only sequences run without a context.
+    if (transaction := owning_transaction()) is None or (context := arguments[-1]) is None:  # Only sequences run without a context.
         return
     connection: Connection = context.root_connection
     if is_quorate_connection(connection):
@@ -51,9 +56,18 @@ def _before_statement(cursor: object, sql: str, *arguments: Any) -> None:
     if names := [each.name for each in resources if isinstance(each, SqlDatabase) and _reaches(connection, sql, each.connections)]:
         remedy = "Use the session that this database's `session()` or `action` provides"
         only_reads, is_temporary = (partial(check, sql, backend, query) for check in (is_reading_call, writes_temporary_table))
-        step = admit_write(transaction, sql, *names, remedy=remedy, only_reads=only_reads, is_temporary=is_temporary)
+        step = admit_write(
+            transaction, sql, *names, remedy=remedy, only_reads=only_reads, is_temporary=is_temporary, decided=partial(_decided, connection)
+        )
         if step is not None:
             _record(step, connection, sql, context)
+
+
+def _decided(connection: Connection, transaction: TransactionContext) -> TransactionContext | None:
+    driver: object = connection.connection.dbapi_connection
+    if isinstance(driver, AdaptedConnection) and running_loop() is transaction.log.loop:
+        return driver.run_async(lambda _: decided_owner(transaction.log))
+    return decided_owner_in_thread(transaction)
 
 
 def _reaches(connection: Connection, sql: str, declared: Connections) -> bool:

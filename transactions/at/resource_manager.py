@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from itertools import islice
 from typing import Protocol, TypeVar, cast
 
@@ -25,6 +26,7 @@ from quorate.transactions.at.rows import Identity
 from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.undo_table import UndoTable
 from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.scopes import Child, Effect
 from quorate.transactions.owners import identity_digest
 from quorate.transactions.records import Mode, row_key, row_scope
 from quorate.transactions.resources import BranchId, UndoingResource
@@ -137,20 +139,26 @@ class ATDatabase(SqlDatabase, UndoingResource):
         outer one.
         """
         key = transaction.gid, asyncio.current_task()
-        try:
-            if (outer := self._open_blocks.get(key)) is not None:
-                yield outer.session
-                return
-            await transaction.participants.open(self, transaction.log.id)
-            # Nothing may be awaited between this check and the `async with` below. The global transaction waits for this session only once
-            # the `interruptible` block has been entered.
-            transaction.check_open()
-            branch = transaction.next_branch(self.name)
+        branch: BranchId | None = None
 
-            async with transaction.interruptible():
+        async def undo() -> None:
+            if branch is not None and branch.branch in transaction.branches:
+                if any(gid == transaction.gid for gid, _ in self._open_blocks):
+                    raise Refused("another session of the database is open")
+                await transaction._withdraw(branch.branch)
+
+        async with Child(transaction._scopes, Effect(f"a session of {self.name}", undo)):
+            try:
+                if (outer := self._open_blocks.get(key)) is not None:
+                    yield outer.session
+                    return
+                await transaction.participants.open(self, transaction.log.id)
+                transaction.check_open()
+                branch = transaction.next_branch(self.name)
                 work = self._open_blocks[key] = await self.work(branch, timeout=transaction.left, check_free=transaction.check_free)
                 try:
                     yield work.session
+                    transaction._scopes.admit()  # After a rollback in another task, there is no point in committing.
                 except GeneratorExit:  # A generator that is closed early counts as failed only if it has written something.
                     await work.abandon()
                     if not work.has_written:
@@ -161,10 +169,10 @@ class ATDatabase(SqlDatabase, UndoingResource):
                     raise
                 finally:
                     del self._open_blocks[key]
-                await work.commit(lambda keys: transaction.lock(branch, self.name, keys, wait_s=self.images.wait_s))
-        except BaseException as error:
-            transaction.fail(error)
-            raise
+                await work.commit(partial(transaction.lock, branch, self.name, wait_s=self.images.wait_s))
+            except BaseException as error:
+                transaction.fail(error)
+                raise
 
     async def work(self, branch: BranchId, *, timeout: float, check_free: WaitForGlobalLocks) -> "ATLocalTransaction":
         """Begins a local transaction."""

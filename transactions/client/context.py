@@ -1,5 +1,5 @@
 """Tracks a global transaction in a process that began or joined it. This module manages the transaction's life cycle, and manages its
-branches until they vote.
+branches until they vote. scopes.py decides which work it accepts.
 
 Invariants:
 
@@ -9,25 +9,31 @@ Invariants:
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
-from contextvars import ContextVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from enum import IntEnum, auto
+from functools import partial
+from typing import TypeVar
 
 from quorate import isolation, tracing
 from quorate._renamed import RenamedMembers
 from quorate.errors import BadRequest, Refused
 from quorate.tasks import cancel_all, gather_all
 from quorate.transactions.client.events import Observer
+from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
 from quorate.transactions.client.participants import BranchFinisher, Participants
 from quorate.transactions.client.responses import PendingResponse
+from quorate.transactions.client.row_locks import wait_for_holder
+from quorate.transactions.client.scopes import Child, Effect, Scope, ScopeTree, Stage
 from quorate.transactions.commands import LockConflict
-from quorate.transactions.errors import Closed, NoTransaction, Outcome, RolledBack
+from quorate.transactions.errors import Closed, Outcome
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.owners import qualified
-from quorate.transactions.records import Branch, Mode, State, describe_row, pack
+from quorate.transactions.records import Branch, BranchState, Mode, pack
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, TOPICS, BranchId, ResourceManager, Work
 from quorate.transactions.topics.client.branch import MessagesWork
+
+T = TypeVar("T")
 
 
 class Status(IntEnum):
@@ -43,8 +49,8 @@ class Status(IntEnum):
     LAST_STEP_DONE = auto()
     """A saga step without a compensation has run, so no further work is accepted."""
     CLOSED = auto()
-    """The transaction block has ended, and the branches are being prepared or abandoned. If a service joins the transaction but never
-    votes, the transaction stays in this status in that service.
+    """The transaction block has ended. Its children are awaited, and then the branches are prepared or abandoned. If a service joins the
+    transaction but never votes, the transaction stays in this status in that service.
     """
     VOTED = auto()
     """This service joined the transaction and has voted. The coordinator will arrange for its branches to be committed or rolled back."""
@@ -71,97 +77,10 @@ TRANSITIONS = {
 OPEN = (Status.ACTIVE, Status.LAST_STEP_DONE)
 
 
-class OpenBranchStatus(IntEnum):
-    """The status of a branch whose local transaction is open. It starts as `WORKING` and changes to either `DECIDING` or `PREPARING`."""
-
-    WORKING = auto()
-    DECIDING = auto()
-    """The branch's local commit will decide the global transaction. Until that commit, the branch can still be rolled back safely."""
-    PREPARING = auto()
-    """PREPARE may have been sent. From then on, only the coordinator's decision can end the branch."""
-
-
 SUFFIX_BYTES = 6
 """The number of random bytes in the branch ids of a joined request. A branch with a repeated id would be mistaken for a retry."""
 STEM_LENGTH_MAX = BRANCH_LENGTH_MAX - len(".100.") - 2 * SUFFIX_BYTES
 """The number of characters of an action's name that fit into a branch id beside the call's number and the suffix."""
-LOCK_RETRY_DELAY_S = 0.005
-"""The minimum delay before a row lock is requested again, even if the coordinator responds immediately."""
-HOLDER_STATES = {
-    State.ACTIVE: "which is undecided",
-    State.ROLLED_BACK: "which is being rolled back",
-    State.COMMITTED: "which has just committed",
-}
-
-current: ContextVar["TransactionContext | None"] = ContextVar("quorate_transaction", default=None)
-"""The transaction of the enclosing `async with` block."""
-
-
-def current_context(log: CoordinatorLog | None = None) -> "TransactionContext":
-    """Returns the current transaction. Raises NoTransaction if there is none, or if it belongs to another coordinator."""
-    context = current.get()
-    if context is None:
-        raise NoTransaction("this operation must run inside a transaction; wrap it in `async with coordinator.begin():`")
-    if log is not None and context.log is not log:
-        raise NoTransaction(
-            "the current transaction belongs to another Coordinator; begin the transaction on the Coordinator that this operation uses"
-        )
-    return context
-
-
-class OpenBranch:
-    """A branch whose local transaction is open."""
-
-    def __init__(self, resource: ResourceManager, work: Work, id: str, parent: tracing.Span) -> None:
-        self.resource = resource
-        self.work = work
-        self.id = id
-        self._parent = parent
-        self.status = OpenBranchStatus.WORKING
-        self.is_sealed = False
-        """True once `prepare` has had its turn. The work of a task that was still waiting for the branch would be lost."""
-        self.used_by: asyncio.Task[object] | None = None
-        self._released: asyncio.Event | None = None
-        """The event that is set when the branch is released. It exists only while other tasks are waiting."""
-
-    async def wait_until_free(self, task: "asyncio.Task[object] | None") -> None:
-        """Waits until no other task is using the branch."""
-        while self.used_by is not None and self.used_by is not task:
-            self._released = self._released or asyncio.Event()
-            await self._released.wait()
-
-    async def acquire(self, task: "asyncio.Task[object] | None") -> bool:
-        """Acquires the branch for a task, because a session can serve only one task at a time.
-
-        Returns True if the branch was acquired, in which case the caller must call `release`. Returns False if the task already holds the
-        branch, for example in a nested block.
-        """
-        if self.used_by is not None:
-            await self.wait_until_free(task)
-        was_free, self.used_by = self.used_by is None, task
-        return was_free
-
-    def release(self) -> None:
-        if self._released is not None:
-            self._released.set()
-        self.used_by = self._released = None
-
-    async def prepare(self, ended_by: "asyncio.Task[object] | None") -> None:
-        """Prepares the branch once no other task is using it.
-
-        `ended_by` is the task that ends the transaction block. This method does not wait for that task, even if the task still holds the
-        session. A task can still hold the session in an abandoned generator, or while an HTTP response is being sent.
-        """
-        is_taken = (self.used_by is None or self.used_by is not ended_by) and await self.acquire(asyncio.current_task())
-        self.is_sealed = True
-        try:
-            if self.status is OpenBranchStatus.WORKING:
-                self.status = OpenBranchStatus.PREPARING
-            with self._parent.child("prepare", self.resource.name, self.id):
-                await self.work.prepare()
-        finally:
-            if is_taken:
-                self.release()
 
 
 class TransactionContext(RenamedMembers, ABC):
@@ -170,6 +89,8 @@ class TransactionContext(RenamedMembers, ABC):
     phases = 2
     _span = tracing.NO_SPAN
     _observer: Observer | None = None
+    _is_stale = False
+    """True if the block was left from another context, as a discarded generator is. Its holder then keeps it as the current transaction."""
     can_be_decided_here = False
     """True if a local commit can decide the transaction.
 
@@ -220,7 +141,7 @@ class TransactionContext(RenamedMembers, ABC):
 
         :meta private:
         """
-        self.failure: BaseException | None = None
+        self._scopes = ScopeTree()
         self._suffix = suffix
         self._opening = asyncio.Lock()
         """The lock that makes branches begin one at a time, in the order in which the application requests them.
@@ -230,14 +151,12 @@ class TransactionContext(RenamedMembers, ABC):
         self._registering = asyncio.Lock()
         self._registering_early: asyncio.Task[None] | None = None
         self.ended_by: asyncio.Task[object] | None = None
-        self._interruptible: dict[asyncio.Timeout, asyncio.Event] = {}
-        """One entry for each running `async with interruptible()` block. The key is the `asyncio.Timeout` that can interrupt the block, and
-        the value is an event that is set when the block ends.
-        """
-        self.working_tasks: list[asyncio.Task[object] | None] = []
-        """The tasks that are running work under `interruptible`."""
         self._last_step = ""
         """The description of the step that caused LAST_STEP_DONE, for error messages."""
+        self._remote_writes: set[tuple[str, str]] = set()
+        """The service and the resource of each branch in the votes of called services that have written something."""
+        self._withdrawn: set[str] = set()
+        """The ids of the AT branches that have been undone with a failed scope."""
         self._counts: dict[str, int] = {}
         self._deferred: list[tuple[Callable[[], Awaitable[None]], Callable[[], Awaitable[object]]]] = []
         """The actions that three-phase commit has deferred, as (check, run) pairs. The `run` functions are called after all checks have
@@ -250,12 +169,32 @@ class TransactionContext(RenamedMembers, ABC):
         if isolation.on_transition is not None:
             isolation.on_transition(self, status)
 
-    def _close(self) -> None:
-        """Stops accepting work. This method is idempotent, because `abandon` can be called after `prepare`, or concurrently from another
-        task.
-        """
+    def _close(self, stage: Stage) -> None:
+        """Ends the block. This method is idempotent, because `abandon` can be called after `prepare`, or concurrently from another task."""
+        self._scopes.advance(stage)
         if self._status in OPEN:
             self._become(Status.CLOSED)
+
+    async def _wait_for_decision(self) -> bool:
+        """Waits until the transaction has released or revoked the tasks that outlive its block. Returns False if that is impossible."""
+        await self._scopes.wait_until(lambda: self._scopes.stage > Stage.CLOSED)
+        return True
+
+    @property
+    def failure(self) -> BaseException | None:
+        """The first error that has made the transaction fail.
+
+        :meta private:
+        """
+        return self._scopes.failure
+
+    @property
+    def working_tasks(self) -> "list[asyncio.Task[object] | None]":
+        """The tasks that are running an action or an AT session.
+
+        :meta private:
+        """
+        return [child.task for child in self._scopes.children if child.effect is not None]
 
     @property
     def is_closed(self) -> bool:
@@ -280,51 +219,53 @@ class TransactionContext(RenamedMembers, ABC):
         return tracing.span(f"{operation} {target}", {"quorate.transaction.id": self.gid, "quorate.branch.mode": mode})
 
     def check_open(self) -> None:
-        if self._status is Status.ACTIVE:
-            return
-        if self.is_closed:
-            raise Closed(f"transaction {self.gid} accepts no more work because its `async with` block has ended")
-        if self._status is Status.LAST_STEP_DONE:
+        self._scopes.admit()
+        if self._last_step:
             raise BadRequest(
                 f"no work can follow {self._last_step}: it has no compensation, so it must be the last step; do this work "
                 "earlier, or declare a `cancel` handler for that step"
             )
-        raise BadRequest(
-            "this Transaction object is not active, so its work would never be committed; use the object that `async with "
-            "coordinator.begin() as tx` binds to `tx`"
-        )
+        if self._status < Status.ACTIVE:
+            raise BadRequest(
+                "this Transaction object is not active, so its work would never be committed; use the object that `async with "
+                "coordinator.begin() as tx` binds to `tx`"
+            )
 
     def fail(self, error: BaseException) -> None:
         """Marks the transaction as failed, so that it rolls back even if the application catches the exception."""
-        self.failure = self.failure or error
+        self._scopes.fail(error)
 
     @asynccontextmanager
     async def work_on(self, resource: ResourceManager) -> AsyncIterator[Work]:
         """Yields this transaction's branch in a resource, and begins the branch on first use."""
-        await self.idle_work(resource)
-        open_branch = self.open_branches[resource.name]
-        is_taken = await open_branch.acquire(asyncio.current_task())
-        try:
-            yield open_branch.work
-        except GeneratorExit:  # Closing a generator early is not a failure.
-            raise
-        except BaseException as error:
-            self.fail(error)
-            raise
-        finally:
-            if is_taken:
-                open_branch.release()
+        async with Child(self._scopes):
+            work = await self.idle_work(resource)
+            open_branch = self.open_branches[resource.name]
+            is_taken = await open_branch.acquire(asyncio.current_task())
+            try:
+                yield work
+                if is_taken and self._scopes.stage < Stage.CLOSED:
+                    await work.flush()
+            except GeneratorExit:  # Closing a generator early is not a failure.
+                raise
+            except BaseException as error:
+                self.fail(error)
+                raise
+            finally:
+                if is_taken:
+                    open_branch.release()
 
     async def idle_work(self, resource: ResourceManager) -> Work:
         """Returns this transaction's branch in a resource, once no other task is using the branch.
 
         The caller has exclusive use of the branch only until the caller's next `await`.
         """
-        open_branch = await self._open_branch(resource)
-        if open_branch.used_by is not None:
-            await open_branch.wait_until_free(asyncio.current_task())
-        if open_branch.is_sealed or resource.name not in self.open_branches:
-            self.check_open()
+        async with Child(self._scopes):
+            open_branch, task = await self._open_branch(resource), asyncio.current_task()
+            while open_branch.used_by not in (None, task):
+                await open_branch.wait_until_free(task)
+                await self._scopes.undo_discarded()
+            self._scopes.admit()
         return open_branch.work
 
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
@@ -332,10 +273,23 @@ class TransactionContext(RenamedMembers, ABC):
         work = await self.idle_work(self.participants.resources[TOPICS])
         assert isinstance(work, MessagesWork), work
         try:
-            work.add(topic, body, key=key, id=id)
+            self._scopes.record(Effect("a message", work.add(topic, body, key=key, id=id)))
         except BadRequest as error:
             self.fail(error)
             raise
+
+    def _acknowledge_on_commit(self, acknowledge: Callable[[], Awaitable[None]]) -> None:
+        if self._scopes.failed_scope is None:
+            self._append(self.after_commit, acknowledge, "an acknowledgement")
+
+    def _append(self, pending: list[T], item: T, description: str) -> None:
+        """Adds work to a list, from which it is removed if its scope fails."""
+
+        async def remove() -> None:
+            pending.remove(item)
+
+        pending.append(item)
+        self._scopes.record(Effect(description, remove))
 
     def check_compatible(self, resource: ResourceManager) -> None:
         """Raises BadRequest if a branch in this resource cannot be combined with the transaction's other branches."""
@@ -360,7 +314,7 @@ class TransactionContext(RenamedMembers, ABC):
                 await self.participants.open(resource, self.log.id)
                 branch = BranchId(self.log.id, self.gid, resource.name + self._suffix)
                 work = await resource.begin(branch, timeout=self.left)
-                if self.is_closed:  # Another task ended the block in the meantime, without knowing about this branch.
+                if self._scopes.stage >= Stage.CLOSED:  # Another task has rolled the transaction back in the meantime.
                     await work.abandon()
                     self.check_open()
                 open_branch = self.open_branches[resource.name] = OpenBranch(resource, work, branch.branch, self._span)
@@ -377,8 +331,11 @@ class TransactionContext(RenamedMembers, ABC):
             f"{stem}.{count}{self._suffix}", Mode.ACTION, resource, name, arguments, worker=self.log.worker, trace=self._span.carried
         )
         await self._register([branch])
-        if self.is_closed:
-            self.check_open()
+        try:
+            self._scopes.admit()
+        except Closed:
+            self.mark_no_effect(branch.id)
+            raise
         return BranchId(self.log.id, self.gid, branch.id)
 
     async def store_result(self, branch: str, value: bytes) -> None:
@@ -386,39 +343,43 @@ class TransactionContext(RenamedMembers, ABC):
         self.branches[branch] = self.branches[branch]._replace(details=value)
         await self.log.store_result(self.gid, branch, value, timeout=self.left)
 
-    @asynccontextmanager
-    async def interruptible(self) -> AsyncIterator[None]:
-        """Wraps work that no database can roll back.
+    def interruptible(self) -> AbstractAsyncContextManager[None]:
+        """Wraps work that no database can roll back, and that must therefore end before the transaction does."""
+        return Child(self._scopes, Effect("an action"))
 
-        The work must end before it is compensated. If the transaction's block fails while the work is running in another task, the work is
-        interrupted.
-        """
-        ended, task = asyncio.Event(), asyncio.current_task()
-        try:
-            async with asyncio.timeout(None) as interruption:
-                self._interruptible[interruption] = ended
-                self.working_tasks.append(task)
-                try:
-                    yield
-                finally:
-                    del self._interruptible[interruption]
-                    self.working_tasks.remove(task)
-        except BaseException as error:
-            if isinstance(error, asyncio.CancelledError):
-                self.fail(error)  # It is unknown how much of the work was done.
-            elif interruption.expired():
-                closed = Closed(f"transaction {self.gid} was rolled back while this operation was running")
-                self.fail(closed)
-                raise closed from error
-            raise
-        finally:
-            ended.set()
+    async def _withdraw(self, id: str) -> None:
+        """Compensates an action or undoes an AT session while the transaction continues. Raises an error if that is not possible."""
+        if (branch := self.branches.get(id)) is None:
+            return
+        if branch.mode == Mode.AT:
+            *_, latest = (each for each in self.branches.values() if each.resource == branch.resource and each.id not in self._withdrawn)
+            if latest is not branch:
+                raise Refused(f"the later session {latest.id} might depend on it")
+        with self._span.child("rollback", branch.participant_name, id):
+            state, note = await self.participants.finish(self.log.id, self.gid, branch, commit=False)
+        if state is not BranchState.ROLLED_BACK:
+            raise Refused(note or "it has no cancel handler")
+        if branch.mode == Mode.AT:
+            self._withdrawn.add(id)  # The branch stays registered, because later sessions rely on its row locks.
+        else:
+            self.mark_no_effect(id)
+
+    def _watch_steps(self, branches: Iterable[Branch]) -> None:
+        """Hands the saga steps among these branches to `LateSteps`."""
+        if steps := [each for each in branches if each.mode == Mode.ACTION and not each.resource]:
+            self.participants.late_steps.watch(
+                self.log, self.gid, steps, partial(self.participants.finish, self.log.id, self.gid, commit=False)
+            )
+
+    def _on_step_ended(self, id: str) -> None:
+        """Does nothing in the caller, which learns the decision when its block ends."""
+        return
 
     def interrupt(self) -> None:
-        """Cancels all work that is running under `interruptible`, because the transaction is being rolled back."""
-        for interruption in self._interruptible:
-            if not interruption.expired():
-                interruption.reschedule(asyncio.get_running_loop().time())
+        """Cancels the running actions and AT sessions."""
+        for child in self._scopes.children:
+            if child.effect is not None:
+                child.cancel()
 
     def next_branch(self, resource: str) -> BranchId:
         """Returns the id for the next local transaction in an AT database."""
@@ -444,27 +405,13 @@ class TransactionContext(RenamedMembers, ABC):
             if isinstance(answer, int):
                 self.branches[registered.id] = registered
                 return answer
-            await self._wait_for(answer, until)
+            await wait_for_holder(self.log, answer, min(until, self.until))
 
     async def check_free(self, keys: Sequence[bytes], *, wait_s: float) -> None:
         """Waits until no other transaction holds a global lock on these rows. Raises Refused if the wait times out."""
         until = asyncio.get_running_loop().time() + (wait_s if self.lock_s is None else self.lock_s)
         while (taken := await self.log.taken(self.gid, keys, timeout=self.left)) is not None:
-            await self._wait_for(taken, until)
-
-    async def _wait_for(self, taken: LockConflict, until: float) -> None:
-        """Waits until the transaction that holds the lock is decided.
-
-        Raises Refused without waiting if the holder is rolling back. The holder must then restore a row that this transaction has locked in
-        the database, so waiting would deadlock.
-        """
-        left = min(until, self.until) - asyncio.get_running_loop().time()
-        if taken.state != State.ACTIVE or left <= 0:
-            since_s = max(0, self.log.now_ms() - taken.since_ms) / 1000
-            holder = f"transaction {taken.gid}, {HOLDER_STATES[taken.state]} ({since_s:.1f} s so far)"
-            raise Refused(f"{describe_row(taken.key)} is locked by {holder}; nothing was changed")
-        await self.log.settled(taken.gid, timeout=left)
-        await asyncio.sleep(LOCK_RETRY_DELAY_S)
+            await wait_for_holder(self.log, taken, min(until, self.until))
 
     def mark_no_effect(self, branch: str) -> None:
         """Records that a branch definitely had no effect, so there is nothing to compensate."""
@@ -479,7 +426,7 @@ class TransactionContext(RenamedMembers, ABC):
 
     def defer(self, check: Callable[[], Awaitable[None]], run: Callable[[], Awaitable[object]]) -> None:
         """Defers an action to the end of the transaction block. At that point, all check handlers run first, and then the actions."""
-        self._deferred.append((check, run))
+        self._append(self._deferred, (check, run), "a deferred action")
 
     async def _register(self, branches: list[Branch]) -> None:
         async with self._registering:
@@ -526,28 +473,39 @@ class TransactionContext(RenamedMembers, ABC):
     async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | LockConflict:
         """Makes one attempt to register an AT branch with its row locks. See `CoordinatorLog.lock`."""
 
+    async def _end_work(self) -> None:
+        """Waits for the children, runs the deferred actions, and then stops accepting work."""
+        scopes = self._scopes
+        self._close(Stage.WAITING)
+        if scopes.children or scopes.discarded:
+            await scopes.wait_for_children(self.ended_by)
+        while self._deferred:
+            scopes.check_intact()
+            deferred, self._deferred = self._deferred, []
+            await gather_all([check() for check, _ in deferred])
+            for _, run in deferred:
+                scopes.check_intact()
+                await run()
+            await scopes.wait_for_children(self.ended_by)
+        scopes.advance(Stage.CLOSED)
+
     async def prepare(self) -> None:
         """Runs phase one, in which every branch votes. Raises the error of the first branch that votes no."""
-        if self._deferred:
-            await gather_all([check() for check, _ in self._deferred])
-            for _, run in self._deferred:
-                await run()
-        self._close()
-        self.is_preparing = True
-        try:
-            await self._prepare_branches()
-        finally:
-            self.is_preparing = False
-        self._check_not_failed()
-
-    def _check_not_failed(self) -> None:
-        if self.failure is not None:
-            raise RolledBack(f"one of its operations failed: {error_text(self.failure)}") from self.failure
+        scopes = self._scopes
+        if scopes.stage is not Stage.CLOSED:
+            await self._end_work()
+        scopes.check_intact()
+        if self._requested:
+            vote = Scope(scopes, "phase one")
+            vote.is_vote = self.is_preparing = True
+            try:
+                await self._prepare_branches()
+            finally:
+                self.is_preparing = False
+                vote.end()
+            scopes.check_intact()
 
     async def _prepare_branches(self) -> None:
-        for ended in list(self._interruptible.values()):
-            await ended.wait()
-        self._check_not_failed()
         if self._registering_early is not None:
             await self._registering_early
             self._registering_early = None  # The task's context refers to this transaction, which would create a reference cycle.
@@ -571,15 +529,12 @@ class TransactionContext(RenamedMembers, ABC):
         ]
 
     async def abandon(self) -> None:
-        """Interrupts running work, and rolls back the branches that are not being prepared. Both steps are safe without the coordinator's
-        decision.
-        """
-        self._close()
+        """Waits for the children, and rolls back the branches that are not being prepared, which is safe without a decision."""
+        self._close(Stage.REVOKED)
+        if self._scopes.children:
+            await self._scopes.wait_for_children(self.ended_by)
         if self._registering_early is not None:
             await cancel_all(self._registering_early)
-        self.interrupt()
-        for ended in list(self._interruptible.values()):
-            await ended.wait()
         unprepared = [open_branch for open_branch in self.open_branches.values() if open_branch.status is not OpenBranchStatus.PREPARING]
         await asyncio.gather(*(open_branch.work.abandon() for open_branch in unprepared))
         for open_branch in unprepared:
@@ -593,11 +548,3 @@ def local_mode_error(database: str) -> BadRequest:
         f'{database} has mode="local", so its session cannot be undone after it commits and can be combined only with messages, '
         f'and not with an idempotency key. Use `@{database}.action` with a `cancel` handler, or mode="at" or "xa"'
     )
-
-
-def error_text(error: BaseException) -> str:
-    """Returns the message of an exception, or its class name if it has none. UTF-8 can encode the result, so it can be logged."""
-    try:
-        return str(error).encode(errors="backslashreplace").decode() or type(error).__name__
-    except Exception:
-        return type(error).__name__

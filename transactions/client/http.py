@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Protocol
 from quorate import tracing
 from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.arguments import advise, require
-from quorate.transactions.client.context import TransactionContext, current
+from quorate.transactions.client.current import current, forget_ended_transaction, owning_transaction
 from quorate.transactions.client.joining import JoinedTransaction, invite, invite_from_thread, record_vote
 from quorate.transactions.client.responses import PendingResponse, ending, is_failure
-from quorate.transactions.errors import Outcome, RolledBack
+from quorate.transactions.errors import RolledBack
 from quorate.transactions.header import HEADER
 
 if TYPE_CHECKING:
@@ -77,6 +77,7 @@ class TransactionMiddleware:
         PendingResponse.is_in_use = True
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        forget_ended_transaction()
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -187,6 +188,7 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
 
     @web.middleware
     async def join(request: "Request", handler: Handler) -> "StreamResponse":
+        forget_ended_transaction()
         header = request.headers.get(HEADER)
         if header is None:
             return await handler(request)
@@ -213,19 +215,9 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
     return join
 
 
-def transaction_to_propagate() -> TransactionContext | None:
-    """Returns the transaction that an outgoing request belongs to, or None.
-
-    A task can outlive the block in which it was created. After a commit, its requests are ordinary ones. After any other end, they still
-    belong to the transaction and raise Closed, because their effects would survive the rollback.
-    """
-    transaction = current.get()
-    return None if transaction is None or transaction.outcome is Outcome.COMMITTED else transaction
-
-
 async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType") -> "ClientResponse":
     """Propagates the current transaction to the called service, as a middleware of an aiohttp `ClientSession`."""
-    transaction = transaction_to_propagate()
+    transaction = owning_transaction()
     if transaction is None:
         return await handler(request)
     request.headers[HEADER] = await invite(transaction)
@@ -267,7 +259,7 @@ def _is_called_by_synchronous_client() -> bool:
 
 
 def _on_request(request: "httpx.Request") -> Any:
-    transaction = transaction_to_propagate()
+    transaction = owning_transaction()
 
     async def add_header() -> None:
         set_header(request, None if transaction is None else await invite(transaction))

@@ -9,18 +9,25 @@ from collections.abc import Sequence
 from types import TracebackType
 
 from quorate import tracing
+from quorate.backoff import Backoff
 from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
 from quorate.loops import running_loop
 from quorate.tasks import run_to_completion
-from quorate.transactions.client.context import Status, TransactionContext, current, error_text
+from quorate.transactions.arguments import advise
+from quorate.transactions.client.context import Status, TransactionContext
+from quorate.transactions.client.current import current
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.commands import LockConflict
-from quorate.transactions.errors import Closed, NotJoined, RolledBack
+from quorate.transactions.client.scopes import Child, Effect, Stage
+from quorate.transactions.commands import Decision, LockConflict
+from quorate.transactions.errors import Closed, NotJoined, RolledBack, error_text
 from quorate.transactions.header import TransactionHeader, no_vote, parse_header, voted_branches
-from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import Branch
+from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
+from quorate.transactions.records import Branch, Mode, State
+from quorate.transactions.resources import TOPICS
 
+DECISION_BACKOFF_S = Backoff(0.01, 1.0)
+"""The delays between the queries of a task that has outlived its request and waits for the caller's decision."""
 LOOP_PATIENCE_S = 5.0
 """How long after a transaction's deadline a thread still waits for the transaction's event loop, which may have stopped."""
 
@@ -48,10 +55,13 @@ class JoinedTransaction(TransactionContext):
         self._caller = invitation.trace
         self._outer: TransactionContext | None = None
         self._vote = ""
+        self._is_responding = True
+        """True until the response is complete. The caller might need all of it before it decides."""
         self._become(Status.ACTIVE)
 
     async def __aenter__(self) -> "JoinedTransaction":
         self.until = asyncio.get_running_loop().time() + self._left
+        self.participants.transactions.add(self._scopes, self.gid, self.until)
         self._outer = current.get()
         current.set(self)
         self._span = tracing.request_span("join transaction", {"quorate.transaction.id": self.gid}, self._caller)
@@ -62,14 +72,41 @@ class JoinedTransaction(TransactionContext):
         if current.get() is self:  # A generator may be closed in another context.
             current.set(self._outer)
         self._span.deactivate()
-        if self._status is Status.VOTED:
-            return
+        self._is_responding = False
+        try:
+            if self._status is not Status.VOTED:
+                await self._leave_without_vote(kind, error)
+        finally:
+            self.participants.transactions.remove(self._scopes)
+
+    async def _leave_without_vote(self, kind: type[BaseException] | None, error: BaseException | None) -> None:
         self.fail(error or RolledBack("the request ended without a vote"))
         self._span.end(self.failure)
         if kind is not GeneratorExit:
             await run_to_completion(self.abandon())
         elif running_loop() is not None:  # Without an event loop, no cleanup is possible.
             self.log.spawn(self.abandon())
+
+    async def _wait_for_decision(self) -> bool:
+        await super()._wait_for_decision()
+        pause_s = DECISION_BACKOFF_S.first
+        while self._scopes.stage is Stage.VOTED:  # The coordinator decides by the deadline.
+            if self._is_responding or not isinstance(found := await self.log.outcome(self.gid, timeout=CALL_TIMEOUT_S), Decision):
+                return False
+            if found.state == State.ACTIVE:
+                await asyncio.sleep(pause_s)
+                pause_s = DECISION_BACKOFF_S.after(pause_s)
+            else:
+                self._scopes.advance(Stage.RELEASED if found.state == State.COMMITTED else Stage.REVOKED)
+        return True
+
+    def _on_step_ended(self, id: str) -> None:
+        if id in self.branches:
+            self._watch_steps([self.branches[id]])
+
+    def _has_written(self) -> bool:
+        in_sessions = any(each.work.has_written for each in self.open_branches.values())
+        return in_sessions or bool(self._remote_writes) or any(each.mode != Mode.XA for each in self.branches.values())
 
     async def write_branches(self, branches: list[Branch]) -> None:
         """Registers branches in the coordinator's log.
@@ -126,6 +163,9 @@ class JoinedTransaction(TransactionContext):
             else:
                 voted = [*self.branches, *self.votes]
                 self._vote = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
+                if voted and not self._has_written():
+                    self._vote += "; readonly=1"
+                self._scopes.advance(Stage.VOTED)
             if self.refused:
                 self._vote += f"; refused={','.join(self.refused)}"
             if self._status is Status.CLOSED:  # Another task may have voted meanwhile.
@@ -144,7 +184,8 @@ async def invite(transaction: TransactionContext) -> str:
     transaction.check_open()
     if asyncio.get_running_loop() is not transaction.log.loop:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(invite(transaction), transaction.log.loop))
-    await transaction.announce()
+    async with Child(transaction._scopes):
+        await transaction.announce()
     return request_header(transaction)
 
 
@@ -183,7 +224,22 @@ def record_vote(transaction: TransactionContext, header: str | None, service: st
         raise missing
     if "failed" in values:
         transaction.fail(RolledBack(f"{service} failed and voted no"))
-    transaction.votes.extend(voted_branches(values))
+    _record_branches(transaction, service, voted_branches(values), has_written="readonly" not in values)
     transaction.refused.extend(voted_branches(values, "refused"))
     if "failed" in values and transaction.is_closed:  # The block can no longer report this failure, and the status might be 200.
         raise Closed(f"{service} voted no after the block of transaction {transaction.gid} had ended; await the request inside the block")
+
+
+def _record_branches(transaction: TransactionContext, service: str, ids: Sequence[str], *, has_written: bool) -> None:
+    resources = {(service, id.rpartition(".")[0]) for id in ids}
+    for _, name in resources & transaction._remote_writes:
+        advise(
+            name == TOPICS or name.rpartition(".")[2].isdecimal(),  # Actions and AT sessions are numbered, and their changes are visible.
+            "each request has its own XA branch or key transaction, so this one cannot see what an earlier request of the transaction "
+            'wrote there; if it depends on those writes, combine the requests or use mode="at"',
+            f"{name} at {service}",
+        )
+    if ids and has_written:
+        transaction._remote_writes |= resources
+        transaction._scopes.record(Effect(f"a call to {service}"))
+    transaction.votes.extend(ids)

@@ -19,9 +19,10 @@ from quorate.cluster.kv_api.limits import PREPARED_KEYS_MAX
 from quorate.cluster.kv_api.results import BranchOutcome, KeyChanged, KeyLocked, KeyValue, PreparedList, RangeResult
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import too_large
-from quorate.errors import BadRequest, QuorateError, TooLarge
+from quorate.errors import BadRequest, QuorateError, Refused, TooLarge
 from quorate.transactions.arguments import advise, check_flag, require
 from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.scopes import Effect, ScopeTree
 from quorate.transactions.records import began_ms
 from quorate.transactions.resources import BranchId, BranchResult, ResourceManager, Work, name_of_group
 
@@ -163,6 +164,23 @@ class KeysWork(Work):
     def left(self) -> float:
         """The timeout for the next request, in seconds. It is the time until the transaction's deadline, capped at `TIMEOUT_S_MAX`."""
         return min(TIMEOUT_S_MAX, max(0.001, self.until - asyncio.get_running_loop().time()))
+
+    @property
+    def has_written(self) -> bool:
+        return bool(self.writes)
+
+    def write(self, scopes: ScopeTree, key: bytes, value: bytes | None, lease: int = 0) -> None:
+        """Buffers a write, which is dropped if its scope fails."""
+        before, written = self.writes.get(key), (value, lease)
+
+        async def undo() -> None:
+            if self.writes.pop(key) is not written:
+                raise Refused("another task has written the key since")
+            if before is not None:
+                self.writes[key] = before
+
+        scopes.admit(Effect("a write to a key", undo))
+        self.writes[key] = written
 
     async def prepare(self) -> None:
         await self._resource.prepare(self._branch, self)
@@ -344,7 +362,7 @@ class Keys:
         assert isinstance(work, KeysWork), work
         try:
             require(isinstance(lease, int) and lease >= 0, "lease", "a Lease or its id", lease)
-            work.writes[_checked(key)] = None if value is None else to_bytes(value), lease
+            work.write(transaction._scopes, _checked(key), None if value is None else to_bytes(value), lease)
         except (BadRequest, TooLarge) as error:
             transaction.fail(error)
             raise
@@ -371,7 +389,8 @@ class Keys:
                 prefix,
             )
             found = await work.read_range(low, high, limit=0, descending=False)
-            work.writes.update((item.key, (None, 0)) for item in found.items)
+            for item in found.items:
+                work.write(self._current()._scopes, item.key, None)
             return len(found.items)
 
     async def compare_and_swap(self, key: Text, *, expected: Text | int | None, value: Text | None) -> bool:
@@ -401,7 +420,7 @@ class Keys:
                 is_expected = (None if item is None else item.value) == (None if expected is None else to_bytes(expected))
             if not is_expected:
                 return False
-            work.writes[name] = None if value is None else to_bytes(value), 0
+            work.write(self._current()._scopes, name, None if value is None else to_bytes(value))
             return True
 
 

@@ -15,7 +15,7 @@ from quorate.transactions.errors import Outcome
 from quorate.transactions.log import OUTCOMES, CoordinatorLog
 from quorate.transactions.resources import BranchId, DecidingResource
 from quorate.transactions.topics.client.topics import Topics
-from quorate.transactions.verdicts import wait_for_verdict
+from quorate.transactions.verdicts import POLL_BACKOFF_S, wait_for_verdict
 
 
 async def find_outcome(log: CoordinatorLog, participants: Participants, topics: Topics, gid: str, *, timeout: float) -> Outcome:
@@ -35,7 +35,12 @@ async def find_outcome(log: CoordinatorLog, participants: Participants, topics: 
     if outcome is Outcome.UNKNOWN and isinstance(logged, Forgotten):
         raise BadRequest(f"transaction {gid} is too old; its outcome is no longer retained")
     if outcome in (Outcome.COMMITTED, Outcome.ROLLED_BACK):
-        return (await wait_for_verdict(log, gid, outcome, finished={}, wait_s=timeout)).outcome
+        until = asyncio.get_running_loop().time() + timeout
+        outcome = (await wait_for_verdict(log, gid, outcome, finished={}, wait_s=timeout)).outcome
+        while outcome is Outcome.ROLLED_BACK and (gid in participants.late_steps or participants.transactions.in_action(gid)):
+            if asyncio.get_running_loop().time() >= until:
+                return Outcome.ROLLING_BACK  # Only this process knows that a step must be compensated again.
+            await asyncio.sleep(POLL_BACKOFF_S.first)
     return outcome
 
 

@@ -20,6 +20,8 @@ from msgpack import unpackb
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
+from quorate.transactions.client.late_steps import LateSteps
+from quorate.transactions.client.open_transactions import OpenTransactions
 from quorate.transactions.owners import Claims, gid_suffix, owner_of, plain_name, qualified
 from quorate.transactions.records import Branch, BranchState, Mode, capability
 from quorate.transactions.resources import BranchId, BranchResult, DatabaseResource, ResourceManager, UndoingResource
@@ -89,8 +91,8 @@ class Participants:
         self.services: list[BackgroundService] = []
         self.finishing: set[BranchId] = set()
         """The branches that this process is currently committing or rolling back."""
-        self.running_steps: dict[BranchId, Callable[[], None]] = {}
-        """Maps each saga step that is running in this process to the function that interrupts the step."""
+        self.transactions = OpenTransactions()
+        self.late_steps = LateSteps()
 
     def add_resource(self, resource: ResourceManager) -> None:
         if self.resources.setdefault(resource.name, resource) is not resource:
@@ -223,7 +225,9 @@ class Participants:
                 participant = self.actions[plain_name(branch.action)]
             else:
                 participant = self.resources[branch.resource_name]
-            return await self._finish(participant, id, branch, commit=commit)
+            result = await self._finish(participant, id, branch, commit=commit)
+            self.late_steps.on_finished(gid, branch.id)
+            return result
         finally:
             self.finishing.discard(id)
 

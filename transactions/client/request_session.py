@@ -12,7 +12,7 @@ from greenlet import getcurrent, greenlet
 from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
-from quorate.transactions.client.context import current
+from quorate.transactions.client.current import current
 from quorate.transactions.client.responses import OpenBlock, is_ending
 from quorate.transactions.errors import Closed
 

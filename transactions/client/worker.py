@@ -12,9 +12,10 @@ from quorate import tracing
 from quorate.cluster.client import Subscription
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import application_logger, warn_once
-from quorate.tasks import cancel_all, wait_until_set
-from quorate.transactions.client.context import error_text
+from quorate.tasks import BackgroundTasks, cancel_all, wait_until_set
 from quorate.transactions.client.participants import Participants
+from quorate.transactions.client.scopes import ScopeTree, Stage
+from quorate.transactions.errors import Closed, error_text
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, BranchState, Mode, capability
 from quorate.transactions.resources import BranchId
@@ -57,6 +58,7 @@ class Worker:
         self._waiting: defaultdict[str, deque[Order]] = defaultdict(deque)
         """The waiting orders, by capability."""
         self._running: dict[BranchId, asyncio.Task[None]] = {}
+        self._postponed = BackgroundTasks()
         self._running_counts: Counter[str] = Counter()
         """The number of orders that are being executed, by capability."""
         self.is_registered = asyncio.Event()
@@ -104,6 +106,7 @@ class Worker:
                 self.is_registered.clear()
                 await asyncio.sleep(RESUBSCRIBE_DELAY_S)
         finally:
+            await self._postponed.close()
             self._waiting.clear()
             await cancel_all(*self._running.values())
 
@@ -145,13 +148,26 @@ class Worker:
         """
         branch = Branch(*unpackb(packed))
         id = BranchId(self._log.id, gid, branch.id)
-        if (interrupt := self._participants.running_steps.get(id)) is not None:
-            interrupt()  # A compensation must not run before its step has ended. The leader will resend the order.
+        if not commit and branch.is_undone_in_turn and (trees := self._participants.transactions.in_action(gid)):
+            for tree in trees:
+                tree.fail(Closed(f"transaction {gid} was rolled back by the coordinator"))
+                tree.advance(Stage.REVOKED)
+            if id not in self._accepted:
+                self._accepted.add(id)
+                self._postponed.start(self._begin_after(trees, id, packed))
         elif id not in self._accepted and id not in self._participants.finishing and not self._log.is_unreported(gid, branch.id):
             needed = capability(branch)
             self._accepted.add(id)
             self._waiting[needed].append(Order(id, branch, commit))
             self._start_waiting(needed)
+
+    async def _begin_after(self, trees: list[ScopeTree], id: BranchId, packed: bytes) -> None:
+        """Postpones a compensation while the transaction's actions run. A transaction that began here then compensates them itself."""
+        for tree in trees:
+            await tree.wait_for_children()
+        self._accepted.remove(id)
+        if id.gid not in self._log.own_outcomes:
+            self._begin(id.gid, False, packed)
 
     def _start_waiting(self, needed: str) -> None:
         if self._waiting[needed] and self._running_counts[needed] < ORDERS_MAX:

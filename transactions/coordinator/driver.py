@@ -273,7 +273,7 @@ class Driver:
     def _awaits_reconnect(self, transaction: TransactionRecord, branch: Branch, now_ms: int) -> bool:
         """Returns True if a saga step might still be running in a joined process that has not had enough time to reconnect.
 
-        No other process may compensate the step yet. Unlike the caller, a joined process does not compensate a step again when it ends.
+        No other process may compensate the step yet. A joined process of an older release does not compensate it again when it ends.
         """
         if transaction.state == State.COMMITTED or branch.mode != Mode.ACTION or branch.resource or branch.worker == transaction.worker:
             return False

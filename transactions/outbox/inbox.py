@@ -11,6 +11,7 @@ from sqlalchemy import Connection, select, tuple_
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
+from quorate.transactions.actions.writes import admit_inbox_record
 from quorate.transactions.arguments import check_column_text
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX
 from quorate.transactions.outbox.outbox import own_connection
@@ -18,7 +19,7 @@ from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, create_now, delete_by_key, is_mysql, now_ms
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Dialect, root
-from quorate.transactions.sql.open_transaction import is_autocommit, is_quorate_connection
+from quorate.transactions.sql.open_transaction import is_autocommit, is_quorate_connection, transaction_of
 
 RETENTION_MS = 7 * 24 * 3_600_000
 """How long a message id is retained. A message that is redelivered after more than a week is treated as new."""
@@ -85,6 +86,8 @@ class Inbox:
                 "is_first_delivery needs a transaction, but the connection is in autocommit mode, so a failure after this call would "
                 "lose the message; give the connection another isolation_level"
             )
+        if (transaction := transaction_of(connection)) is None or not transaction.is_branch:
+            admit_inbox_record(row["id"], self._connections.name)
         is_first = dialect.insert_now(connection, inbox_insert(dialect), row)
         if not is_first and is_mysql(dialect) and _has_padded_twin(connection, row):
             raise self._connections.bad(f"message_id {row['id']!r} {PADDED_TWIN_ERROR}")

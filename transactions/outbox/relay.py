@@ -19,7 +19,7 @@ from quorate.backoff import Backoff
 from quorate.errors import QuorateError
 from quorate.logs import application_logger
 from quorate.tasks import wait_until_set
-from quorate.transactions.client.context import error_text
+from quorate.transactions.errors import error_text
 from quorate.transactions.outbox.evidence import Batch, Cause, FailureClassifier, is_network_error
 from quorate.transactions.outbox.publisher import Destination, is_outage
 from quorate.transactions.outbox.store import ClaimedMessage, ClaimOrder, OutboxStore, ReturnedMessage

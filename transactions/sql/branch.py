@@ -42,6 +42,7 @@ class _BranchWork(Work):
         self._database = database
         self._branch = branch
         self._transaction = transaction
+        transaction.is_branch = True
 
     @property
     def session(self) -> AsyncSession:
@@ -50,6 +51,13 @@ class _BranchWork(Work):
     @property
     def leftover(self) -> str:
         return self._transaction.leftover
+
+    @property
+    def has_written(self) -> bool:
+        return self._transaction.has_written
+
+    async def flush(self) -> None:
+        await self._transaction.flush_objects()
 
 
 class SqlWork(_BranchWork):

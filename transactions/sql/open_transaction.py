@@ -19,13 +19,18 @@ from sqlalchemy import event
 from sqlalchemy.engine import AdaptedConnection, Connection, ExceptionContext
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
+from sqlalchemy.sql.expression import RollbackToSavepointClause
 
 from quorate.errors import BadRequest, Refused
 from quorate.loops import running_loop
+from quorate.transactions.client.current import open_transaction
+from quorate.transactions.client.scopes import Effect, innermost_scope
 from quorate.transactions.resources import BranchId
+from quorate.transactions.sql.connection_user import ConnectionUser
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send, first_line
+from quorate.transactions.sql.savepoints import follow_statement
 from quorate.transactions.sql.sqlalchemy_internals import before_commit_listeners
-from quorate.transactions.sql.statements import is_ordinary
+from quorate.transactions.sql.statements import is_ordinary, is_write
 
 OPTION = "quorate_transaction"
 """The name of the execution option through which a connection's event listeners find the `OpenTransaction`.
@@ -76,6 +81,7 @@ class OpenTransaction:
         self._dialect = dialect
         self._branch = branch
         self.timeout = timeout
+        self._until = asyncio.get_running_loop().time() + timeout
         self._is_used = False
         self._has_begun = False
         self._end_reason = ""
@@ -84,6 +90,11 @@ class OpenTransaction:
         Even when a reason is set, `stage` stays `OPEN`, because the connection still needs a rollback.
         """
         self._is_flushed = False
+        self.is_branch = False
+        """True if the transaction stays open until the global one ends. Otherwise, it is one effect of the scope in which it began."""
+        self._scope = innermost_scope()
+        self.has_written = False
+        self._user = ConnectionUser()
         self.leftover = ""
         """A description of the changes that the rollback did not undo, or an empty string if there are none."""
 
@@ -131,6 +142,7 @@ class OpenTransaction:
             return
         was_open, self.stage = self.stage is Stage.OPEN, Stage.ENDED
         try:
+            await self._user.wait(self._until)
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 if was_open:
                     await self._roll_back(self.send)
@@ -198,11 +210,20 @@ class OpenTransaction:
         if self.stage is not Stage.OPEN:
             raise Refused(f"cannot run more statements, because this transaction has been {self.stage.value}")
 
+    async def flush_objects(self) -> None:
+        """Sends the changes of the session's ORM objects. An ended transaction is left for `flush` to report."""
+        await self._user.wait(self._until)
+        own = self.session.sync_session
+        if self.stage is Stage.OPEN and not self._end_reason and (own.new or (own.identity_map and (own.dirty or own.deleted))):
+            await self.session.run_sync(lambda session: session.flush())
+
     async def flush(self, *, closes: bool = False) -> None:
         """Flushes the session and runs its `before_commit` listeners, as `session.commit()` would, but does not send COMMIT.
 
         Raises Refused if the transaction can no longer commit.
         """
+        await self._user.wait(self._until)
+        self._user.reserve()
         self.check()
         if self.session.in_transaction() and (closes or _may_have_work(self.session)):
             await self.session.run_sync(_flush, closes)
@@ -244,8 +265,9 @@ class OpenTransaction:
         """Runs asynchronous work from a synchronous event listener, which is possible because listeners run in a greenlet."""
         cast(AdaptedConnection, connection.connection.dbapi_connection).run_async(lambda _: work(self.send))
 
-    def on_statement(self, connection: Connection, sql: str) -> None:
+    def on_statement(self, connection: Connection, sql: str, statement: object) -> None:
         self.check()
+        self._user.on_statement()
         # In AT mode, the recorder refuses these statements itself.
         if self.recorder is None and not is_ordinary(sql):
             ending = self._dialect.ending(connection, sql, is_branch=self._branch is not None)
@@ -256,6 +278,13 @@ class OpenTransaction:
                     "rollback"
                 )
         self._is_used = True
+        follow_statement(connection, sql, is_final=isinstance(statement, RollbackToSavepointClause))
+        within = None if self.is_branch else self._scope
+        is_tracked = innermost_scope() is not within or (self.is_branch and not self.has_written)
+        if is_tracked and is_write(sql, is_mysql=connection.dialect.name in ("mysql", "mariadb")):
+            self.has_written = True
+            if (owner := open_transaction()) is not None:
+                owner._scopes.record(Effect("a write in an open session", connection=connection), within)
 
     def on_error(self, connection: Connection, error: BaseException) -> None:
         """Checks whether the server has rolled back the whole transaction or only the failed statement."""
@@ -362,9 +391,9 @@ def _on_options(connection: Connection, options: dict[str, object]) -> None:
         transaction.on_options(connection, options)
 
 
-def _on_statement(connection: Connection, cursor: object, sql: str, *_: object) -> None:
+def _on_statement(connection: Connection, cursor: object, sql: str, parameters: object, context: Any, many: bool) -> None:
     if (transaction := transaction_of(connection)) is not None:
-        transaction.on_statement(connection, sql)
+        transaction.on_statement(connection, sql, context and context.compiled and context.compiled.statement)
 
 
 def _on_error(context: ExceptionContext) -> None:

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.cli.exits import UsageError
 from quorate.cli.transactions.run.participant import Participant
-from quorate.cli.transactions.run.plan import Mode, Plan
+from quorate.cli.transactions.run.plan import Plan
 from quorate.cli.transactions.run.timeline import CHECK, WORK, Timeline, reason_of
 from quorate.cluster.client import Client
 from quorate.text import counted
@@ -37,7 +37,6 @@ class DatabaseParticipant(Participant):
         if isinstance(action, XaAction):
             action.check(self._check)
         else:
-            action.is_ordered = self._plan.mode is Mode.SAGA
             action.confirm(lambda session: _execute_all(session, own.confirm))
             action.cancel(lambda session: _execute_all(session, own.cancel))
 

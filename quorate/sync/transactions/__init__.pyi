@@ -31,4 +31,5 @@ from quorate.transactions import (
     alembic_filter as alembic_filter,
     allow_writes as allow_writes,
     branch_key as branch_key,
+    detached as detached,
 )

@@ -23,6 +23,7 @@ from quorate.sync.transactions.transaction import JoinedTransaction, Transaction
 from quorate.transactions.actions.retries import RetryOptions
 from quorate.transactions.api import coordinator_client as aio
 from quorate.transactions.client.events import TransactionEvent
+from quorate.transactions.client.transaction import TIMEOUT_S
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CALL_TIMEOUT_S
 from quorate.transactions.topics.client.topics import LEASE_S, WINDOW
@@ -226,8 +227,8 @@ class Coordinator:
     def begin(
         self,
         *,
-        timeout: float = aio.TIMEOUT_S,
-        phases: Literal[2, 3] = 2,
+        timeout: float = TIMEOUT_S,
+        phases: Literal[2, 3] | None = None,
         label: str | None = None,
         idempotency_key: str | None = None,
         on_event: Callable[[TransactionEvent], object] | None = None,
@@ -238,8 +239,9 @@ class Coordinator:
         `begin` block joins the outer transaction, and a failure in the nested block rolls back the whole transaction.
 
         Args:
-            timeout: The maximum duration of the block, in seconds.
-            phases: 2 for two-phase commit, or 3 to run the check handlers of all actions first, without taking locks.
+            timeout: The maximum duration of the block, in seconds. If a nested block omits it, the outer block's deadline applies.
+            phases: 2 for two-phase commit (the default), or 3 to run the check handlers of all actions first, without taking locks. With
+                3 inside a two-phase transaction, each check runs right before its action.
             label: A text by which operators can find the transaction, such as "order 7". The default is the idempotency key.
             idempotency_key: A text that identifies the request. If a transaction with this key has committed within the last hour, entering
                 the block raises `DuplicateTransaction`. If one is running, entering waits for its outcome. Both texts have at most 100

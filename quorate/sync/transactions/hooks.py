@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.transaction import in_transaction
 from quorate.transactions.client.context import TransactionContext
-from quorate.transactions.client.http import read_vote, set_header, transaction_to_propagate
+from quorate.transactions.client.current import owning_transaction
+from quorate.transactions.client.http import read_vote, set_header
 from quorate.transactions.client.joining import invite, invite_from_thread
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ def header_for(transaction: TransactionContext) -> str:
 
 
 def _add_header(request: "httpx.Request") -> None:
-    transaction = transaction_to_propagate()
+    transaction = owning_transaction()
     set_header(request, None if transaction is None else header_for(transaction))
 
 

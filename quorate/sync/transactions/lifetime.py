@@ -22,6 +22,7 @@ from quorate.sync.bridge.calls import run
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.bridge.wrappers import Wrapper
 from quorate.transactions.api import coordinator_client as aio
+from quorate.transactions.client.current import open_transaction
 
 A = TypeVar("A", covariant=True)
 
@@ -98,6 +99,9 @@ class Instance:
             await asyncio.sleep(BACKOFF_S.delay(retry_index))
 
     async def close(self) -> None:
+        if (own := open_transaction()) is not None and own.participants is self.coordinator._participants:
+            # The calling thread cannot end its own block while it waits here.
+            own.participants.transactions.remove(own._scopes)
         if self._retrying is not None:
             self._retrying.cancel()
         await self._wait_for_change()

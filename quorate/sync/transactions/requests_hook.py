@@ -13,7 +13,7 @@ from requests.adapters import BaseAdapter
 from quorate import tracing
 from quorate.errors import BadRequest, QuorateError
 from quorate.sync.transactions.hooks import header_for
-from quorate.transactions.client.http import transaction_to_propagate
+from quorate.transactions.client.current import owning_transaction
 from quorate.transactions.client.joining import record_vote
 from quorate.transactions.header import HEADER
 
@@ -28,7 +28,7 @@ class TransactionAdapter(BaseAdapter):
         return getattr(self._adapter, name)
 
     def send(self, request: PreparedRequest, *args: Any, **kwargs: Any) -> Response:
-        transaction = transaction_to_propagate()
+        transaction = owning_transaction()
         if transaction is None:
             return self._adapter.send(request, *args, **kwargs)
         request = request.copy()  # The application might send its request again after the transaction.
@@ -57,7 +57,7 @@ def propagating(given: object) -> Session:
 
     def get_adapter(url: str) -> BaseAdapter:
         adapter = choose(url)
-        return adapter if isinstance(adapter, TransactionAdapter) or transaction_to_propagate() is None else TransactionAdapter(adapter)
+        return adapter if isinstance(adapter, TransactionAdapter) or owning_transaction() is None else TransactionAdapter(adapter)
 
     vars(session)["get_adapter"] = get_adapter
     return session

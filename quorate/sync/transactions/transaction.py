@@ -21,7 +21,8 @@ from quorate.sync.bridge.calls import Block, shared_channel
 from quorate.sync.bridge.statements import GuardedBlock
 from quorate.sync.bridge.wrappers import Attribute, Handle, documented_like
 from quorate.transactions.client import joining, transaction
-from quorate.transactions.client.context import TransactionContext, current
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.current import current, open_transaction
 from quorate.transactions.errors import Outcome, RolledBack
 
 C = TypeVar("C", transaction.Transaction, joining.JoinedTransaction)
@@ -32,7 +33,7 @@ after_fork(lambda: current.set(None))
 
 def interrupted() -> Exception:
     """Returns the error that a thread gets where a coroutine would have been cancelled."""
-    if (context := current.get()) is None or context.is_closed:
+    if (context := open_transaction()) is None:
         return Unavailable("the operation timed out, or it was cancelled because its Coordinator was closed")
     return RolledBack(f"transaction {context.gid} has timed out or was interrupted, and will be rolled back")
 
@@ -107,6 +108,8 @@ class _TransactionBlock(Handle[C], GuardedBlock, Generic[C]):
             raise
 
     def _leave(self, block: Block, error: BaseException | None) -> None:
+        if error is not None and current.get() is not self._object:
+            self._object._is_stale = True
         block.exit(error, on_interrupt=self._object.fail)  # An interrupted commit rolls back unless it has been decided.
         if block.is_inherited and error is None:
             raise self._inherited_error()

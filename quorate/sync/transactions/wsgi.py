@@ -13,7 +13,8 @@ from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from quorate.errors import BadRequest
 from quorate.sync.bridge.wrappers import check_plain
 from quorate.sync.transactions.serving import CanJoin, RequestTransaction
-from quorate.transactions.client.context import TransactionContext, current
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.current import current, open_transaction
 from quorate.transactions.client.http import check_can_join
 from quorate.transactions.errors import RolledBack
 from quorate.transactions.header import HEADER, no_vote
@@ -74,11 +75,6 @@ class TransactionMiddleware:
             raise
 
 
-def _open_transaction() -> TransactionContext | None:
-    transaction = current.get()
-    return None if transaction is None or transaction.is_closed else transaction
-
-
 class _Stage(Enum):
     """The stages of a response, in order."""
 
@@ -97,7 +93,7 @@ class _Response:
 
     def __init__(self, transaction: RequestTransaction, start_response: StartResponse, *, is_head: bool) -> None:
         self._transaction = transaction
-        self._outer = None if is_head else _open_transaction()
+        self._outer = None if is_head else open_transaction()
         """The transaction of an outer middleware or of a caller in the same thread. It ends after the response, so it cannot be awaited."""
         self._had_failed = self._outer is not None and self._outer.failure is not None
         self._start_response = start_response
@@ -184,7 +180,7 @@ class _Response:
         while chunk is not None:
             if missing_bytes is not None and (missing_bytes := missing_bytes - len(chunk)) <= 0:
                 # The body's block ends before the last byte is sent. A client would ignore the chunks beyond the declared length.
-                while self._in_body(_open_transaction) not in (None, self._outer) and self._in_body(lambda: next(chunks, None)) is not None:
+                while self._in_body(open_transaction) not in (None, self._outer) and self._in_body(lambda: next(chunks, None)) is not None:
                     pass
             yield chunk
             chunk = self._in_body(lambda: next(chunks, None))
@@ -194,12 +190,14 @@ class _Response:
             self._in_body(close)
 
     def _in_body(self, step: Callable[[], T]) -> T:
-        if self._vote is None:
+        if self._vote is None or self._transaction.joined is None:
             return step()
-        outer = current.get()
+        outer, joined = current.get(), self._transaction.joined._object
+        joined._is_responding = True
         current.set(self._current)
         try:
             return step()
         finally:
             self._current = current.get()
+            joined._is_responding = False
             current.set(outer)

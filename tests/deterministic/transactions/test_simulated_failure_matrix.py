@@ -19,7 +19,8 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.host import Host
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.client.context import OpenBranch, OpenBranchStatus, TransactionContext
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
 from quorate.transactions.coordinator.driver import Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.log import CoordinatorLog

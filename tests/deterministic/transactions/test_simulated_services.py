@@ -524,7 +524,7 @@ def unknown_counts_as_rolled_back(patch: Patch) -> None:
 
 
 def the_decision_counts_as_the_outcome(patch: Patch) -> None:
-    for module in "verdicts", "client.transaction":
+    for module in "verdicts", "client.protocol":
         patch.setattr(f"quorate.transactions.{module}.verdict_of", lambda decision, branches: Verdict(decision))
 
 
@@ -625,7 +625,7 @@ def cleanup_regardless_of_what_is_unfinished(patch: Patch) -> None:
 
 
 def a_missing_record_counts_at_any_age(patch: Patch) -> None:
-    patch.setattr("quorate.transactions.client.transaction.abs", lambda age_ms: 0, raising=False)
+    patch.setattr("quorate.transactions.client.protocol.abs", lambda age_ms: 0, raising=False)
 
 
 def no_recovery_scan(patch: Patch) -> None:

@@ -41,7 +41,7 @@ async def test_the_next_leader_determines_the_outcome_of_an_unreplicated_decisio
 ) -> None:
     """The decision is not reported before it is replicated. If the next leader lacks it, the caller retries."""
     monkeypatch.setattr(
-        "quorate.transactions.client.transaction.DECIDE_TIMEOUT_S", LASTS_S
+        "quorate.transactions.client.protocol.DECIDE_TIMEOUT_S", LASTS_S
     )  # two nodes may take longer to start than the caller would keep retrying
     leader = await bank.leader()
     others = [name for name in bank.cluster.names if name != leader]

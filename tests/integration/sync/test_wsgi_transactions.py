@@ -21,7 +21,7 @@ from werkzeug.test import create_environ
 from quorate import transactions as aio
 from quorate.sync import BadRequest, ServiceClient, embedded
 from quorate.sync.transactions import Closed, Coordinator, NotJoined, RolledBack, TransactionMiddleware
-from quorate.transactions.client.context import current
+from quorate.transactions.client.current import current
 from quorate.transactions.header import HEADER
 from tests.support.databases import postgresql
 from tests.support.sync.wsgi import serving

@@ -11,7 +11,8 @@ The decision comes from one of three sources:
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 
 from quorate import tracing
 from quorate.errors import Refused, Unavailable, Uncertain
@@ -65,7 +66,8 @@ class MessagesWork(Work):
     """The messages of one transaction in this process."""
 
     def __init__(self, topics: Topics, branch: BranchId, timeout: float) -> None:
-        self.rows: list[NewMessage] = []
+        self._rows: dict[int, NewMessage] = {}
+        self._added_count = 0
         self.decider: str | None = ""
         """The identity of the database whose commit decides the transaction.
 
@@ -75,11 +77,21 @@ class MessagesWork(Work):
         self._branch = branch
         self._until = asyncio.get_running_loop().time() + timeout
 
-    def add(self, topic: str, body: object, *, key: str, id: str) -> None:
+    def add(self, topic: str, body: object, *, key: str, id: str) -> Callable[[], Awaitable[None]]:
+        """Buffers a message, and returns the function that drops it."""
+        number = self._added_count = self._added_count + 1
         # The broker drops a repeated id, so the id must differ from those of the transaction's other services.
-        id = checked_id(id) or f"{held_id(self._branch)}.{len(self.rows) + 1}"
+        id = checked_id(id) or f"{held_id(self._branch)}.{number}"
         with tracing.message_span("create", topic, id) as span:
-            self.rows.append(self._topics.row(topic, body, key, id, span.carried))
+            self._rows[number] = self._topics.row(topic, body, key, id, span.carried)
+        return partial(self._drop, number)
+
+    async def _drop(self, number: int) -> None:
+        del self._rows[number]
+
+    @property
+    def rows(self) -> list[NewMessage]:
+        return list(self._rows.values())
 
     async def prepare(self) -> None:
         if self.decider is None:

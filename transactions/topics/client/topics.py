@@ -23,7 +23,6 @@ from quorate.protocols.shared.sessions import Status
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_done
 from quorate.transactions.arguments import advise, check_number, check_text, require
 from quorate.transactions.encoding import R, Request, Unknown
-from quorate.transactions.errors import Outcome
 from quorate.transactions.records import State, pack
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.operations import ADDING, Acknowledge, Decide, Decision, Fail, GetOutcome, Join, Send
@@ -87,11 +86,11 @@ def checked_id(id: str) -> str:
 
 
 class EnclosingTransaction(Protocol):
-    """The transaction in whose block a consumer's task runs or was created."""
+    """The transaction that a consumer's task belongs to."""
 
     ordinal: int
-    outcome: Outcome
-    after_commit: list[Callable[[], Awaitable[None]]]
+
+    def _acknowledge_on_commit(self, acknowledge: Callable[[], Awaitable[None]]) -> None: ...
 
     @property
     def is_closed(self) -> bool: ...
@@ -139,10 +138,10 @@ class TopicMessage(RenamedMembers):
         commits. Until then, later messages with the same key wait.
         """
         transaction = self._consumer.topics.enclosing_transaction()
-        if transaction is not None and transaction.outcome is not Outcome.COMMITTED:
+        if transaction is not None:
             # An older transaction might be receiving a series of messages, each of which waits for the previous acknowledgement.
             if transaction.ordinal > self._ordinal:
-                transaction.after_commit.append(self.ack)
+                transaction._acknowledge_on_commit(self.ack)
                 return
             advise(
                 transaction.is_closed,

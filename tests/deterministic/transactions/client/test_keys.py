@@ -13,7 +13,7 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.api.coordinator_client import Coordinator
-from quorate.transactions.client.context import current
+from quorate.transactions.client.current import current
 from quorate.transactions.client.keys import GroupKeys
 from quorate.transactions.errors import Closed, NoTransaction, Outcome, RolledBack
 from quorate.transactions.records import GROUP

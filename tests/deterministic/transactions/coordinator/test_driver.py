@@ -50,11 +50,11 @@ def test_a_process_that_connects_need_not_wait_for_the_next_attempt() -> None:
     assert [("capable_workers", "a", True)] == world.orders(2)
 
 
-def test_local_transactions_of_one_database_are_undone_one_by_one_and_committed_all_at_once() -> None:
+def test_local_transactions_of_all_databases_are_undone_one_by_one_and_committed_all_at_once() -> None:
     def local(name: str, resource: str) -> tuple[object, ...]:
         return name, Mode.AT, resource, "", b"", b"", "gone", ""
 
-    for commit, expected in (False, [["a.2", "b.1"], ["a.1"]]), (True, [["a.1", "a.2", "b.1"]]):
+    for commit, expected in (False, [["b.1"], ["a.2"], ["a.1"]]), (True, [["a.1", "a.2", "b.1"]]):
         world = World(local("a.1", "a"), local("a.2", "a"), local("b.1", "b"))
         world.write(0, Command.DECIDE, GID, commit, ["a.1", "a.2", "b.1"], [], "")
         for names in expected:

@@ -17,7 +17,8 @@ from quorate import transactions
 from quorate.interruptions import _WatchedHandler
 from quorate.sync.bridge.calls import Channel, call_in_thread, shared_channel
 from quorate.sync.transactions import Coordinator, Outcome
-from quorate.transactions.client.context import TransactionContext, current
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.current import current
 from tests.support.sync.bank import Store, add
 from tests.support.waiting import until, wait_until
 

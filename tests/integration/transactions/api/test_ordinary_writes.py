@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import insert
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from quorate.transactions import Coordinator, Database, Outcome, Refused, RolledBack, WriteOutsideAction, allow_writes
+from quorate.transactions import Closed, Coordinator, Database, Outcome, Refused, RolledBack, WriteOutsideAction, allow_writes
 from quorate.transactions.client.joining import invite
 from tests.support.databases import mariadb, postgresql
 from tests.support.sync.bank import Entry, Store, new_store, only_with_all
@@ -38,7 +38,7 @@ async def note(engine: AsyncEngine, text: str, *, commit: bool = True) -> None:
             await connection.commit()
 
 
-async def test_tasks_and_threads_are_refused_until_the_transaction_ends(coordinator: Coordinator, bank: Database, store: Store) -> None:
+async def test_tasks_and_threads_are_refused_even_after_the_rollback(coordinator: Coordinator, bank: Database, store: Store) -> None:
     has_ended = asyncio.Event()
 
     async def note_later() -> None:
@@ -55,9 +55,10 @@ async def test_tasks_and_threads_are_refused_until_the_transaction_ends(coordina
                 later = asyncio.create_task(note_later())
                 errors = await asyncio.gather(note(bank.engine, "stray"), asyncio.to_thread(note_in_thread), return_exceptions=True)
         has_ended.set()
-        await later
+        with pytest.raises(Closed, match="detached"):
+            await later
 
-    assert ([WriteOutsideAction] * 2, ["later"]) == ([type(error) for error in errors], store.notes())
+    assert ([WriteOutsideAction] * 2, []) == ([type(error) for error in errors], store.notes())
 
 
 async def test_a_service_that_has_joined_votes_no_after_a_refusal(coordinator: Coordinator, bank: Database, store: Store) -> None:

@@ -137,6 +137,7 @@ async def test_a_session_that_opens_while_the_block_ends_leaves_nothing_open(sho
 async def test_a_step_running_in_another_task_finishes_before_it_is_compensated(shop: Shop) -> None:
     async def fail() -> None:
         await shop.interruptible.wait()
+        asyncio.get_running_loop().call_later(0.01, shop.may_continue.set)
         raise LookupError
 
     async def book() -> None:

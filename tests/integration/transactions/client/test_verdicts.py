@@ -10,7 +10,7 @@ import pytest
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.transactions import Mixed, Outcome, RollingBack
-from quorate.transactions.client import transaction
+from quorate.transactions.client import protocol, transaction
 from quorate.transactions.client.joining import request_header
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
 from tests.support.waiting import PATIENCE_S
@@ -20,7 +20,7 @@ BYPASS = "UPDATE item SET n = 777 WHERE id = 1"
 
 @pytest.fixture
 async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
-    monkeypatch.setattr(transaction, "REMOTE_UNDO_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(protocol, "REMOTE_UNDO_WAIT_S", PATIENCE_S)
     shop = Shop("sqlite", f"sqlite+aiosqlite:///{tmp_path}/shop.db", tmp_path / "log")
     await shop.execute(ITEM, ITEMS)
     yield shop

@@ -1,0 +1,122 @@
+"""Finds the transaction that the calling code belongs to.
+
+Invariant: a task belongs to the transaction in whose block it was created until that transaction has committed. After any other end, it
+still belongs to the transaction, which refuses its work. `detached` is the only way out.
+"""
+
+import asyncio
+from contextlib import AbstractContextManager, suppress
+from contextvars import ContextVar
+
+from quorate.loops import running_loop
+from quorate.transactions.arguments import advise
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.responses import is_ending
+from quorate.transactions.client.scopes import Stage
+from quorate.transactions.errors import NoTransaction
+from quorate.transactions.log import CoordinatorLog
+
+DECISION_WAIT_S = 30.0
+"""How long after a transaction's deadline a thread still waits for the decision. The transaction's event loop may have stopped."""
+
+current: ContextVar[TransactionContext | None] = ContextVar("quorate_transaction", default=None)
+"""The transaction in whose block the calling code runs or its task was created, even if that block has ended."""
+
+
+def current_context(log: CoordinatorLog | None = None) -> TransactionContext:
+    """Returns the transaction for work that needs one. Raises NoTransaction if there is none, or if it belongs to another coordinator."""
+    context = current.get()
+    if context is None:
+        raise NoTransaction("this operation must run inside a transaction; wrap it in `async with coordinator.begin():`")
+    if log is not None and context.log is not log:
+        raise NoTransaction(
+            "the current transaction belongs to another Coordinator; begin the transaction on the Coordinator that this operation uses"
+        )
+    return context
+
+
+def owning_transaction() -> TransactionContext | None:
+    """Returns the transaction that must admit work which could also run without one, or None if the work is independent."""
+    context = current.get()
+    if context is None or context._is_stale:
+        return None
+    return None if context._scopes.stage is Stage.RELEASED and context._scopes.failed_scope is None else context
+
+
+def open_transaction() -> TransactionContext | None:
+    """Returns the current transaction if it still accepts work."""
+    context = current.get()
+    return context if context is not None and context._scopes.stage < Stage.CLOSED else None
+
+
+def _is_being_decided(context: TransactionContext) -> bool:
+    return Stage.CLOSED <= context._scopes.stage < Stage.RELEASED and not context._scopes.is_in_vote
+
+
+async def decided_owner(log: CoordinatorLog) -> TransactionContext | None:
+    """Works like `owning_transaction` for one coordinator, but first waits for the decision if the transaction's block has ended."""
+    context = current.get()
+    if context is None or context.log is not log:
+        return None
+    if _is_being_decided(context) and not await context._wait_for_decision():
+        _warn_of_unknown_decision(context)
+        return None
+    return owning_transaction()
+
+
+def decided_owner_in_thread(context: TransactionContext) -> TransactionContext | None:
+    """Works like `decided_owner` in synchronous code. On the transaction's own event loop, such code cannot wait."""
+    loop = context.log.loop
+    if not _is_being_decided(context):
+        return owning_transaction()
+    if running_loop() is loop or not loop.is_running():
+        if context._scopes.stage is Stage.CLOSED:
+            return context
+        _warn_of_unknown_decision(context)
+        return None
+    return asyncio.run_coroutine_threadsafe(decided_owner(context.log), loop).result(max(0, context.until - loop.time()) + DECISION_WAIT_S)
+
+
+def _warn_of_unknown_decision(context: TransactionContext) -> None:
+    """Warns that a joined service runs work after its vote that cannot wait for the caller's decision."""
+    advise(
+        False,
+        "work after a joined request's vote remains even if the caller rolls back; do it before the response or in a confirm handler, or "
+        "wrap it in `with detached():` if it is independent",
+        context.gid,
+    )
+
+
+def forget_ended_transaction() -> None:
+    """Starts a new request. A server can pass it the context variables of the connection's previous request, as uvicorn sometimes does."""
+    if open_transaction() is None:
+        current.set(None)
+
+
+class _Detached:
+    def __enter__(self) -> None:
+        self._outer = current.get()
+        self._token = is_ending.set(False)
+        current.set(None)
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(ValueError):  # A generator may be closed in another context, which must not get the transaction.
+            is_ending.reset(self._token)
+            current.set(self._outer)
+
+
+def detached() -> AbstractContextManager[None]:
+    """Returns a context manager whose body runs as if there were no current transaction, as do the tasks that are created in it.
+
+    Detached work **remains if the transaction is rolled back**, and the transaction does not wait for it. A `begin` block in it is a
+    separate transaction. Other context variables, such as the trace context, are unchanged.
+
+    Example:
+        ```python
+        async with coordinator.begin():
+            with detached():
+                auditing = asyncio.create_task(record_attempt(order))
+            await charge(order)
+        ```
+    """
+    return _Detached()

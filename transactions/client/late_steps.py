@@ -1,0 +1,85 @@
+"""Compensates a saga step again if another process might have compensated it while it was still running here.
+
+That happens when the coordinator presumes this process dead. Unlike a TCC action, a step has no barrier row that would stop it.
+
+Invariant: a step stays here until this process has finished it, or has seen its transaction committed or undecided after the step's end.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from itertools import count
+
+from quorate.backoff import Backoff
+from quorate.logs import application_logger
+from quorate.tasks import BackgroundTasks
+from quorate.transactions.commands import AlreadyDecided, ShowResult
+from quorate.transactions.errors import error_text
+from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
+from quorate.transactions.records import Branch, BranchState, State
+
+BACKOFF_S = Backoff(1.0, 5.0)
+"""The delays between checks. Most steps are finished during the first delay, and then cost no query."""
+
+
+class LateSteps:
+    """The steps that have ended in this process at a time when their transaction might already have been rolled back."""
+
+    def __init__(self) -> None:
+        self._steps: dict[str, dict[str, Branch]] = {}
+        self._tasks = BackgroundTasks()
+
+    def __contains__(self, gid: str) -> bool:
+        return bool(self._steps.get(gid))
+
+    def watch(self, log: CoordinatorLog, gid: str, steps: list[Branch], compensate: Callable[[Branch], Awaitable[object]]) -> None:
+        if gid not in self._steps:
+            self._steps[gid] = {}
+            self._tasks.start(self._watch(log, gid, compensate))
+        self._steps[gid].update((step.id, step) for step in steps)
+
+    def on_finished(self, gid: str, branch: str) -> None:
+        if gid in self._steps:
+            self._steps[gid].pop(branch, None)
+
+    async def _watch(self, log: CoordinatorLog, gid: str, compensate: Callable[[Branch], Awaitable[object]]) -> None:
+        for check_index in count():
+            await asyncio.sleep(BACKOFF_S.delay(check_index))
+            try:
+                if gid in self:
+                    await self._check(log, gid, compensate)
+            except Exception as error:
+                application_logger().warning("could not check or repeat a compensation yet", gid=gid, reason=error_text(error))
+            if gid not in self:
+                del self._steps[gid]
+                return
+
+    async def _check(self, log: CoordinatorLog, gid: str, compensate: Callable[[Branch], Awaitable[object]]) -> None:
+        steps = list(self._steps[gid].values())
+        states: dict[str, BranchState] = {}
+        match await log.look_up(gid):
+            case ShowResult(transaction=record):
+                states = {each.id: each.state for each in record.branches if record.state == State.ROLLED_BACK}
+            case AlreadyDecided(state=state, reason=resolution):
+                states = {each.id: BranchState.ROLLED_BACK for each in steps if state == State.ROLLED_BACK and not resolution}
+            case _:
+                self._give_up(gid, "the coordinator no longer has its outcome")
+        for step in reversed(steps):
+            if states.get(step.id) == BranchState.OPEN:
+                return  # The leader orders this compensation in its turn, possibly from this process.
+            if states.get(step.id) == BranchState.ROLLED_BACK and step.id in self._steps[gid]:
+                await compensate(step)
+            self.on_finished(gid, step.id)
+
+    def _give_up(self, gid: str, reason: str) -> None:
+        application_logger().error(
+            "if this transaction was rolled back, check that these steps were undone", gid=gid, steps=list(self._steps[gid]), reason=reason
+        )
+
+    async def close(self) -> None:
+        """Gives the remaining steps one more check, and logs those that are left."""
+        if any(self._steps.values()):
+            await asyncio.wait(self._tasks.running, timeout=BACKOFF_S.first + CALL_TIMEOUT_S)
+        await self._tasks.close()
+        for gid in filter(self._steps.get, self._steps):
+            self._give_up(gid, "the Coordinator was closed")
+        self._steps.clear()

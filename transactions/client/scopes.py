@@ -1,0 +1,316 @@
+"""Makes a transaction a structured scope. This module knows nothing of the commit protocol, of databases or of HTTP.
+
+A *child* is work that the end of the transaction waits for: a nested block, a session's block or the call of an action. A *scope* is code
+that can fail while the transaction continues: a savepoint, or an attempt of a saga step. Tasks inherit the scope in which they are created.
+
+Invariants:
+
+- Every effect passes through `ScopeTree.admit`, which refuses it if its scope has failed or its transaction accepts no more work.
+- The effects of a failed scope are undone in reverse order before any further effect. If one cannot be undone, the transaction fails.
+- Nothing is decided or undone while a child runs. At the deadline, the children are cancelled.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from enum import IntEnum, auto
+from types import TracebackType
+
+from quorate.interruptions import is_interruption
+from quorate.transactions.errors import Closed, RolledBack, error_text
+
+UNWIND_S = 1.0
+"""How long a cancelled block is given to end. A thread or a suspended generator can hold a block without noticing the cancellation."""
+DETACH = "Await this work inside the block, or start it in `with detached():` if it is independent of the transaction"
+
+Undo = Callable[[], Awaitable[None]]
+
+_innermost: ContextVar["Scope | None"] = ContextVar("quorate_scope", default=None)
+
+
+class Stage(IntEnum):
+    """What happens to new work. The stage only advances, and the last two are final."""
+
+    OPEN = auto()
+    WAITING = auto()
+    """The block has ended without an error. Work is still accepted, because the running children might need it."""
+    CLOSED = auto()
+    VOTED = auto()
+    """Another process will decide the transaction."""
+    RELEASED = auto()
+    """The transaction has committed, so the tasks that outlive it are independent."""
+    REVOKED = auto()
+    """The transaction is not known to commit, so the work of the tasks that outlive it is refused."""
+
+
+@dataclass(slots=True, eq=False)
+class Effect:
+    """Something that must not commit if one of the scopes around it fails."""
+
+    description: str
+    undo: Undo | None = None
+    connection: object = None
+    """For a write in an open database transaction, the connection whose savepoints can undo it."""
+    is_busy: bool = False
+    """True while the effect is being made or undone."""
+    is_undone: bool = False
+
+
+class Scope:
+    """A part of a transaction. Creating it makes it the innermost scope of the calling context, until `end` is called."""
+
+    has_failed = False
+    connection: object = None
+    """For a savepoint, the connection whose writes it undoes."""
+    compensated_action = ""
+    """The name of the action that runs in this scope, if only its cancel handler can undo its writes."""
+    runs_checks = False
+    """True for a nested block with `phases=3`."""
+    is_vote = False
+    """True for phase one, in which the application's `before_commit` listeners run."""
+
+    def __init__(self, tree: "ScopeTree", description: str) -> None:
+        self.tree = tree
+        self.description = description
+        self.effects: list[Effect] | None = []
+        """The effects of this scope and of the scopes within it, or None once it has ended."""
+        self.parent: Scope | None = _innermost.get()
+        while self.parent is not None and self.parent.tree is not tree and self.parent.tree.holder is None:
+            self.parent = self.parent.parent  # A savepoint that was left open has outlived its transaction.
+        _innermost.set(self)
+
+    def end(self, *, has_failed: bool = False) -> None:
+        """Ends the scope. This method is idempotent, and any thread can call it."""
+        effects, self.effects = self.effects, None
+        if has_failed and effects is not None:
+            self.has_failed = True
+            self.tree.discard(self, effects)
+        if _innermost.get() is self or self in self.tree.enclosing():
+            _innermost.set(self.parent)  # The synchronous API would not pass a `reset` on to the thread.
+
+
+def innermost_scope() -> Scope | None:
+    return _innermost.get()
+
+
+class Child:
+    """An `async with` block that the end of the transaction waits for. It raises Closed if another task has rolled the transaction back.
+
+    A child with an `effect` changes something that no database rolls back, so it is awaited even after it has been cancelled.
+    """
+
+    _is_cancelled = False
+
+    def __init__(self, tree: "ScopeTree", effect: Effect | None = None) -> None:
+        self._tree = tree
+        self.effect = effect
+        self.task = asyncio.current_task()
+
+    async def __aenter__(self) -> None:
+        if self._tree.discarded:
+            await self._tree.undo_discarded()
+        self._tree.admit(self.effect)
+        self.start()
+
+    def start(self) -> None:
+        self._tree.children[self] = None
+        if self.effect is not None:
+            self.effect.is_busy = True
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        is_futile = self._tree.stage is Stage.REVOKED and self.task is not self._tree.holder
+        self.end(error)
+        if is_futile and error is None:
+            raise self._rolled_back()
+
+    def end(self, error: BaseException | None) -> None:
+        task, self.task = self.task, None
+        if self.effect is not None:
+            self.effect.is_busy = False
+            if isinstance(error, asyncio.CancelledError):
+                self._tree.fail(error)  # It is unknown how much of the work was done.
+        self._tree.on_child_ended(self)
+        if self._is_cancelled and task is not None and not task.uncancel() and isinstance(error, asyncio.CancelledError):
+            raise self._rolled_back() from error
+
+    def _rolled_back(self) -> Closed:
+        return Closed(f"transaction {self._tree.gid} was rolled back while this operation was running")
+
+    def cancel(self) -> None:
+        if self.task is not None and not self._is_cancelled:
+            self._is_cancelled = True
+            self.task.cancel()
+
+
+class ScopeTree:
+    """The scopes and the running children of one transaction in this process."""
+
+    stage = Stage.OPEN
+    gid = ""
+    until = 0.0
+    failure: BaseException | None = None
+    holder: "asyncio.Task[object] | None" = None
+    """The task that is inside the transaction's block, or None once the transaction has ended."""
+    _changed: asyncio.Event | None = None
+
+    def __init__(self) -> None:
+        self.children: dict[Child, None] = {}
+        self.discarded: dict[Effect, str] = {}
+        """The effects that are waiting to be undone, each with the description of its failed scope."""
+        self.savepoints: dict[object, list[tuple[str, Scope]]] = {}
+        """The names and scopes of the savepoints that statements have set, by connection."""
+        self._stranded: dict[Effect, str] = {}
+        """The writes of failed scopes that an enclosing savepoint can still undo."""
+
+    def enclosing(self) -> Iterator[Scope]:
+        """Yields this transaction's scopes around the calling code, innermost first."""
+        scope = _innermost.get()
+        while scope is not None:
+            if scope.tree is self:
+                yield scope
+            scope = scope.parent
+
+    @property
+    def failed_scope(self) -> Scope | None:
+        """The failed scope that the calling task has outlived, if there is one."""
+        return _innermost.get() and next((scope for scope in self.enclosing() if scope.has_failed), None)
+
+    @property
+    def is_in_vote(self) -> bool:
+        """True if the calling code runs as a part of phase one, so that it cannot wait for the decision."""
+        return any(scope.is_vote and scope.effects is not None for scope in self.enclosing())
+
+    # Effects
+
+    def admit(self, effect: Effect | None = None) -> None:
+        """Raises Closed unless the calling code may add work to the transaction. Otherwise, records the effect in the enclosing scopes."""
+        if self.stage is not Stage.OPEN and (self.stage is not Stage.WAITING or self.failure is not None):
+            reason = "its `async with` block has ended" + " without a confirmed commit" * (self.stage is Stage.REVOKED)
+            raise Closed(f"transaction {self.gid} accepts no more work because {reason}. {DETACH}")
+        if _innermost.get() is not None:
+            if (scope := self.failed_scope) is not None:
+                raise Closed(f"this work belongs to {scope.description} in transaction {self.gid}, which has failed. {DETACH}")
+            if effect is not None:
+                self.record(effect)
+
+    def record(self, effect: Effect, within: Scope | None = None) -> None:
+        """Records an effect that has been admitted. With `within`, only the scopes inside that one are responsible for it."""
+        for scope in self.enclosing():
+            if scope is within:
+                break
+            if scope.has_failed:
+                self.discard(scope, [effect])
+            elif (effects := scope.effects) is not None:
+                effects.append(effect)
+
+    def discard(self, scope: Scope, effects: list[Effect]) -> None:
+        """Arranges for the effects of a failed scope to be undone."""
+        for effect in effects:
+            if effect.is_undone:
+                continue
+            if effect.undo is not None:
+                self.discarded.pop(effect, None)  # An inner scope's effect takes its place among those of the outer scope.
+                self.discarded[effect] = scope.description
+            elif effect.connection is None:
+                self._fail_to_undo(effect, scope.description)
+            elif effect.connection is scope.connection:
+                effect.is_undone = True
+                self._stranded.pop(effect, None)
+            else:
+                self._stranded[effect] = scope.description
+
+    async def undo_discarded(self) -> None:
+        """Undoes the effects of the failed scopes. Once the transaction has failed, they are left to its rollback."""
+        while self.discarded and self.failure is None and self.stage < Stage.CLOSED and self.failed_scope is None:
+            effect, scope = next(reversed(self.discarded.items()))
+            if effect.is_busy:
+                await self._next_change()
+                continue
+            assert effect.undo is not None, effect
+            (undoing := Child(self, effect)).start()
+            try:
+                await effect.undo()
+            except BaseException as error:
+                self._fail_to_undo(effect, scope, f" ({error_text(error)})")
+                undoing.end(error)
+                if not isinstance(error, Exception) or is_interruption(error):
+                    raise
+            else:
+                effect.is_undone = True
+                self.discarded.pop(effect, None)
+                undoing.end(None)
+
+    def fail_if_stranded(self) -> None:
+        if self._stranded:
+            self._fail_to_undo(*self._stranded.popitem())
+
+    def check_intact(self) -> None:
+        """Raises RolledBack if the transaction has failed, or if an effect of a failed scope is still in place."""
+        if self._stranded or self.discarded:
+            self._fail_to_undo(*(self._stranded | self.discarded).popitem())
+        if self.failure is not None:
+            raise RolledBack(f"one of its operations failed: {error_text(self.failure)}") from self.failure
+
+    def _fail_to_undo(self, effect: Effect, scope: str, cause: str = "") -> None:
+        self.fail(RolledBack(f"{scope} failed after {effect.description}, which could not be undone separately{cause}"))
+
+    def fail(self, error: BaseException) -> None:
+        self.failure = self.failure or error
+
+    # Children
+
+    @property
+    def has_running_action(self) -> bool:
+        return any(child.effect is not None for child in self.children)
+
+    def on_child_ended(self, child: Child) -> None:
+        del self.children[child]
+        self.notify()
+
+    async def wait_for_children(self, ended_by: object = None) -> None:
+        """Waits until no child is running and no effect is left to undo. At the deadline, fails the transaction and cancels the children.
+
+        The blocks of the holder, of the task `ended_by` and of finished tasks are not awaited. They are suspended, as in a generator.
+        """
+
+        def running() -> list[Child]:
+            suspended = (self.holder, ended_by)
+            return [each for each in self.children if each.effect or (each.task and each.task not in suspended and not each.task.done())]
+
+        try:
+            async with asyncio.timeout_at(self.until):
+                await self.undo_discarded()
+                while running():
+                    await self._next_change()
+                    await self.undo_discarded()
+        except TimeoutError:
+            self.fail(RolledBack("timed out while waiting for an operation in another task"))
+            for child in running():
+                child.cancel()
+            await self.wait_until(lambda: not running(), UNWIND_S)
+            await self.wait_until(lambda: not self.has_running_action)
+
+    # Stages
+
+    def advance(self, stage: Stage) -> None:
+        if self.stage < min(stage, Stage.RELEASED):
+            self.stage = stage
+            self.notify()
+
+    def notify(self) -> None:
+        if self._changed is not None:
+            self._changed.set()
+            self._changed = None
+
+    async def _next_change(self) -> None:
+        self._changed = self._changed or asyncio.Event()
+        await self._changed.wait()
+
+    async def wait_until(self, condition: Callable[[], bool], timeout_s: float | None = None) -> None:
+        """Waits for a condition on the stage, the children or the holder, or until the timeout has expired."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not condition():
+                    await self._next_change()
