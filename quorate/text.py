@@ -17,6 +17,11 @@ def visible(text: str | bytes) -> str:
     return "".join(letter if letter.isprintable() else letter.encode("unicode_escape").decode() for letter in text)
 
 
+def storable(text: str, length_max: int, *, encoding: str = "utf-8") -> str:
+    """Truncates foreign text, such as an error message, and escapes what the encoding lacks, such as the surrogates of a file name."""
+    return text[:length_max].encode(encoding, "backslashreplace").decode(encoding)[:length_max]
+
+
 def escape_controls(text: str) -> str:
     """Escapes the characters that a terminal would interpret. Unlike `visible`, it keeps the lines, tabs and spaces of formatted text."""
     return text if text.isprintable() else text.translate(_ESCAPES)

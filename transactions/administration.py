@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import NamedTuple
 
 from quorate.errors import BadRequest, Refused
+from quorate.text import storable
 from quorate.transactions.commands import (
     Begin,
     Decision,
@@ -18,7 +19,7 @@ from quorate.transactions.commands import (
 )
 from quorate.transactions.encoding import Done, ResultTag
 from quorate.transactions.errors import DuplicateTransaction, Outcome
-from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, CoordinatorLog, check_same_service
+from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, TEXT_LENGTH_MAX, CoordinatorLog, check_same_service
 from quorate.transactions.owners import REASSIGNED_MAX, gid_suffix, owner_of, plain_name, scoped_key
 from quorate.transactions.records import ACTIVE, Branch, BranchState, TransactionRecord, describe_row
 from quorate.transactions.status_report import StatusReport
@@ -198,5 +199,5 @@ class Administration(CoordinatorLog):
 
         The transaction's outcome is mixed unless the note begins with the entry of `RESOLUTIONS` for its decision.
         """
-        if not isinstance(await self._write(Resolve(gid, branch, note), timeout), Done):
+        if not isinstance(await self._write(Resolve(gid, branch, storable(note, TEXT_LENGTH_MAX)), timeout), Done):
             raise Refused(f"transaction {gid} has ended or does not exist, so there is nothing to resolve")

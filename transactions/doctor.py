@@ -18,8 +18,9 @@ from quorate.transactions.encoding import ResultTag
 from quorate.transactions.errors import Outcome
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.database import Mode, SqlDatabase
+from quorate.transactions.sql.database import FINISH_TIMEOUT_S, Mode, SqlDatabase
 from quorate.transactions.sql.dialect import Failure
+from quorate.transactions.sql.evidence import Evidence
 from quorate.transactions.sql.tables import Tables
 from quorate.transactions.sql.witnesses import CONTENTS, REMEDY, describe_loss
 
@@ -193,8 +194,11 @@ async def _database_that_committed(gid: str, addresses: Mapping[str, str]) -> st
         try:
             async with connections.control() as connection:
                 tables = await connections.tables(connection)
-                if await tables.coordinator_id(connection) and await tables.shows_commit(connection, gid):
-                    return name
+                if await tables.coordinator_id(connection):
+                    evidence = await Evidence.open(connections.dialect, tables.branches, connection)
+                    async with evidence.transaction(connection, timeout=FINISH_TIMEOUT_S):
+                        if await tables.shows_commit(connection, gid):
+                            return name
         finally:
             await connections.close()
     return None

@@ -18,6 +18,7 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.isolation import track
 from quorate.protocols.shared.sessions import Status
 from quorate.tasks import BackgroundTasks
+from quorate.text import storable
 from quorate.transactions.batches import Batches
 from quorate.transactions.commands import (
     AlreadyDecided,
@@ -67,6 +68,8 @@ REPORT_DELAY_S = 0.1
 
 This delay is well below `driver.GRACE_MS`, the time after which unreported branches are assigned to other workers.
 """
+TEXT_LENGTH_MAX = 1_000
+"""The maximum length of a reason, an error or a note in a request. The coordinator stores no more than this."""
 REPORTS_MAX = 500
 """The maximum number of branch reports in one command."""
 CALL_TIMEOUT_S = 5.0
@@ -268,7 +271,11 @@ class CoordinatorLog:
         `ready` lists the branches that voted yes, and `refused` lists those that had no effect.
         """
         self.group_commit.end()
-        return _decision(await self._write(Decide(gid, commit, list(ready), list(refused), reason[:1_000]), timeout, opening))
+        return _decision(
+            await self._write(
+                Decide(gid, commit, list(ready), list(refused), reason and storable(reason, TEXT_LENGTH_MAX)), timeout, opening
+            )
+        )
 
     async def commit(self, gid: str, branches: Iterable[Branch], *, timeout: float, opening: Opening | None = None) -> tuple[Outcome, str]:
         """Begins and commits a transaction in one entry, unless it has already been rolled back. See `Commit`."""
@@ -295,7 +302,7 @@ class CoordinatorLog:
 
     def finished(self, gid: str, branch: str, state: BranchState, note: str = "") -> None:
         """Queues a report of a branch's outcome. Until the report is written, another process may finish the branch again."""
-        self._reports.setdefault((gid, branch), (gid, branch, int(state), note))
+        self._reports.setdefault((gid, branch), (gid, branch, int(state), note and storable(note, TEXT_LENGTH_MAX)))
         if self._reporting is None:
             self._reporting = asyncio.create_task(self._report())
 
@@ -306,7 +313,7 @@ class CoordinatorLog:
     async def undone(self, gid: str, branch: str, state: BranchState, note: str) -> None:
         """Reports the outcome of a rollback immediately, because the report releases row locks or makes the outcome mixed."""
         with suppress(QuorateError):
-            await self._write(Finish([Report(gid, branch, state, note)]), CALL_TIMEOUT_S)
+            await self._write(Finish([Report(gid, branch, state, storable(note, TEXT_LENGTH_MAX))]), CALL_TIMEOUT_S)
 
     async def _report(self) -> None:
         try:
@@ -374,7 +381,9 @@ class CoordinatorLog:
     async def failed(self, gid: str, branch: str, error: str) -> None:
         """Reports why a branch could not be finished, so that operators can see the error."""
         with suppress(QuorateError):
-            await self._client.call("transactions_failed", gid, branch, error[:1_000], timeout=CALL_TIMEOUT_S, repeatable=True)
+            await self._client.call(
+                "transactions_failed", gid, branch, storable(error, TEXT_LENGTH_MAX), timeout=CALL_TIMEOUT_S, repeatable=True
+            )
 
     # Requests
 

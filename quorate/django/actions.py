@@ -15,7 +15,7 @@ from django.db import DEFAULT_DB_ALIAS, Error, InternalError, connections, trans
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.django.configuration import InvalidSetting, configuration_or_problem
-from quorate.django.durability import exists_durably, flushing
+from quorate.django.durability import acknowledged, exists_durably, flushing, write_proof
 from quorate.django.engines import adopt, engine_for, is_in_memory
 from quorate.django.interruptions import discard, discarding_if_interrupted, skipping_rollback_if_interrupted
 from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
@@ -32,7 +32,10 @@ from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase, admit
 from quorate.transactions.sql.dialect import first_line
+from quorate.transactions.sql.evidence import proof
+from quorate.transactions.sql.postgresql import Unacknowledged
 from quorate.transactions.sql.tables import Mark, Row, row
+from quorate.transactions.sql.urls import DIALECTS
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -154,6 +157,7 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
             with (
                 discarding_if_interrupted(connection),
                 flushing(connection),
+                acknowledged(connection),
                 transaction.atomic(phase.alias),
                 skipping_rollback_if_interrupted(connection),
             ):
@@ -161,12 +165,15 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
                 barrier.limit_waits()
                 if admit(barrier.insert, barrier.written_by, phase.branch, phase.operation):
                     result = function(*args, **kwargs)
+                else:
+                    barrier.prove()
                 barrier.check_intact(own, name_of(function))
                 progress.append("committing")
         except Error as error:
             if is_in_transaction(connection):  # The check below would see the uncommitted barrier row.
                 discard(connection)
-            if progress != ["committing"] or is_interruption(error) or not barrier.has_committed(own):
+            is_in_doubt = progress == ["committing"] or isinstance(error.__cause__, Unacknowledged)
+            if not is_in_doubt or is_interruption(error) or not barrier.has_committed(own):
                 raise
     return result
 
@@ -192,6 +199,9 @@ class _Barrier:
             found = cursor.fetchone()
         return None if found is None else str(found[0])
 
+    def prove(self) -> None:
+        write_proof(self._connection, proof(DIALECTS[self._connection.vendor], "quorate_branches"))
+
     def check_intact(self, own: Row, function: str) -> None:
         """Raises Refused if the function has returned although its transaction has failed. Django would roll back without an error."""
         try:
@@ -206,12 +216,16 @@ class _Barrier:
 
     def has_committed(self, own: Row) -> bool:
         """Returns True if a phase committed although its COMMIT raised an error. See `SqlDatabase._has_committed`."""
+        connection = self._connection
         try:
             # Django has closed the connection if it was lost, and now reconnects.
-            with discarding_if_interrupted(self._connection), transaction.atomic(self._connection.alias):
+            with discarding_if_interrupted(connection), acknowledged(connection), transaction.atomic(connection.alias):
                 self.limit_waits()
-                is_present = not self.insert(own)
-                transaction.set_rollback(True, self._connection.alias)
-        except Error as error:
+                with transaction.atomic(connection.alias):
+                    self.insert(own)
+                    transaction.set_rollback(True, connection.alias)
+                self.prove()
+                is_present = exists_durably(connection, f"{WRITTEN_BY} AND operation = %s", (*own[:3], str(own.operation)))
+        except (Error, Refused) as error:
             raise Uncertain(f"the {own.operation} phase of branch {own.branch} may have taken effect: {first_line(error)}") from error
         return is_present

@@ -10,6 +10,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.django.configuration import current_configuration
+from quorate.django.durability import write_proof
 from quorate.django.project import is_in_transaction
 from quorate.django.statements import insert_unless_present
 from quorate.errors import BadRequest
@@ -22,6 +23,7 @@ from quorate.transactions.outbox.notifications import CHANNEL
 from quorate.transactions.outbox.outbox import new_message
 from quorate.transactions.outbox.store import outbox_row
 from quorate.transactions.outbox.tables import now_ms
+from quorate.transactions.sql.evidence import inbox_proof
 from quorate.transactions.sql.urls import DIALECTS
 
 relays: dict[str, Callable[[], object]] = {}
@@ -135,6 +137,8 @@ def is_first_delivery(consumer: str, message_id: str, *, using: str = DEFAULT_DB
             cursor.execute(PADDED_TWIN, (row["id"], consumer, row["id"]))
             if any(cursor.fetchone() or ()):
                 raise BadRequest(f"message_id {message_id!r} {PADDED_TWIN_ERROR}")
+    if not is_first:
+        write_proof(connection, inbox_proof(DIALECTS[connection.vendor]))
     return is_first
 
 

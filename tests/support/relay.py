@@ -15,7 +15,8 @@ class Lost(Enum):
 
 class Relay:
     def __init__(self, port: int) -> None:
-        self._target = port
+        self.target = port
+        """The port to which new connections lead."""
         self._lost: tuple[Lost, bytes] | None = None
         self._sent_before = b""
         self.port = 0
@@ -56,7 +57,7 @@ class Relay:
 
     async def connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections.add(asyncio.current_task())
-        server_reader, server_writer = await asyncio.open_connection("127.0.0.1", self._target)
+        server_reader, server_writer = await asyncio.open_connection("127.0.0.1", self.target)
         is_cut, lets_pass = False, self._lets_pass
         sent = b""
 

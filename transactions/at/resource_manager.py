@@ -195,6 +195,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
 
     async def unfinished(self, coordinator: str) -> dict[BranchId, Mode]:
         async with self.connections.control() as connection:
+            await self.dialect.require_writable(connection)
             recorded = await self.undo_table.newest_branches(connection, coordinator, self.identity)
         found = {branch: Mode.AT for branch in recorded if branch.branch.partition(".")[0] == self.name}
         return found | await super().unfinished(coordinator) if self._only_finishes else found
@@ -245,7 +246,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
             self._cleanup_task = None
 
     async def _in_local_transaction(self, work: Callable[[AsyncConnection], Awaitable[T]]) -> T:
-        """Runs `work` in an internal local transaction.
+        """Runs `work` in an internal local transaction, whose result is evidence (sql/evidence.py).
 
         `work` must be idempotent, because it can be retried even after the transaction has committed.
         """
@@ -257,7 +258,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
             if isinstance(error, Exception):
                 raise self.connections.explained(error) from error
             raise
-        await asyncio.shield(self.spawn(self.commit(transaction, _presumed_lost)))
+        await asyncio.shield(self.spawn(self.commit(transaction, _presumed_lost, self.evidence.proof())))
         return result
 
 
@@ -310,8 +311,9 @@ class ATLocalTransaction:
             if is_lost:  # The application has caught the error that reported the loss.
                 raise Unavailable(f"{database.connections}: the connection was lost before the commit; retry the transaction") from None
             raise
+        last = "; ".join(filter(None, (guard, last)))
         try:
-            await asyncio.shield(database.spawn(database.commit(transaction, self._has_committed, "; ".join(filter(None, (guard, last))))))
+            await asyncio.shield(database.spawn(database.commit(transaction, self._has_committed, last, has_written=self.has_written)))
         except Refused as error:
             if (refusal := self._recorder.guard_refusal(error)) is not None:
                 raise refusal from None

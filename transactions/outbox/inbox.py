@@ -1,7 +1,8 @@
 """The inbox, which deduplicates messages. A consumer records each message id in the transaction that handles the message.
 
 The inbox always inserts the row and lets the database report a duplicate. A second consumer of the same message therefore waits for the
-first consumer's transaction, and then learns whether it committed.
+first consumer's transaction, and then learns whether it committed. A duplicate adds a proof (sql/evidence.py) to the consumer's
+transaction, so that its commit waits until the first delivery has been replicated.
 """
 
 import asyncio
@@ -19,6 +20,7 @@ from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, create_now, delete_by_key, is_mysql, now_ms
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Dialect, root
+from quorate.transactions.sql.evidence import inbox_proof
 from quorate.transactions.sql.open_transaction import is_autocommit, is_quorate_connection, transaction_of
 
 RETENTION_MS = 7 * 24 * 3_600_000
@@ -91,6 +93,9 @@ class Inbox:
         is_first = dialect.insert_now(connection, inbox_insert(dialect), row)
         if not is_first and is_mysql(dialect) and _has_padded_twin(connection, row):
             raise self._connections.bad(f"message_id {row['id']!r} {PADDED_TWIN_ERROR}")
+        if not is_first:
+            for statement in inbox_proof(dialect):
+                connection.exec_driver_sql(statement)
         return is_first
 
     async def prepare(self) -> None:

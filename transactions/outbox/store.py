@@ -7,8 +7,8 @@ Invariants:
 - A relay holds a lock on a singleton row while it claims messages, so it sees what other relays have claimed. Otherwise two relays could
   claim messages with the same key.
 - Each lease has a token. A later update of a message has no effect if the message's row has a different token.
-- A claim commits durably, which also flushes the commits that wrote its messages. A crash of the database therefore cannot lose the
-  transaction of a published message, even if the application commits asynchronously.
+- A claim is an acknowledged write (sql/evidence.py), which also flushes and replicates the commits that wrote its messages. A crash of the
+  database therefore cannot lose the transaction of a published message, even if the application commits asynchronously.
 - The relay keeps no cursor, so a message whose transaction commits late is found like any other.
 - The clock decides only when a message is tried. A message is deleted only after it has been published or copied to the dead letters.
 """
@@ -27,7 +27,8 @@ from typing import Any
 from sqlalchemy import ColumnElement, Row, Select, Update, and_, bindparam, case, func, insert, literal_column, or_, select, tuple_
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.errors import BadRequest
+from quorate.errors import BadRequest, QuorateError
+from quorate.text import storable
 from quorate.transactions.outbox.message import OutboxMessage, decode_headers, encode_headers
 from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import (
@@ -42,7 +43,7 @@ from quorate.transactions.outbox.tables import (
     update_by_key,
 )
 from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.dialect import Dialect
+from quorate.transactions.sql.dialect import Dialect, ReadOnlyServer
 from quorate.transactions.sql.open_transaction import Stage
 
 TRANSACTION_TIMEOUT_S = 5.0
@@ -110,6 +111,12 @@ class OutboxStore:
         # The statements are built once, because building one takes as long as running it.
         self.insert = insert(OUTBOX).values(created_at=self._now, due_at=self._now + bindparam("delay_ms"))
         self._select_due = cache(self._due)
+        self._select_any: Select[Any] = select(
+            select(OUTBOX.c.seq).limit(1).scalar_subquery().label("seq"),
+            literal_column(f"({self._dialect.read_only_condition})").label("is_read_only"),
+        )
+        self._unacknowledged: list[ClaimedMessage] = []
+        """The messages of a claim that failed but may have committed. Unless they are returned, an outage uses up their attempts."""
 
     async def create(self) -> None:
         async with self._connections.control() as connection, with_privilege_advice(self._connections, OUTBOX_TABLES, connection):
@@ -136,18 +143,29 @@ class OutboxStore:
     ) -> list[ClaimedMessage]:
         """Leases up to `count` messages that are due, either of one `topic` or of all topics that are not `excluded`."""
         due, lease_ms = self._select_due(choice, topic is not None, bool(excluded)), round(lease_s * 1000)
-        async with self.transaction() as connection:
-            if (await connection.execute(select(OUTBOX.c.seq).limit(1))).first() is None:
-                return []  # An idle relay does not write or lock anything.
-            await self.lock_claims(connection)
-            rows = (await connection.execute(due, {"count": count, "only": topic, "excluded": list(excluded)})).all()
-            if not rows:
-                return []
-            # The prefix identifies the relay to operators, and `correct_times` reads the suffix.
-            token = f"{gethostname()[:HOST_LENGTH_MAX]}:{os.getpid()}:{token_hex(8)}+{lease_ms}"
-            lease = {"lease_token": token, "due_at": self._now + lease_ms, "attempts": OUTBOX.c.attempts + 1}
-            await connection.execute(update_by_key(OUTBOX).where(OUTBOX.c.seq.in_([row.seq for row in rows])).values(lease))
-        return [_claimed(row, token) for row in rows]
+        await self.settle([], [ReturnedMessage(each, is_tried=False) for each in self._unacknowledged])
+        self._unacknowledged = []
+        claimed: list[ClaimedMessage] = []
+        try:
+            async with self.transaction() as connection:
+                found = (await connection.execute(self._select_any)).one()
+                if found.is_read_only:  # The outbox of a demoted primary can stay empty forever.
+                    raise ReadOnlyServer
+                if found.seq is None:
+                    return []  # An idle relay does not write or lock anything.
+                await self.lock_claims(connection)
+                rows = (await connection.execute(due, {"count": count, "only": topic, "excluded": list(excluded)})).all()
+                if not rows:
+                    return []
+                # The prefix identifies the relay to operators, and `correct_times` reads the suffix.
+                token = f"{storable(gethostname(), HOST_LENGTH_MAX, encoding='ascii')}:{os.getpid()}:{token_hex(8)}+{lease_ms}"
+                lease = {"lease_token": token, "due_at": self._now + lease_ms, "attempts": OUTBOX.c.attempts + 1}
+                await connection.execute(update_by_key(OUTBOX).where(OUTBOX.c.seq.in_([row.seq for row in rows])).values(lease))
+                claimed = [_claimed(row, token) for row in rows]
+        except QuorateError:
+            self._unacknowledged += claimed
+            raise
+        return claimed
 
     async def correct_times(self, lease_s: float, backoff_s_max: float) -> bool:
         """Restarts the delays, leases and backoffs that were set while the clock was ahead. Returns True if more of them may remain.
@@ -233,10 +251,19 @@ class OutboxStore:
 
         Messages that another relay has claimed in the meantime are left unchanged.
         """
+        try:
+            await self._settle(published, returned, "utf-8")
+        except QuorateError:
+            if all((each.error or "").isascii() for each in returned):
+                raise
+            # The database or the connection may have a narrower encoding, which each server and driver reports differently.
+            await self._settle(published, returned, "ascii")
+
+    async def _settle(self, published: Sequence[ClaimedMessage], returned: Sequence[ReturnedMessage], encoding: str) -> None:
         while published or returned:
             async with self.transaction() as connection:
                 if part := returned[:RETURNED_MAX]:
-                    await connection.execute(self._update_returned, [_returned_row(each) for each in part])
+                    await connection.execute(self._update_returned, [_returned_row(each, encoding) for each in part])
                 if dead := [each.claimed for each in part if each.is_dead]:
                     kept = [column.name for column in DEAD_LETTERS.c if column.name != "died_at"]
                     letters = select(*(OUTBOX.c[name] for name in kept), self._now).where(self._is_still_claimed(dead))
@@ -299,20 +326,12 @@ def _claimed(row: Row[Any], token: str) -> ClaimedMessage:
     return ClaimedMessage(row.seq, token, message, row.attempts + 1, row.lease_token is not None, headers is not None)
 
 
-def _returned_row(returned: ReturnedMessage) -> dict[str, object]:
+def _returned_row(returned: ReturnedMessage, encoding: str) -> dict[str, object]:
     return {
         "claimed_seq": returned.claimed.seq,
         "token": returned.claimed.token,
         "kept_token": returned.claimed.token if returned.is_dead else None,  # The statements that move a dead letter check its lease too.
         "backoff_ms": round(returned.backoff_s * 1000),
         "untried_count": 0 if returned.is_tried else 1,
-        "error": returned.error and _storable(returned.error[:ERROR_LENGTH_MAX]),
+        "error": returned.error and storable(returned.error.replace("\0", ""), ERROR_LENGTH_MAX, encoding=encoding),
     }
-
-
-def _storable(text: str) -> str:
-    """Removes or escapes the characters of an error message that databases reject.
-
-    A single such character would prevent the results of the whole batch from being recorded.
-    """
-    return text.replace("\0", "").encode(errors="backslashreplace").decode()

@@ -31,7 +31,7 @@ class Owner(Protocol):
     def abandoned(self, branch: BranchId) -> None: ...
     def spawn(self, work: Coroutine[object, object, None]) -> "asyncio.Task[None]": ...
     async def prepare(self, transaction: OpenTransaction, branch: BranchId) -> None: ...
-    async def prepared(self) -> list[BranchId]: ...
+    async def is_prepared(self, branch: BranchId) -> bool: ...
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult: ...
     async def settle(self, branch: BranchId) -> bool: ...
     async def commit(self, transaction: OpenTransaction, has_committed: Callable[[], Awaitable[bool]]) -> None: ...
@@ -119,7 +119,7 @@ class SqlWork(_BranchWork):
         can never be prepared.
         """
         try:
-            if self._branch in await self._database.prepared():
+            if await self._database.is_prepared(self._branch):
                 return
             finished = await self._database.finish(self._branch, commit=False, details=self.details)
         except QuorateError as error:
@@ -222,9 +222,7 @@ class LocalWork(_BranchWork):
         try:
             return await self._database.settle(self._branch)
         except QuorateError as unknown:
-            raise Uncertain(
-                f"the response to COMMIT was lost, and checking whether the transaction committed also failed: {unknown}"
-            ) from None
+            raise Uncertain(f"COMMIT was not acknowledged, and checking whether the transaction committed also failed: {unknown}") from None
 
     async def abandon(self) -> None:
         await asyncio.shield(self._database.spawn(self._transaction.rollback()))

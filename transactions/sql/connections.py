@@ -20,6 +20,7 @@ from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.location import Location, locate
 from quorate.transactions.sql.open_transaction import CONTROL_OPTION, OpenTransaction, discard, install, is_autocommit
+from quorate.transactions.sql.pool_renewal import renewal_of
 from quorate.transactions.sql.sessions import Sessions, plain_session
 from quorate.transactions.sql.tables import Tables
 from quorate.transactions.sql.urls import make_engine, supported
@@ -68,7 +69,7 @@ class Connections:
         self.check_each: Callable[[AsyncConnection], Awaitable[None]] | None = None
         """A check that `begin` and `control` make before they use a connection."""
         self.on_close: Callable[[], Awaitable[None]] | None = None
-        self.known_engines = [self.engine.sync_engine]
+        self.known_engines: list[Engine] = []
         """The engines that lead to this database by declaration."""
         self.location: Location | None = None
         """Where the latest control connection led. It identifies the application's other engines for this database."""
@@ -76,6 +77,12 @@ class Connections:
         """Limits the connections outside the pool to one."""
         install(self.engine)
         self.dialect.install(self.engine)
+        self.add_engine(self.engine.sync_engine)
+
+    def add_engine(self, engine: Engine) -> None:
+        """Records that an engine leads to this database, and makes its pool follow a switchover."""
+        self.known_engines.append(engine)
+        renewal_of(engine, self.dialect)
 
     async def close(self) -> None:
         self._extra_lock = asyncio.Lock()  # The database can be opened again on another event loop.
@@ -208,12 +215,15 @@ class Connections:
         return BadRequest(f"database {self.name}: {message}")
 
     def explained(self, error: Exception) -> QuorateError:
-        """Translates a database error into a QuorateError that the caller can act on."""
+        """Translates a database error into a QuorateError that the caller can act on. A read-only error also renews the pools."""
         if isinstance(error, QuorateError):
             return error
         if isinstance(error, TimeoutError):
             return Unavailable(f"a request to {self} timed out")
-        if self.dialect.failure(error) in (Failure.LOST, Failure.BLOCKED):
+        if (failure := self.dialect.failure(error)) is Failure.READ_ONLY:
+            for engine in self.known_engines:
+                renewal_of(engine, self.dialect).renew()
+        if failure in (Failure.LOST, Failure.BLOCKED, Failure.READ_ONLY):
             return Unavailable(f"{self}: {self._redacted_message(error)}")
         return Refused(f"{self} returned an error: {self._redacted_message(error)}")
 

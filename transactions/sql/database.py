@@ -2,11 +2,12 @@
 
 Invariant: the outcome of a branch can be determined from the database alone. If the branch's row in `quorate_branches` is visible, the
 branch has committed. If the branch is prepared, it is undecided. If a tombstone has taken the row's place, the branch has been rolled back
-permanently.
+permanently. evidence.py says when such an observation can be trusted.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
 from hashlib import blake2b
 from typing import Literal, TypeVar, get_args
@@ -21,6 +22,7 @@ from quorate.transactions.resources import BranchId, BranchResult, DecidingResou
 from quorate.transactions.sql.branch import LocalWork, SqlWork
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
+from quorate.transactions.sql.evidence import Evidence
 from quorate.transactions.sql.migrations import guard_autogenerate
 from quorate.transactions.sql.open_transaction import OpenTransaction, Stage
 from quorate.transactions.sql.tables import REMOVED_MAX, Mark, Row, Tables, check_branch, row
@@ -74,6 +76,7 @@ class SqlDatabase(DecidingResource, LocalResource):
         self._abandoned: dict[BranchId, bool] = {}
         """The branches that this process rolled back before they were prepared. Finishing them needs no database query."""
         self._tables: Tables | None = None
+        self._evidence: Evidence | None = None
         self._isolation: str | None = None
         self._role_reset = ""
         self.removers: list[Callable[[AsyncConnection, int], Awaitable[int]]] = []
@@ -107,6 +110,7 @@ class SqlDatabase(DecidingResource, LocalResource):
                 await connection.commit()
                 known = await tables.open(connection, coordinator, creates=creates_identity)
                 if known == coordinator:
+                    self._evidence = await Evidence.open(self.dialect, tables.branches, connection)
                     self._unique_id = await tables.unique_id(connection, creates=creates_identity)
                     self.identity = connection.info[IDENTITY_KEY] = await tables.identity(connection, self._unique_id)
             except BadRequest as error:
@@ -204,11 +208,13 @@ class SqlDatabase(DecidingResource, LocalResource):
                 await self.dialect.free(connection, details)
                 continue
             try:
-                if not commit:
-                    await self.dialect.begin(send, None, isolation=None, timeout=TOMBSTONE_TIMEOUT_S)
-                    await self.tables.insert(connection, row(branch, Mark.ROLLBACK))
-                    await self.dialect.commit(send)
-                written_by = await self.tables.written_by(connection, row(branch, Mark.PREPARE))
+                async with self.evidence.transaction(connection, timeout=FINISH_TIMEOUT_S if commit else TOMBSTONE_TIMEOUT_S):
+                    if not commit:
+                        written_by = await self._insert_or_read(connection, row(branch, Mark.ROLLBACK))
+                    elif str(branch) in await self.dialect.prepared(connection):  # The list above was not evidence.
+                        continue
+                    else:
+                        written_by = await self.tables.written_by(connection, row(branch, Mark.PREPARE))
             except Exception as error:
                 if self.dialect.failure(error) is not Failure.BLOCKED:
                     raise
@@ -221,8 +227,31 @@ class SqlDatabase(DecidingResource, LocalResource):
             f"{self.connections}: cannot finish the branch yet, because another connection holds branch {branch}; retry later"
         )
 
+    async def _insert_or_read(self, connection: AsyncConnection, new: Row) -> str | None:
+        """Inserts a row and returns None, or returns the operation that has taken its key. An open transaction with that key is awaited."""
+        return None if await self.tables.insert(connection, new) else await self.tables.written_by(connection, new)
+
+    @asynccontextmanager
+    async def _gathering_evidence(self, timeout: float) -> AsyncIterator[AsyncConnection]:
+        """Yields a control connection in an `Evidence.transaction`."""
+        async with self.connections.control() as connection:
+            try:
+                async with asyncio.timeout(timeout), self.evidence.transaction(connection, timeout=timeout):
+                    yield connection
+            except TimeoutError:
+                raise Unavailable(
+                    f"{self.connections}: timed out after {timeout:g} s waiting for a write to be acknowledged; check the server and "
+                    "its synchronous replicas"
+                ) from None
+
+    async def is_prepared(self, branch: BranchId) -> bool:
+        """Returns True if the branch is prepared. Unlike the result of `prepared`, this is evidence."""
+        async with self._gathering_evidence(FINISH_TIMEOUT_S) as connection:
+            return str(branch) in await self.dialect.prepared(connection)
+
     async def prepared(self) -> list[BranchId]:
         async with self.connections.control() as connection:
+            await self.dialect.require_writable(connection)
             names = await self.dialect.prepared(connection)
         return [branch for name in names if (branch := BranchId.parse(name)) is not None]
 
@@ -242,24 +271,15 @@ class SqlDatabase(DecidingResource, LocalResource):
 
     async def recorded_commit(self, branch: BranchId) -> bool | None:
         async with self.connections.control() as connection:
+            if await self.tables.written_by(connection, row(branch, Mark.COMMIT)) is None:
+                return None  # Nothing is concluded, so a query about an unknown transaction writes nothing.
+        async with self._gathering_evidence(FINISH_TIMEOUT_S) as connection:
             written_by = await self.tables.written_by(connection, row(branch, Mark.COMMIT))
         return {Mark.COMMIT.value: True, Mark.ROLLBACK.value: False}.get(written_by or "")
 
     async def settle(self, branch: BranchId) -> bool:
-        tombstone = row(branch, Mark.ROLLBACK)
-        transaction = await self.connections.begin(None, isolation=self._isolation, timeout=FINISH_TIMEOUT_S)
-        try:
-            connection = await transaction.session.connection()
-            if not await self.tables.insert(connection, tombstone):
-                return await self.tables.written_by(connection, tombstone) == Mark.COMMIT
-            await self.dialect.commit(transaction.send)
-            transaction.stage = Stage.ENDED
-            await transaction.release()
-            return False
-        except Exception as error:
-            raise self.connections.explained(error) from None
-        finally:
-            await transaction.rollback()
+        async with self._gathering_evidence(FINISH_TIMEOUT_S) as connection:
+            return await self._insert_or_read(connection, row(branch, Mark.ROLLBACK)) == Mark.COMMIT
 
     # TCC actions
 
@@ -277,17 +297,20 @@ class SqlDatabase(DecidingResource, LocalResource):
         except BaseException:
             await asyncio.shield(self.spawn(transaction.rollback()))
             raise
-        await asyncio.shield(self.spawn(self.commit(transaction, lambda: self._has_committed(branch, operation), self.in_own_role())))
+        last = self.in_own_role("" if is_admitted else self.evidence.proof())
+        await asyncio.shield(self.spawn(self.commit(transaction, lambda: self._has_committed(branch, operation), last)))
         return result
 
-    async def commit(self, transaction: OpenTransaction, has_committed: Callable[[], Awaitable[bool]], last: str = "") -> None:
+    async def commit(
+        self, transaction: OpenTransaction, has_committed: Callable[[], Awaitable[bool]], last: str = "", *, has_written: bool = True
+    ) -> None:
         """Commits a local transaction. If an SQL statement is passed as `last`, it is run just before the commit.
 
-        If the response to COMMIT is lost, `has_committed` is called to determine the outcome.
+        If COMMIT is not acknowledged, `has_committed` is called to determine the outcome.
         """
         try:
             async with asyncio.timeout(transaction.timeout):
-                await self.dialect.commit(transaction.send, last)
+                await self.dialect.commit(transaction.send, last, has_written=has_written)
         except Exception as error:
             explained = self.connections.explained(error)
             if self.dialect.failure(error) is not Failure.LOST:
@@ -307,12 +330,11 @@ class SqlDatabase(DecidingResource, LocalResource):
         transaction is still open.
         """
         try:
-            transaction = await self.connections.begin(None, isolation=self._isolation, timeout=ACTION_TIMEOUT_S)
-            try:
-                connection = await transaction.session.connection()
-                return not await self.tables.insert(connection, row(branch, Mark(operation.value)))
-            finally:
-                await transaction.rollback()
+            async with self._gathering_evidence(ACTION_TIMEOUT_S) as connection:
+                savepoint = await connection.begin_nested()
+                written_by = await self._insert_or_read(connection, row(branch, Mark(operation.value)))
+                await savepoint.rollback()
+            return written_by == operation.value
         except Exception as error:
             cause = self.connections.explained(error)
             raise Uncertain(f"the {operation.value} phase of branch {branch} may have taken effect and must be retried: {cause}") from None
@@ -324,6 +346,12 @@ class SqlDatabase(DecidingResource, LocalResource):
         if self._tables is None:
             raise self.connections.bad("the database is not open yet; use it inside `async with coordinator:`")
         return self._tables
+
+    @property
+    def evidence(self) -> Evidence:
+        if self._evidence is None:
+            raise self.connections.bad("the database is not open yet; use it inside `async with coordinator:`")
+        return self._evidence
 
     def abandoned(self, branch: BranchId) -> None:
         if len(self._abandoned) >= ABANDONED_MAX:

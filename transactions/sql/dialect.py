@@ -53,7 +53,15 @@ class Failure(Enum):
     BLOCKED = "another session holds a lock that the statement needs"
     MISSING = "no such table"
     FORBIDDEN = "the user lacks a privilege"
+    READ_ONLY = "the server or the transaction does not accept writes"
     OTHER = "the database rejected the statement"
+
+
+class ReadOnlyServer(Exception):
+    """One of Quorate's own checks has found that the server is not a writable primary."""
+
+    def __init__(self) -> None:
+        super().__init__("the server is read-only; unless a switchover is in progress, connect to the primary or make this server writable")
 
 
 class Durability(NamedTuple):
@@ -92,6 +100,11 @@ class Dialect(ABC):
     """True if returning a connection to its pool needs no round trip."""
     has_one_writer = False
     """True if an open transaction blocks all other writers."""
+    has_replicas = True
+    read_only_condition = "1 = 0"
+    """The SQL condition that is true on a replica and on a demoted primary."""
+    evidence_isolation: str | None = None
+    """The isolation level at which a transaction can read a row that its INSERT has waited for, or None if every level allows that."""
     table_options = ""
     engine_options: Mapping[str, int] = {"pool_size": CONNECTIONS_MAX, "max_overflow": 0}
     """The arguments for an engine that is created from a URL."""
@@ -135,6 +148,8 @@ class Dialect(ABC):
         return ""
 
     def failure(self, error: BaseException) -> Failure:
+        if isinstance(error, ReadOnlyServer):
+            return Failure.READ_ONLY
         return Failure.OTHER if isinstance(error, QuorateError) else self._failure(root(error))
 
     @abstractmethod
@@ -148,6 +163,11 @@ class Dialect(ABC):
     @abstractmethod
     async def durability(self, connection: AsyncConnection) -> Durability:
         """Returns the durability settings. Raises BadRequest, with the remedy, if a crash of the database process can lose commits."""
+
+    async def require_writable(self, connection: AsyncConnection) -> None:
+        """Raises ReadOnlyServer unless the server accepts writes. Nothing is written, so this says nothing about replication."""
+        if await scalar(connection, f"SELECT {self.read_only_condition}"):
+            raise ReadOnlyServer
 
     async def check_xa(self, connection: AsyncConnection) -> None:
         """Raises BadRequest, with the remedy, if the server cannot prepare transactions."""
@@ -174,10 +194,11 @@ class Dialect(ABC):
         """
 
     @abstractmethod
-    async def commit(self, send: Send, last: str = "") -> None:
+    async def commit(self, send: Send, last: str = "", *, has_written: bool = True) -> None:
         """Commits a local transaction durably. If an SQL statement is passed as `last`, it is run just before the commit.
 
-        The statement and the commit share one round trip if the driver allows it.
+        The statement and the commit share one round trip if the driver allows it. A read-only server may commit only if `has_written` is
+        False.
         """
 
     async def rollback(self, send: Send, branch: BranchId | None) -> str:

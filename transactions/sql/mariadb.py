@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, Refused
 from quorate.transactions.resources import BranchId
-from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Durability, Failure, Send, root, scalar
+from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Durability, Failure, ReadOnlyServer, Send, root, scalar
 from quorate.transactions.sql.statements import Routine, mysql_ending
 
 FAILURES = {
@@ -33,6 +33,8 @@ FAILURES = {
     1142: Failure.FORBIDDEN,
     1143: Failure.FORBIDDEN,
     1227: Failure.FORBIDDEN,
+    1792: Failure.READ_ONLY,
+    1836: Failure.READ_ONLY,
     1053: Failure.LOST,  # The server is shutting down.
     1927: Failure.LOST,  # The connection was killed.
     4031: Failure.LOST,  # MySQL closed the connection after wait_timeout.
@@ -80,7 +82,13 @@ REQUIRE_DURABILITY = f"SET completion_type = IF({FLUSH_LOG} = 0, 'quorate_not_du
 The setting is global and can change at any time, so the statement precedes each commit in the same round trip. It assigns an invalid value,
 because MySQL allows a conditional SIGNAL only in stored programs.
 """
+IS_READ_ONLY = "CONCAT(@@read_only) NOT IN ('0', 'OFF')"
+REQUIRE_WRITABLE = f"SET completion_type = IF({IS_READ_ONLY}, 'quorate_read_only', @@completion_type)"
+"""A statement that fails on a read-only server, which would otherwise accept the writes of a user with administrative privileges."""
 WRONG_VALUE = 1231
+PREVENTED_BY_OPTION = 1290
+"""The error for read_only and super_read_only, but also for unrelated options. The message names the option in every language."""
+SEMI_SYNCHRONOUS = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('rpl_semi_sync_master_enabled', 'rpl_semi_sync_master_wait_point')"
 WITNESS = "quorate_begun"
 """The name of a savepoint that is set when a local transaction begins.
 
@@ -121,12 +129,15 @@ def _is_witness_missing(error: BaseException) -> bool:
     return _number(error) == NO_SAVEPOINT and WITNESS in str(error)
 
 
-async def _send_durably(send: Send, statements: str) -> None:
+async def _send_durably(send: Send, statements: str, *, has_written: bool = True) -> None:
+    checks = f"{REQUIRE_DURABILITY}; {REQUIRE_WRITABLE}" if has_written else REQUIRE_DURABILITY
     try:
-        await send(f"{REQUIRE_DURABILITY}; {statements}")
+        await send(f"{checks}; {statements}")
     except Exception as error:
         if _number(error) == WRONG_VALUE and "quorate_not_durable" in str(error):
             raise Refused(NOT_DURABLE) from None
+        if _number(error) == WRONG_VALUE and "quorate_read_only" in str(error):
+            raise ReadOnlyServer from None
         raise
 
 
@@ -142,6 +153,7 @@ class MariaDB(Dialect):
     control_options = {"isolation_level": "AUTOCOMMIT"}  # Otherwise XA COMMIT fails on other connections.
     is_prepared_bound = True
     is_rollback_durable = False
+    read_only_condition = IS_READ_ONLY
     table_options = " ENGINE = InnoDB CHARACTER SET ascii COLLATE ascii_bin"
 
     def sender(self, driver: str, connection: object) -> Send:
@@ -197,6 +209,8 @@ class MariaDB(Dialect):
         number = _number(error)
         if not isinstance(number, int) or number in CLIENT_ERRORS:
             return Failure.LOST
+        if number == PREVENTED_BY_OPTION and "read-only" in str(error).replace("_", "-"):
+            return Failure.READ_ONLY
         return FAILURES.get(number, Failure.OTHER)
 
     async def schema(self, connection: AsyncConnection) -> str:
@@ -212,6 +226,9 @@ class MariaDB(Dialect):
         if any(value == "OFF" for _, value in await connection.execute(text("SHOW GLOBAL STATUS LIKE 'Innodb_redo_log_enabled'"))):
             raise BadRequest("the redo log is disabled, so a crash would lose the database. Run ALTER INSTANCE ENABLE INNODB REDO_LOG")
         settings = f"innodb_flush_log_at_trx_commit = {flush}, " + (f"sync_binlog = {sync}" if has_binlog else "no binary log")
+        semi_synchronous = {value for _, value in await connection.execute(text(SEMI_SYNCHRONOUS))}
+        if self.product(connection) == "MariaDB" and semi_synchronous == {"ON", "AFTER_COMMIT"}:
+            settings += "; a failover can lose prepared XA branches unless you set rpl_semi_sync_master_wait_point = AFTER_SYNC"
         # Crash recovery rolls back a transaction that is missing from the binary log.
         needed = ["innodb_flush_log_at_trx_commit = 1"] * (flush == 2) + ["sync_binlog = 1"] * bool(has_binlog and sync != 1)
         return Durability(settings, f"set {' and '.join(needed)}" if needed else "")
@@ -259,9 +276,11 @@ class MariaDB(Dialect):
         start = f"XA START {_xid(branch)}" if branch else f"START TRANSACTION; SAVEPOINT {WITNESS}"
         await send(f"{SAVE}; {waits}; {level}{start}")
 
-    async def commit(self, send: Send, last: str = "") -> None:
+    async def commit(self, send: Send, last: str = "", *, has_written: bool = True) -> None:
         try:
-            await _send_durably(send, f"RELEASE SAVEPOINT {WITNESS}; {f'{last}; ' if last else ''}COMMIT; {RESTORE}")
+            await _send_durably(
+                send, f"RELEASE SAVEPOINT {WITNESS}; {f'{last}; ' if last else ''}COMMIT; {RESTORE}", has_written=has_written
+            )
         except Exception as error:
             if _is_witness_missing(error):
                 raise Refused(ENDED_UNSEEN) from None

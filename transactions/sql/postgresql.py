@@ -4,8 +4,9 @@ The driver stays in autocommit mode, so that Quorate can send BEGIN together wit
 state outside a transaction, because a pooler may assign each transaction a different server connection.
 """
 
-from collections.abc import Awaitable
-from contextlib import suppress
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Protocol, cast
 
 from sqlalchemy import event, text
@@ -25,6 +26,7 @@ FAILURES = {
     "40001": Failure.BLOCKED,
     "40P01": Failure.BLOCKED,
     "42P01": Failure.MISSING,
+    "25006": Failure.READ_ONLY,
     "42501": Failure.FORBIDDEN,
 }
 LOST = ("08", "57P")
@@ -39,12 +41,17 @@ It is also the key in `Connection.info` that is set while a statement runs on su
 """
 PSYCOPG_IDLE = 0
 """The value of psycopg.pq.TransactionStatus.IDLE."""
-COMMIT_DURABLY = "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
-"""The SQL expression that makes the current transaction's commit wait for the disk. It leaves every value other than "off" unchanged.
+COMMIT_DURABLY = (
+    "concat(CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END, "
+    "CASE current_setting('client_min_messages') WHEN 'error' THEN set_config('client_min_messages', 'warning', true) END)"
+)
+"""The SQL expression that makes the current transaction's commit wait for the disk, and warn if its wait for a standby is cancelled.
 
-It is evaluated last, because the application, a trigger or a configuration reload can change the setting during the transaction.
+It is evaluated last, because the application, a trigger or a configuration reload can change the settings during the transaction.
 """
 COMMIT = f"SELECT {COMMIT_DURABLY}; COMMIT"
+CANCELLED_WAIT = ("01000", "SyncRepWaitForLSN")
+"""The SQLSTATE and the source function of the warning that a wait for a standby was cancelled. Its text depends on lc_messages."""
 
 SCHEMA = """
     SELECT quote_ident(coalesce(current_schema(), (
@@ -57,6 +64,47 @@ SCHEMA = """
 current_schema() skips schemas on which the user lacks the USAGE privilege. If it skips all of them, the query returns the first schema in
 the search path instead, so that error messages can suggest a GRANT.
 """
+
+
+class Unacknowledged(Exception):
+    """A commit is visible on the primary, but a failover may lose it. Its outcome is as unknown as after a lost connection."""
+
+    def __init__(self) -> None:
+        super().__init__("the wait for the synchronous standby was cancelled; check pg_stat_replication on the primary")
+
+
+@contextmanager
+def requiring_acknowledgement(driver: str, connection: Any) -> Iterator[None]:
+    """Raises Unacknowledged if a wait for a standby is cancelled during the block. PostgreSQL reports success with only a warning."""
+    seen: set[tuple[str, str]] = set()
+
+    def on_asyncpg_notice(_: object, notice: Any) -> None:
+        seen.add((notice.sqlstate, notice.server_source_function))
+
+    def on_psycopg_notice(notice: Any) -> None:
+        seen.add((notice.sqlstate, notice.source_function))
+
+    if driver == "asyncpg":
+        connection.add_log_listener(on_asyncpg_notice)
+    elif driver == "psycopg2":
+        earlier, connection.notices = connection.notices, []
+    else:
+        connection.add_notice_handler(on_psycopg_notice)
+    try:
+        yield
+    finally:
+        if driver == "asyncpg":
+            connection.remove_log_listener(on_asyncpg_notice)
+        elif driver == "psycopg2":  # It keeps only the text of a notice.
+            notices, connection.notices = connection.notices, earlier
+            for notice in notices:
+                earlier.append(notice)
+                if "canceling wait for synchronous replication" in notice:
+                    seen.add(CANCELLED_WAIT)
+        else:
+            connection.remove_notice_handler(on_psycopg_notice)
+    if CANCELLED_WAIT in seen:
+        raise Unacknowledged
 
 
 class _Asyncpg(Protocol):
@@ -90,17 +138,15 @@ class PostgreSQL(Dialect):
     transaction_options = {"isolation_level": "AUTOCOMMIT"}
     control_options = {"isolation_level": "AUTOCOMMIT", CONTROL: "yes"}
     is_release_local = True
+    read_only_condition = "current_setting('transaction_read_only') = 'on'"
+    evidence_isolation = "READ COMMITTED"
 
     def sender(self, driver: str, connection: object) -> Send:
-        if driver == "asyncpg":
-            return asyncpg_sender(connection)
-        psycopg = cast(_Psycopg, connection)
+        execute = asyncpg_sender(connection) if driver == "asyncpg" else partial(_send_with_psycopg, cast(_Psycopg, connection))
 
         async def send(statements: str) -> str:
-            cursor = await psycopg.execute(statements, prepare=False)
-            while cursor.nextset():
-                pass
-            return cursor.statusmessage or ""
+            with requiring_acknowledgement(driver, connection):
+                return await execute(statements)
 
         return send
 
@@ -188,7 +234,7 @@ class PostgreSQL(Dialect):
         level = f" ISOLATION LEVEL {isolation}" if isolation else ""
         await send(f"BEGIN{level}; SET LOCAL lock_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}")
 
-    async def commit(self, send: Send, last: str = "") -> None:
+    async def commit(self, send: Send, last: str = "", *, has_written: bool = True) -> None:
         await _end(send, f"{last}; {COMMIT}" if last else COMMIT)
 
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
@@ -202,6 +248,13 @@ class PostgreSQL(Dialect):
     async def prepared(self, connection: AsyncConnection) -> list[str]:
         names = await scalar(connection, "SELECT array_agg(gid) FROM pg_prepared_xacts WHERE database = current_database()")
         return [str(name) for name in names] if isinstance(names, list) else []
+
+
+async def _send_with_psycopg(connection: _Psycopg, statements: str) -> str:
+    cursor = await connection.execute(statements, prepare=False)
+    while cursor.nextset():
+        pass
+    return cursor.statusmessage or ""
 
 
 async def _end(send: Send, statements: str) -> None:

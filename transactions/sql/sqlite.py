@@ -52,6 +52,7 @@ class SQLite(Dialect):
     drivers = {"aiosqlite": "aiosqlite"}
     transaction_options = control_options = {DURABLE: "yes"}
     has_xa = False
+    has_replicas = False
     has_one_writer = True
     engine_options = {}
 
@@ -94,7 +95,7 @@ class SQLite(Dialect):
     async def begin(self, send: Send, branch: BranchId | None, *, isolation: str | None, timeout: float) -> None:
         """Does nothing, because the engine's "begin" listener starts every transaction."""
 
-    async def commit(self, send: Send, last: str = "") -> None:
+    async def commit(self, send: Send, last: str = "", *, has_written: bool = True) -> None:
         if last:
             await send(last)
         await send("COMMIT")

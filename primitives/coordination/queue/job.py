@@ -20,6 +20,7 @@ from quorate.primitives.coordination.queue.claim import Claim
 from quorate.primitives.coordination.queue.dead_letters import DEAD_MAX, DeadLetter, DeadLetters
 from quorate.primitives.coordination.queue.layout import Layout, due_ms_after, now_ms
 from quorate.primitives.errors import Busy, JobLost
+from quorate.text import storable
 
 ERROR_LENGTH_MAX = 500
 """The maximum length of a stored error message, in characters."""
@@ -148,7 +149,7 @@ class Job(RenamedMembers):
     async def _fail(self, error: BaseException) -> None:
         queue, claim = self._queue, self._claim
         self._failure_count += 1
-        text = "".join(format_exception_only(error)).strip().encode(errors="backslashreplace").decode()[:ERROR_LENGTH_MAX]
+        text = storable("".join(format_exception_only(error)).strip(), ERROR_LENGTH_MAX)
         if self._is_exhausted:
             await self._dead_letter(text, has_run=True)
         elif queue.backoff:

@@ -95,7 +95,7 @@ class Engines:
         resource = coordinator._participants.resources[self._name]
         assert isinstance(resource, SqlDatabase), resource
         connections = resource.connections
-        connections.known_engines.append(self.engine)
+        connections.add_engine(self.engine)
         connections.on_close = partial(self._close, engine)
         # An application that supplies both engines has chosen their settings deliberately.
         if self._is_given != isinstance(self._source, AsyncEngine):

@@ -21,6 +21,7 @@ from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unav
 from quorate.logs import application_logger
 from quorate.protocols.shared.sessions import Status
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_done
+from quorate.text import storable
 from quorate.transactions.arguments import advise, check_number, check_text, require
 from quorate.transactions.encoding import R, Request, Unknown
 from quorate.transactions.records import State, pack
@@ -39,6 +40,7 @@ from quorate.transactions.topics.records import (
 )
 
 CALL_TIMEOUT_S = 5.0
+REASON_LENGTH_MAX = 500
 RETRY_DELAY_S = 0.2
 """The delay before resubscribing."""
 HEARTBEAT_INTERVAL_S = 1.0
@@ -169,10 +171,10 @@ class TopicMessage(RenamedMembers):
         if delay is not None and not delay <= DELAY_S_MAX:
             raise BadRequest(f"delay must be at most {DELAY_S_MAX:.0f} seconds, got {delay!r}")
         delay_ms = -1 if delay is None else int(max(0, delay) * 1000)
-        storable = reason[:500].encode(errors="backslashreplace").decode()  # File names in errors may not be valid UTF-8.
-        self._span.set("quorate.message.failure", storable)
+        reason = storable(reason, REASON_LENGTH_MAX)
+        self._span.set("quorate.message.failure", reason)
         self._span.end("nack")
-        await self._settle(Failure(self.sequence, self._failure_count, delay_ms, storable))
+        await self._settle(Failure(self.sequence, self._failure_count, delay_ms, reason))
 
     async def _settle(self, what: int | Failure) -> None:
         if self._generation == self._consumer.generation:  # Otherwise the group was replayed, and the message will be redelivered.
@@ -217,7 +219,7 @@ class ConsumerLoop:
             "moving a message to the dead letters", topic=self.topic, group=self.group, number=sequence, reason=reason
         )
         for before in range(failure_count, max(FAILURES_MAX, failure_count + 1)):
-            await self.topics.settle(self, Failure(sequence, before, -1, reason))
+            await self.topics.settle(self, Failure(sequence, before, -1, storable(reason, REASON_LENGTH_MAX)))
 
     def switch_generation(self, generation: int) -> None:
         """Switches to the group's current generation, which changes on every replay.

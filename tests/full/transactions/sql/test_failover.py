@@ -11,19 +11,11 @@ from sqlalchemy import text
 from quorate import Client
 from quorate.transactions import Coordinator, Outcome
 from tests.support.databases import PostgreSQL, running
+from tests.support.replication import replica_of
 from tests.support.transactions.services import Stop, cluster, new_stock, sql, stock_of, until_ended
 from tests.support.waiting import PATIENCE_S, until
 
 __all__ = ["cluster"]
-
-
-def replica_of(primary: PostgreSQL) -> type[PostgreSQL]:
-    class Replica(PostgreSQL):
-        def _create(self) -> list[str]:
-            source = ["-h", "127.0.0.1", "-p", str(primary.port), "-U", "admin"]
-            return [self.program("pg_basebackup"), "-D", "data", *source, "--write-recovery-conf", "--no-sync", "-c", "fast"]
-
-    return Replica
 
 
 @pytest.mark.parametrize(("mode", "outcome", "expected"), [("xa", Outcome.COMMITTED, 7), ("at", Outcome.ROLLED_BACK, 10)])

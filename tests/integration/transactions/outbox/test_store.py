@@ -2,18 +2,21 @@
 
 import asyncio
 from dataclasses import replace
+from uuid import uuid4
 
 import pytest
 from sqlalchemy import event, insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.errors import BadRequest
+from quorate.errors import BadRequest, Unavailable
 from quorate.transactions.outbox.message import JSON
 from quorate.transactions.outbox.store import EXAMINED_MAX, RETURNED_MAX, ClaimOrder, OutboxStore, ReturnedMessage
 from quorate.transactions.outbox.tables import DEAD_LETTERS, OUTBOX, now_ms
 from quorate.transactions.sql.connections import Connections
 from tests.integration.transactions.outbox import scenarios
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
+from tests.support.databases import Server
+from tests.support.relay import Lost, relay
 
 
 async def test_a_message_round_trips_through_the_table(shop: Connections) -> None:
@@ -196,3 +199,48 @@ async def test_results_are_recorded_in_bounded_transactions_of_a_few_statements(
         for table in OUTBOX, DEAD_LETTERS:
             expected = [(each.claimed.seq, each.error) for each in returned if each.is_dead == (table is DEAD_LETTERS)]
             assert expected == list(await connection.execute(select(table.c.seq, table.c.last_error).order_by(table.c.seq)))
+
+
+@pytest.mark.parametrize(
+    ("kind", "driver", "options", "query", "expected"),
+    [
+        ("mariadb", "asyncmy", "", "", "🚫 宛"),
+        ("mariadb", "asyncmy", "", "?charset=utf8", r"\U0001f6ab \u5b9b"),
+        *(
+            pytest.param(*each, r"\U0001f6ab \u5b9b", marks=pytest.mark.full)
+            for each in [
+                ("mariadb", "aiomysql", "", "?charset=latin1"),
+                ("postgresql", "asyncpg", "TEMPLATE template0 ENCODING LATIN1", ""),
+                ("postgresql", "psycopg", "TEMPLATE template0 ENCODING LATIN1", ""),
+            ]
+        ),
+    ],
+)
+async def test_an_error_is_escaped_only_if_the_database_cannot_store_it(request, kind, driver, options, query, expected) -> None:
+    server, name = request.getfixturevalue(kind), f"t{uuid4().hex}"
+    await server.execute(f"CREATE DATABASE {name} {options}")
+    shop = Connections("shop", server.url(name, driver) + query)
+    store = await new_store(shop)
+    await send(shop, store, message("good"), message("bad"))
+    good, bad = await store.claim(2, LONG_S)
+
+    await store.settle([good], [ReturnedMessage(bad, "🚫 宛", is_dead=True)])
+
+    async with shop.engine.connect() as connection:
+        assert [expected] == list(await connection.scalars(select(DEAD_LETTERS.c.last_error)))
+        assert [] == list(await connection.scalars(select(OUTBOX.c.seq)))
+    await shop.close()
+
+
+async def test_an_unacknowledged_claim_uses_up_no_attempt(postgresql: Server) -> None:
+    url = postgresql.url(await postgresql.new_database(), "asyncpg")
+    async with relay(postgresql.port) as between:
+        shop = Connections("shop", url.replace(f":{postgresql.port}/", f":{between.port}/"))
+        store = await new_store(shop)
+        await send(shop, store, message(1))
+        between.lose(Lost.ANSWER, "; COMMIT", after="UPDATE quorate_outbox")
+        with pytest.raises(Unavailable):
+            await store.claim(1, LONG_S)
+
+        assert [(1, False)] == [(each.attempts, each.is_abandoned) for each in await store.claim(1, LONG_S)]
+        await shop.close()

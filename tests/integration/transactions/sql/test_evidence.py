@@ -1,0 +1,87 @@
+"""Every conclusion needs a write. tests/full/transactions/sql/test_change_of_primary.py shows why, with real replicas."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import pytest
+from sqlalchemy import create_engine, make_url, text
+from sqlalchemy.exc import DBAPIError
+
+from quorate.errors import QuorateError
+from quorate.transactions.at.resource_manager import ATDatabase
+from quorate.transactions.doctor import _database_that_committed
+from quorate.transactions.resources import Operation
+from quorate.transactions.sql.connections import Connections
+from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.sql.tables import Mark
+from tests.contracts.resource_manager import COORDINATOR, new_branch
+from tests.support.databases import new_user
+from tests.support.transactions.sql.ledger import SPEND, Ledger, spend
+
+on_servers = pytest.mark.parametrize(
+    "ledger", ["postgresql", *(pytest.param(each, marks=pytest.mark.full) for each in ("mariadb", "mysql"))], indirect=True
+)
+
+
+@on_servers
+async def test_nothing_is_concluded_unless_the_proof_is_written(ledger: Ledger) -> None:
+    database = ATDatabase("bank", ledger.url)
+    await database.open(COORDINATOR)
+    local, xa, tcc, absent = (new_branch() for _ in range(4))
+    await ledger.execute(*map(database.tables.marker, (local, xa, tcc), (Mark.COMMIT, Mark.PREPARE, Mark.TRY)))
+    conclusions: dict[str, Callable[[], Awaitable[object]]] = {
+        "status check": lambda: database.settle(local),
+        "outcome": lambda: database.recorded_commit(local),
+        "vote": lambda: database.is_prepared(xa),
+        "repeated commit": lambda: database.finish(xa, commit=True, details={}),
+        "missing branch": lambda: database.finish(absent, commit=True, details={}),
+        "contrary rollback": lambda: database.finish(xa, commit=False, details={}),
+        "repeated phase": lambda: database.run(tcc, Operation.TRY, spend),
+        "lost phase": lambda: database._has_committed(tcc, Operation.TRY),
+        "repeated undo": lambda: database.undo(absent),
+        "orphan": lambda: _database_that_committed(absent.gid, {"bank": ledger.url}),
+    }
+
+    async def concluded() -> list[str]:
+        names = []
+        for name, conclude in conclusions.items():
+            with suppress(QuorateError):
+                await conclude()
+                names.append(name)
+        return names
+
+    assert list(conclusions) == await concluded()
+    await ledger.execute("ALTER TABLE quorate_branches ADD CHECK (gid <> 'proof')")  # This also fails if a proof has remained.
+    assert [] == await concluded()
+    await database.close()
+
+
+@on_servers
+async def test_a_user_who_may_not_delete_can_still_recover(ledger: Ledger, request: pytest.FixtureRequest) -> None:
+    owner = SqlDatabase("bank", ledger.engine, mode="local")
+    await owner.open(COORDINATOR)
+    server = request.getfixturevalue(request.node.callspec.params["ledger"])
+    grants = (f"SELECT, INSERT ON quorate_{name}" for name in ("coordinator", "branches"))
+    user = await new_user(server, *grants, database=ledger.engine.url.database)
+    database = SqlDatabase("bank", make_url(ledger.url).set(username=user), mode="local")
+    await database.open(COORDINATOR)
+
+    assert not await database.settle(new_branch())
+    await database.close()
+
+
+@pytest.mark.parametrize("ledger", ["postgresql-psycopg"], indirect=True)
+async def test_a_read_only_error_renews_the_whole_pool_but_spares_open_transactions(ledger: Ledger) -> None:
+    engine = create_engine(ledger.url)
+    Connections("bank", ledger.engine).add_engine(engine)
+    with engine.connect() as first, engine.connect() as second:
+        for each in first, second:
+            each.execute(text("SET default_transaction_read_only = on"))
+            each.commit()
+        with pytest.raises(DBAPIError, match="read-only"), first.begin_nested():
+            first.execute(SPEND)
+        assert 1 == first.scalar(text("SELECT 1"))
+
+    with engine.connect() as first, engine.connect() as second:
+        assert ["off", "off"] == [each.scalar(text("SHOW transaction_read_only")) for each in (first, second)]
+    engine.dispose()
