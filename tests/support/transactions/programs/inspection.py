@@ -87,7 +87,7 @@ class Inspector:
             for id, owner, confirmed_count in await self._take(database, "id, owner, confirmed", "effect WHERE id > 0"):
                 visible += [id, owner] if owner and database == "stock" else [id]
                 confirmed += [id] * confirmed_count
-            for column, table in ("topic", "quorate_outbox"), ("message_id", "quorate_inbox"):
+            for column, table in ("topic", "quorate_outbox"), ("message_id", "quorate_inbox WHERE consumer <> ''"):
                 visible += [int(id) for (id,) in await self._take(database, column, table)]
         return visible, confirmed
 
