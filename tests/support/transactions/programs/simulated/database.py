@@ -127,6 +127,8 @@ class Connection:
 
     @property
     def in_transaction(self) -> bool:
+        if not self._connection:
+            raise ValueError("no active connection")
         return self._transaction is not None
 
     def cursor(self) -> "Cursor":
