@@ -1,0 +1,133 @@
+"""Sessions as children and savepoints as scopes, in every mode."""
+
+import asyncio
+from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
+
+import pytest
+from sqlalchemy import event, insert, text
+from sqlalchemy.exc import IntegrityError
+
+from quorate.transactions import Coordinator, Outcome, RolledBack, WriteOutsideAction, allow_writes, branch_key
+from tests.support.databases import mariadb, postgresql
+from tests.support.sync.bank import MODES, Entry, Stop, only_with_all, store
+
+__all__ = ["mariadb", "postgresql", "store"]
+
+in_every_mode = pytest.mark.parametrize("store", [each for each in MODES if "psycopg2" not in str(each)], indirect=True)
+
+
+@pytest.fixture
+def coordinator(tmp_path):
+    return Coordinator(data=tmp_path / "log", service="bank")
+
+
+@pytest.fixture
+def bank(coordinator, store):
+    return coordinator.database("bank", store.url, mode=store.mode)
+
+
+async def published(coordinator):
+    await coordinator.send("notes", "end")
+    bodies = []
+    async with aclosing(coordinator.messages("notes", group="test")) as messages:
+        while (message := await anext(messages)).body != "end":
+            bodies.append(message.body)
+    return bodies
+
+
+@asynccontextmanager
+async def sql_savepoint(session):
+    await session.execute(text("SAVEPOINT line"))
+    await session.execute(text("ROLLBACK TO SAVEPOINT line"))  # The savepoint survives this.
+    try:
+        yield
+    except Stop:
+        await session.execute(text("rollback to LINE"))
+    await session.execute(text("RELEASE SAVEPOINT line"))
+
+
+@in_every_mode
+async def test_a_message_shares_the_fate_of_every_kind_of_savepoint(coordinator, bank, store):
+    async with coordinator:
+        async with coordinator.begin() as tx, bank.session() as session:
+            kinds = {"orm": session.begin_nested, "core": (await session.connection()).begin_nested, "sql": lambda: sql_savepoint(session)}
+            for kind, savepoint in kinds.items():
+                for note in "dropped", kind:
+                    with suppress(Stop):
+                        async with savepoint():
+                            await tx.send("notes", note)
+                            await session.execute(insert(Entry).values(account_id=0, note=note))
+                            if note == "dropped":
+                                raise Stop
+
+        assert list(kinds) == store.notes() == await published(coordinator)
+
+
+@in_every_mode
+async def test_a_session_is_flushed_when_its_outermost_block_ends(coordinator, bank):
+    with pytest.raises(RolledBack):
+        async with coordinator, coordinator.begin():
+            async with bank.session() as session:
+                session.add(entry := Entry(account_id=0))
+                async with bank.session():
+                    pass
+                entry.note = "first"
+            assert 1 == entry.id
+            with pytest.raises(IntegrityError):
+                async with bank.session() as session:
+                    session.add(Entry(account_id=0, note="first"))
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@in_every_mode
+async def test_the_end_of_a_shared_session_waits_for_the_statement_of_another_task(coordinator, bank, store, fails):
+    slow = {"sqlite": "SELECT 7", "postgresql": "SELECT 7 FROM pg_sleep(0.2)", "mariadb": "SELECT 7 + SLEEP(0.2)"}[store.kind]
+    started = asyncio.Event()
+    async with coordinator:
+        with suppress(Stop):
+            async with coordinator.begin(), bank.session() as session:
+                await session.execute(insert(Entry).values(account_id=0, note="shared"))
+                event.listen(session.bind.sync_connection, "before_cursor_execute", lambda *_: started.set())
+                reading = asyncio.create_task(session.scalar(text(slow)))
+                await started.wait()
+                if fails:
+                    raise Stop
+
+        assert (7, ["shared"] * (not fails)) == (reading.result(), store.notes())
+
+
+@pytest.mark.parametrize("store", ["sqlite-at", *only_with_all("postgresql-xa")], indirect=True)
+async def test_a_nested_three_phase_block_runs_its_checks(coordinator, bank, store):
+    @bank.action
+    async def note(session, text):
+        session.add(Entry(account_id=0, note=text))
+
+    @note.check
+    async def is_allowed(session, text):
+        return text == "allowed"
+
+    async with coordinator:
+        for each in "allowed", "forbidden":
+            with suppress(RolledBack):
+                async with coordinator.begin(), coordinator.begin(phases=3):
+                    await note(each)
+
+    assert ["allowed"] == store.notes()
+
+
+@pytest.mark.parametrize("use", ["message", "allowed", "branch key"])
+async def test_a_step_records_in_the_inbox_only_what_may_survive_its_compensation(coordinator, bank, use):
+    @coordinator.action
+    async def handle():
+        with allow_writes() if use == "allowed" else nullcontext():
+            async with bank.engine.begin() as connection:
+                await bank.is_first_delivery(connection, "stock", branch_key() if use == "branch key" else "message 7")
+
+    @handle.cancel
+    async def undo(): ...
+
+    with suppress(WriteOutsideAction):
+        async with coordinator, coordinator.begin() as tx:
+            await handle()
+
+    assert (Outcome.ROLLED_BACK if use == "message" else Outcome.COMMITTED) is tx.outcome
