@@ -13,7 +13,6 @@ INTERNAL = (
     "abandon", "announce", "branches", "check_compatible", "check_free", "check_open", "defer", "fail", "idle_work", "inner_response",
     "interrupt", "interruptible", "is_closed", "left", "leftovers", "local", "lock", "lock_s", "mark_last_step", "mark_no_effect",
     "next_branch", "open_branches", "phases", "prepare", "refused", "register_action", "store_result", "until", "votes", "work_on",
-    "working_tasks",
 )  # fmt: skip
 EXCEPTIONS = {
     "Coordinator.start": "A synchronous program declares its coordinator at import time, outside any `with` block.",
