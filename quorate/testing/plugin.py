@@ -4,6 +4,7 @@ Invariant: the plugin imports neither the client nor the server, and changes not
 """
 
 from collections.abc import Iterator
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -37,6 +38,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Redirects the connections that fixtures of a wider scope open on behalf of a test that uses the fixture."""
     if isolation.redirect in (None, _connect_between_tests):
         isolation.redirect = _connect_between_tests if FIXTURE in getattr(item, "fixturenames", ()) else None
+        if isolation.redirect is not None:
+            import_module("quorate.testing.connections")  # Importing the node must not use up the timeout of a fixture's first request.
 
 
 @pytest.fixture(autouse=True)
