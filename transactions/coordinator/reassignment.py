@@ -32,7 +32,7 @@ class Successors:
         """For each distinct set of capabilities, the owners under which it offers each action."""
         releases: list[dict[str, list[str]]] = []
         for capabilities in {worker.capabilities for worker in self._workers if worker.lost_ms is None}:
-            releases.append(owners := defaultdict(list))
+            releases.append(owners := defaultdict[str, list[str]](list))
             for offered in filter(owner_of, capabilities):
                 owners[with_owner(offered, ANY_OWNER)].append(owner_of(offered))
         return releases
