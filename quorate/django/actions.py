@@ -96,6 +96,7 @@ class _OrmAction(Action[P, T]):
         name = f"{database.name}.{check_name(name_of(function), 'action', 40)}"
         declared: TccAction[..., T] = TccAction(name, function, coordinator._current, database)
         declared._takes_session = False
+        declared._is_logged_as_step = True
         declared.empty_handler = PlainFunction(lambda: None, role=f"the confirm phase of {name}", around=_run_phase)
         coordinator._participants.add_action(declared)
         return declared

@@ -114,6 +114,9 @@ class Action(ABC, Generic[P, T]):
 class CompensableAction(Action[P, T], BranchFinisher):
     """An action that takes effect immediately. The log stores its arguments for the confirm and cancel handlers."""
 
+    _is_logged_as_step = False
+    """True if the log stores the branches as saga steps, which are the only actions that a leader of release 0.4 compensates in turn."""
+
     def __init__(
         self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], TransactionContext]
     ) -> None:
@@ -242,7 +245,8 @@ class CompensableAction(Action[P, T], BranchFinisher):
             transaction.check_open()
             try:
                 self._check_call(transaction, args, kwargs)
-                branch = await transaction.register_action(self, self._packed(transaction, args, kwargs), resource=self.database)
+                resource = "" if self._is_logged_as_step else self.database
+                branch = await transaction.register_action(self, self._packed(transaction, args, kwargs), resource=resource)
             except BaseException as error:
                 transaction.fail(error)
                 raise
