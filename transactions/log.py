@@ -51,6 +51,7 @@ from quorate.transactions.records import (
     GID_LENGTH,
     GROUP,
     LABEL_LENGTH_MAX,
+    TIMEOUT_MS_MIN,
     Branch,
     BranchState,
     State,
@@ -458,8 +459,8 @@ def _decision(result: Decision | Ended | Unknown) -> tuple[Outcome, str]:
 
 
 def _duration_ms(seconds: float) -> int:
-    """Converts seconds to milliseconds.
+    """Converts the time that a transaction has left to milliseconds, but to no fewer than the coordinator accepts.
 
     Infinity becomes the largest integer, so that the coordinator rejects the value with an error that states the maximum timeout.
     """
-    return max(1, int(min(seconds * 1000, INTEGER_MAX)))
+    return max(TIMEOUT_MS_MIN, int(min(seconds * 1000, INTEGER_MAX)))

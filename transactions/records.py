@@ -17,6 +17,8 @@ from quorate.transactions.owners import plain_name, with_owner
 GROUP = "_transactions"
 """The group that holds the coordinator's log."""
 
+TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 10, 30 * 24 * 3_600_000
+"""The range of transaction timeouts. A saga may last for weeks."""
 GID_LENGTH = 32
 """The number of hexadecimal digits in a gid: 12 for the start time in Unix milliseconds, followed by 20 random digits."""
 LABEL_LENGTH_MAX = 100

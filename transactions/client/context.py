@@ -18,6 +18,7 @@ from typing import TypeVar
 from quorate import isolation, tracing
 from quorate._renamed import RenamedMembers
 from quorate.errors import BadRequest, Refused
+from quorate.interruptions import is_interruption
 from quorate.tasks import cancel_all, gather_all
 from quorate.transactions.client.events import Observer
 from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
@@ -89,6 +90,8 @@ class TransactionContext(RenamedMembers, ABC):
     phases = 2
     _span = tracing.NO_SPAN
     _observer: Observer | None = None
+    _flush_error: Exception | None = None
+    """The error from the end of a session's block. It is the database's vote, so the transaction's block reports it as RolledBack."""
     _is_stale = False
     """True if the block was left from another context, as a discarded generator is. Its holder then keeps it as the current transaction."""
     can_be_decided_here = False
@@ -245,7 +248,7 @@ class TransactionContext(RenamedMembers, ABC):
             try:
                 yield work
                 if is_taken and self._scopes.stage < Stage.CLOSED:
-                    await work.flush()
+                    await self._flush(work)
             except GeneratorExit:  # Closing a generator early is not a failure.
                 raise
             except BaseException as error:
@@ -254,6 +257,14 @@ class TransactionContext(RenamedMembers, ABC):
             finally:
                 if is_taken:
                     open_branch.release()
+
+    async def _flush(self, work: Work) -> None:
+        try:
+            await work.flush()
+        except Exception as error:
+            if not is_interruption(error):
+                self._flush_error = error
+            raise
 
     async def idle_work(self, resource: ResourceManager) -> Work:
         """Returns this transaction's branch in a resource, once no other task is using the branch.

@@ -104,7 +104,11 @@ class CommitProtocol:
             return  # A single log entry will both begin and commit the transaction.
         else:
             self.is_in_log = True
-            await tx.log.begin(tx.gid, branches, phases=tx.phases, lasts=tx.left, opening=opening)
+            try:
+                await tx.log.begin(tx.gid, branches, phases=tx.phases, lasts=tx.left, opening=opening)
+            except QuorateError as error:
+                self.is_in_log = not error.definite  # The application can catch this error and continue.
+                raise
 
     async def write_lock(self, tx: TransactionContext, branch: Branch, keys: Sequence[bytes]) -> int | LockConflict:
         """Registers an AT branch and requests its global row locks."""

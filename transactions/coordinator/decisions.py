@@ -62,6 +62,8 @@ from quorate.transactions.records import (
     LABEL_LENGTH_MAX,
     RESTORED,
     ROLLED_BACK,
+    TIMEOUT_MS_MAX,
+    TIMEOUT_MS_MIN,
     Branch,
     BranchState,
     Mode,
@@ -80,8 +82,6 @@ Each transaction takes 1 to 2 kB in memory and in every snapshot. Reaching the l
 """
 BRANCHES_MAX = 100
 """The maximum number of branches in one transaction. Every branch must vote before the transaction can commit."""
-TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 10, 30 * 24 * 3_600_000
-"""The range of transaction timeouts. A saga may last for weeks."""
 NOTE_LENGTH_MAX = 1_000
 EVICTED_KEYS_MAX = 10_000
 """The maximum number of idempotency keys that one `Expire` evicts. Evicting this many takes a few milliseconds."""

@@ -7,7 +7,7 @@ from functools import wraps
 
 import pytest
 
-from quorate.errors import BadRequest, Unavailable
+from quorate.errors import BadRequest, Unavailable, Uncertain
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions import Closed, Coordinator, Outcome, Refused, RolledBack, TransactionMiddleware, arguments
 from quorate.transactions.client.joining import invite, record_vote
@@ -223,3 +223,22 @@ async def test_a_task_that_keeps_beginning_transactions_cannot_keep_the_coordina
         await asyncio.sleep(0.5)
 
     assert (Unavailable, {Outcome.COMMITTED}) == (type(working.exception()), set(outcomes))
+
+
+@simulated
+async def test_a_transaction_that_the_log_has_refused_is_not_in_doubt(shop):
+    async with shop.coordinator, shop.begin(timeout=1e9) as tx:
+        with pytest.raises(BadRequest, match="30 days"):
+            await invite(tx)
+
+    assert Outcome.COMMITTED is tx.outcome
+
+
+@simulated
+async def test_a_timeout_that_is_nearly_used_up_is_not_an_invalid_argument(shop):
+    with pytest.raises(RolledBack, match="timed out"):
+        async with shop.coordinator, shop.begin(timeout=1) as tx:
+            await asyncio.sleep(0.9901)
+            with suppress(Unavailable, Uncertain):
+                await invite(tx)
+            await asyncio.sleep(1)
