@@ -23,6 +23,7 @@ from sqlalchemy.sql.expression import RollbackToSavepointClause
 
 from quorate.errors import BadRequest, Refused
 from quorate.loops import running_loop
+from quorate.transactions.arguments import advise
 from quorate.transactions.client.current import open_transaction
 from quorate.transactions.client.scopes import Effect, innermost_scope
 from quorate.transactions.resources import BranchId
@@ -45,6 +46,10 @@ RESPONSE_TIMEOUT_S = 1.0
 """The timeout for statements that need no locks. If the database takes longer, the connection is closed, and the database rolls back its
 open transaction.
 """
+NOT_FLUSHED = (
+    "a session with a before_commit listener is not flushed at the end of its block, because the listener might need the pending objects; "
+    "call flush() if later code relies on generated ids or on constraints"
+)
 ALREADY_ENDED = "this transaction has already ended; start a new one"
 
 
@@ -215,7 +220,10 @@ class OpenTransaction:
         await self._user.wait(self._until)
         own = self.session.sync_session
         if self.stage is Stage.OPEN and not self._end_reason and (own.new or (own.identity_map and (own.dirty or own.deleted))):
-            await self.session.run_sync(lambda session: session.flush())
+            if before_commit_listeners(own):
+                advise(False, NOT_FLUSHED, type(own))
+            else:
+                await self.session.run_sync(lambda session: session.flush())
 
     async def flush(self, *, closes: bool = False) -> None:
         """Flushes the session and runs its `before_commit` listeners, as `session.commit()` would, but does not send COMMIT.
