@@ -12,6 +12,8 @@ from tests.support.transactions.programs.syntax import CONCURRENT, IN_SESSION, P
 DEPTH_MAX = 5
 OUTAGE_S = 7.0
 """How long the cluster is unreachable. After 5 s, it presumes that the process is dead and lets a peer compensate."""
+DEADLINE_S_MIN = 0.008
+"""Slightly less than the shortest timeout that the coordinator accepts."""
 DELAYS_S = (0.001, 0.003, 0.01, 0.02, 0.05)
 LEAVES = {
     Kind.INSERT: 10,
@@ -75,13 +77,13 @@ class _Generator:
         [ending] = rng.choices(list(ENDINGS), list(ENDINGS.values()))
         body = self._statements(Place(self._api).within(root), 1, rng.randint(2, 4))
         if ending == "deadline":
-            root = replace(root, seconds=self._instant_s())
+            root = replace(root, seconds=round(DEADLINE_S_MIN + self._instant_s(), 4))
             body += [self._node(Kind.SLEEP, seconds=root.seconds)] * rng.randrange(2)
         elif isinstance(ending, Kind):
             index = rng.randint(0, len(body))
             if ending is Kind.OUTAGE and self._databases != ["shop"] and rng.random() < 0.4:
                 body.insert(index, self._node(Kind.STEP, self._node(Kind.ATTEMPT, seconds=OUTAGE_S + rng.choice((-0.5, 0.5)))))
-            body.insert(index, self._node(ending, seconds=self._instant_s()))
+            body.insert(index, self._node(ending, seconds=round(self._instant_s() / 2, 4)))
         if ending == "error" or (ending != "commit" and rng.random() < 0.25):
             body.append(self._node(Kind.RAISE))
         return replace(root, children=tuple(body))

@@ -7,10 +7,9 @@ from math import inf
 from typing import NamedTuple
 
 from tests.support.transactions.programs.journal import WORLD, Evidence, What
-from tests.support.transactions.programs.syntax import Kind, Node
+from tests.support.transactions.programs.syntax import SCOPES, Kind, Node
 
 NEVER = inf
-SCOPES = (Kind.BEGIN, Kind.SESSION, Kind.SAVEPOINT, Kind.TCC, Kind.STEP, Kind.ATTEMPT, Kind.CALL)
 
 
 class Rule(Enum):

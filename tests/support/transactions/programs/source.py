@@ -7,24 +7,24 @@ Invariant: the source that a report shows is the source that ran, apart from the
 import re
 from collections.abc import Iterator
 
-from tests.support.transactions.programs.syntax import PARTS, Api, Kind, Node
+from tests.support.transactions.programs.syntax import PARTS, SCOPES, Api, Kind, Node
 
 BODY = "..."
 TEMPLATES = {
-    Kind.INSERT: "await session.execute(INSERT, row({id}{owner}))",
-    Kind.ADD: "session.add(run.new_object({id}))",
-    Kind.UPDATE: "await session.execute(UPDATE, row({target}, owner={id}))",
-    Kind.OUTBOX: "await app.outboxes['{session}'].send(session, '{id}', None)",
-    Kind.INBOX: "assert await app.{session}.is_first_delivery(session, 'judge', '{id}')",
+    Kind.INSERT: "await {session}.execute(INSERT, row({id}{owner}))",
+    Kind.ADD: "{session}.add(run.new_object({id}))",
+    Kind.UPDATE: "await {session}.execute(UPDATE, row({target}, owner={id}))",
+    Kind.OUTBOX: "await app.outboxes['{session_database}'].send({session}, '{id}', None)",
+    Kind.INBOX: "assert await app.{session_database}.is_first_delivery({session}, 'judge', '{id}')",
     Kind.KEY: "await app.keys.put('{id}', '')",
     Kind.SEND: "await app.coordinator.send('events', {id})",
     Kind.ACK: "await run.received[{id}].ack()",
     Kind.ORDINARY_WRITE: "await app.insert_on_engine('{database}', {id})",
     Kind.ALLOWED_WRITE: "with transactions.allow_writes():\n    await app.insert_on_engine('{database}', {id})",
     Kind.BEGIN: "async with {begin}:\n...",
-    Kind.SESSION: "async with app.{database}.session() as session:\n...",
-    Kind.SAVEPOINT: "async with session.begin_nested():\n...",
-    Kind.TCC: "async def {name}(session):\n...\nawait app.reserve(app.running({id}, {name}), undo_s={seconds})",
+    Kind.SESSION: "async with app.{database}.session() as {session}:\n...",
+    Kind.SAVEPOINT: "async with {session}.begin_nested():\n...",
+    Kind.TCC: "async def {name}({session}):\n...\nawait app.reserve(app.running({id}, {name}), undo_s={seconds})",
     Kind.STEP: "await app.book(app.running({id}, {parts}), undo_s={seconds})",
     Kind.ATTEMPT: "...\n    await app.ask_airline({parent}, takes_s={seconds})",
     Kind.CALL: "async def {name}(app):\n...\nawait run.call_service({name})",
@@ -37,10 +37,10 @@ TEMPLATES = {
     Kind.TIMEOUT: "async with asyncio.timeout({seconds}):\n...",
     Kind.CATCH: "with suppress(Exception):\n...",
     Kind.SLEEP: "await sleep({seconds})",
-    Kind.SLOW_QUERY: "await session.execute(app.slow_query({seconds}))",
+    Kind.SLOW_QUERY: "await {session}.execute(app.slow_query({seconds}))",
     Kind.RAISE: "raise Stop",
     Kind.REFUSE: "raise SoldOut('no seat is left')",
-    Kind.BAD_INSERT: "await session.execute(INSERT, row(0))  # a duplicate key",
+    Kind.BAD_INSERT: "await {session}.execute(INSERT, row(0))  # a duplicate key",
     Kind.MISTYPED_CALL: "await app.book({id}, misspelled=0)",
     Kind.CANCEL: "run.cancel(after_s={seconds})",
     Kind.OUTAGE: "await sleep(run.schedule_fault('outage', after_s={seconds}))",
@@ -70,26 +70,32 @@ def _lines(node: Node, parent: Node, session: Node, base: int | None) -> Iterato
     inner = node if node.kind in (Kind.SESSION, Kind.TCC) else session
     body = [line for child in node.children for line in _lines(child, node, inner, base)]
     begin = f"app.coordinator.begin({f'timeout={node.seconds}' if node.seconds else ''})"
-    template = re.sub(r"(?<![.{])\bsession\b", f"session_{inner.id}", TEMPLATES[node.kind])
-    lines = template.format(
-        id=offset + node.id,
-        parent=offset + parent.id,
-        target=offset + node.target,
-        owner=f", owner={offset + session.id}" if session.kind is Kind.TCC else "",
-        session="shop" if session.kind is Kind.TCC else session.database,
-        database="shop" if node.kind is not Kind.SESSION and node.database == "stock" else node.database,
-        seconds=node.seconds,
-        name=_name(node),
-        parts=", ".join(map(_name, node.children)),
-        begin=f"{begin} as run.transactions[{offset + node.id}]" if is_observed else begin,
-    ).split("\n")
+    lines = (
+        TEMPLATES[node.kind]
+        .format(
+            session=f"session_{inner.id}",
+            id=offset + node.id,
+            parent=offset + parent.id,
+            target=offset + node.target,
+            owner=f", owner={offset + session.id}" if session.kind is Kind.TCC else "",
+            session_database="shop" if session.kind is Kind.TCC else session.database,
+            database="shop" if node.kind is not Kind.SESSION and node.database == "stock" else node.database,
+            seconds=node.seconds,
+            name=_name(node),
+            parts=", ".join(map(_name, node.children)),
+            begin=f"{begin} as run.transactions[{offset + node.id}]" if is_observed else begin,
+        )
+        .split("\n")
+    )
     if node.kind in PARTS:
         lines = body + lines
     elif node.kind in PARTS.values():
         lines = body + [line.strip() for line in lines[1:]] or ["pass"]
     elif BODY in lines:
         index, body = lines.index(BODY), body or ["pass"]
-        lines[index : index + 1] = _indented([f"with run.body({offset + node.id}):", *_indented(body)] if is_observed else body)
+        lines[index : index + 1] = _indented(
+            [f"with run.body({offset + node.id}):", *_indented(body)] if is_observed and node.kind in SCOPES else body
+        )
         if lines[0].startswith("async with"):
             lines[0] += f"  # {node}"
     if is_observed:

@@ -4,8 +4,9 @@ Invariant: a node runs at most once, and its id names its effect: a row, a key, 
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import StrEnum, auto
+from typing import NamedTuple
 
 MODES = {"shop": "local", "ledger": "xa", "bank": "xa", "stock": "at"}
 """The mode of each database. A program opens nested sessions in this order."""
@@ -64,6 +65,7 @@ class Kind(StrEnum):
     CRASH = auto()
 
 
+SCOPES = (Kind.BEGIN, Kind.SESSION, Kind.SAVEPOINT, Kind.TCC, Kind.STEP, Kind.ATTEMPT, Kind.CALL)
 IN_SESSION = frozenset({Kind.INSERT, Kind.ADD, Kind.UPDATE, Kind.OUTBOX, Kind.INBOX, Kind.SAVEPOINT, Kind.SLOW_QUERY, Kind.BAD_INSERT})
 CONCURRENT = frozenset({Kind.BRANCH, Kind.SPAWN, Kind.THREAD, Kind.CALL})
 """The kinds whose children run in another task or thread."""
@@ -97,8 +99,7 @@ class Node:
         return next((node.kind for node in self.walk() if node.kind in FAULTS), None)
 
 
-@dataclass(frozen=True)
-class Place:
+class Place(NamedTuple):
     """What surrounds a node, as far as it restricts what the node can be."""
 
     api: Api
@@ -110,12 +111,12 @@ class Place:
     inside: frozenset[Kind] = frozenset()
 
     def within(self, node: Node) -> "Place":
-        place = replace(self, parent=node.kind, inside=self.inside | {node.kind})
+        place = self._replace(parent=node.kind, inside=self.inside | {node.kind})
         if node.kind is Kind.SESSION:
-            return replace(place, session=node.database, held=node.database)
+            return place._replace(session=node.database, held=node.database)
         if node.kind is Kind.TCC:
-            return replace(place, session="shop")
-        return replace(place, session="") if node.kind in CONCURRENT or node.kind in (Kind.DETACH, Kind.STEP) else place
+            return place._replace(session="shop")
+        return place._replace(session="") if node.kind in CONCURRENT or node.kind in (Kind.DETACH, Kind.STEP) else place
 
     def allows(self, node: Node) -> bool:
         if self.parent in PARTS or node.kind in PARTS.values():

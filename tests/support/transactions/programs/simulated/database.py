@@ -19,7 +19,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.sqlite import SQLite
 
-LATENCY_S = (0.00005, 0.0003)
+LATENCY_S = (0.0001, 0.0008)
+DELAYED_SHARE = 0.2
+"""The share of the requests, and of the responses, that take time. A timer costs more than a statement."""
 LOCK_TIMEOUT_S = 30.0
 GID = re.compile(r"[0-9a-f]{32}")
 """Programs write only their own rows, so only Quorate's records of one global transaction can conflict."""
@@ -143,11 +145,11 @@ class Connection:
             if sql.startswith("SELECT sleep("):
                 await asyncio.sleep(float(sql.removeprefix("SELECT sleep(").rstrip(")")))
             # A cancellation or a crash can come before or after the statement takes effect.
-            latency_s, is_request_slow = server.rng.uniform(*LATENCY_S), server.rng.random() < 0.5
-            if is_request_slow:
+            latency_s, draw = server.rng.uniform(*LATENCY_S), server.rng.random()
+            if draw < DELAYED_SHARE:
                 await asyncio.sleep(latency_s)
             result = await self._when_unblocked(sql, parameters)
-            if not is_request_slow:
+            if draw > 1 - DELAYED_SHARE:
                 await asyncio.sleep(latency_s)
             return result
         finally:

@@ -29,7 +29,7 @@ from tests.support.transactions.programs.journal import WORLD, Event, Evidence, 
 from tests.support.transactions.programs.simulated.database import Connection, Server, SimulatedDialect, engine_for
 from tests.support.transactions.programs.syntax import FAULTS, IDS_MAX, MODES, Api, Kind, Node
 
-BATCH_COUNTS = dict.fromkeys((None, *FAULTS), 24)
+BATCH_COUNTS = dict.fromkeys((None, *FAULTS), 40)
 """Concurrent programs share log entries, heartbeats and the recovery from their fault, which are most of the cost."""
 SETTINGS = RunSettings(nodes=1, timing=TimingConfig(election_timeout_ms=3000, heartbeat_ms=1000, lease_ms=1200))
 """Other simulations fail the nodes. Here, further nodes and heartbeats would only cost time."""
