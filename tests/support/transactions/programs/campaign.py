@@ -88,6 +88,6 @@ class Campaign(ExitStack):
             lines += [f"#   {nodes.get(each.id, 'the process')}: {each.what} {each.detail}" for each in verdict.evidence.events]
         return "\n".join([*lines, *(f"# {each.rule.name}: {each.detail}" for each in verdict.violations)])
 
-    def failures(self, seeds: Iterable[int]) -> list[str]:
-        """Returns a description of each program that violates the model."""
-        return [self.describe(each, with_journal=True) for each in self.run(seeds) if each.violations]
+    def require_no_violation(self, seeds: Iterable[int]) -> None:
+        for verdict in self.run(seeds):
+            assert not verdict.violations, f"a program violates the model:\n{self.describe(verdict, with_journal=True)}"

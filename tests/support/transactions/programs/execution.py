@@ -16,7 +16,7 @@ from tests.support.transactions.programs.syntax import Api, Kind, Node
 
 FAULT_NOTICE_S = 0.3
 """The time in which the other programs of a batch can reach their own fault statement. They all share one fault."""
-RECONNECT_S = 6.0
+RECONNECT_S = 8.0
 """The time after an outage in which a process becomes a worker again and repeats the compensations that have overtaken its steps."""
 SERVICE_URL = "http://service.invalid/"
 """The transports pass each request to the service's middleware in memory."""

@@ -10,8 +10,10 @@ from random import Random
 from tests.support.transactions.programs.syntax import CONCURRENT, IN_SESSION, PARTS, Api, Kind, Node, Place
 
 DEPTH_MAX = 5
-OUTAGE_S = 7.0
+OUTAGE_S = 19.0
 """How long the cluster is unreachable. After 5 s, it presumes that the process is dead and lets a peer compensate."""
+OVERTAKEN_STEP_S = (7.5, 12.0)
+"""The durations of steps that end after that compensation. A block asks for the decision for 10 s, so only the second one learns it."""
 DEADLINE_S_MIN = 0.008
 """Slightly less than the shortest timeout that the coordinator accepts."""
 DELAYS_S = (0.001, 0.003, 0.01, 0.02, 0.05)
@@ -82,7 +84,7 @@ class _Generator:
         elif isinstance(ending, Kind):
             index = rng.randint(0, len(body))
             if ending is Kind.OUTAGE and self._databases != ["shop"] and rng.random() < 0.4:
-                body.insert(index, self._node(Kind.STEP, self._node(Kind.ATTEMPT, seconds=OUTAGE_S + rng.choice((-0.5, 0.5)))))
+                body.insert(index, self._node(Kind.STEP, self._node(Kind.ATTEMPT, seconds=rng.choice(OVERTAKEN_STEP_S))))
             body.insert(index, self._node(ending, seconds=round(self._instant_s() / 2, 4)))
         if ending == "error" or (ending != "commit" and rng.random() < 0.25):
             body.append(self._node(Kind.RAISE))

@@ -25,7 +25,7 @@ from tests.support.transactions.programs.journal import Event, Evidence, What
 from tests.support.transactions.programs.real.process import Setup, serve
 from tests.support.transactions.programs.syntax import IDS_MAX, MODES, Api, Kind, Node
 
-BATCH_COUNTS = {None: 6, Kind.LEAVE: 2, Kind.CRASH: 3, Kind.OUTAGE: 8}
+BATCH_COUNTS = {None: 6, Kind.LEAVE: 2, Kind.CRASH: 3, Kind.OUTAGE: 16}
 """The programs that run together share the wait for the recovery from their fault."""
 TIME_SCALE = 4
 PREPARED = {"postgresql": "SELECT gid FROM pg_prepared_xacts", "mariadb": "XA RECOVER"}

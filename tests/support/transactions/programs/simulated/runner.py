@@ -160,16 +160,16 @@ class SimulatedWorld:
 
 @contextmanager
 def _simulated_world() -> Iterator[SimulatedWorld]:
-    with ExitStack() as quiet:
-        with ExitStack() as stack:
-            world = _start(stack)
+    with ExitStack() as stack:
+        world = _start(stack)
+        try:
             yield world
+        finally:
             # The cleanup code of the killed coroutines fails without a loop. It runs now, so that it cannot use the next world's loop.
-            quiet.enter_context(warnings.catch_warnings(action="ignore"))
-            quiet.enter_context(patch("sys.unraisablehook", lambda _: None))
-            Context().run(world.cluster.loop.close)
-        vars(world).clear()
-        Context().run(gc.collect)
+            with warnings.catch_warnings(action="ignore"), patch("sys.unraisablehook", lambda _: None):
+                Context().run(stack.close)
+                vars(world).clear()
+                Context().run(gc.collect)
 
 
 def _start(stack: ExitStack) -> SimulatedWorld:

@@ -1,0 +1,126 @@
+"""Generated programs in the simulator, and ablations which show that the model notices when a rule of transaction blocks is broken."""
+
+import pytest
+
+from quorate.transactions import RolledBack
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.late_steps import LateSteps
+from quorate.transactions.client.open_transactions import OpenTransactions
+from quorate.transactions.client.scopes import Scope, ScopeTree, Stage
+from quorate.transactions.records import Branch
+from quorate.transactions.sql.open_transaction import OpenTransaction
+from tests.support.transactions.programs.generator import generate
+from tests.support.transactions.programs.history import Rule
+from tests.support.transactions.programs.simulated.runner import simulated_campaign
+from tests.support.transactions.programs.syntax import Api, Kind, Place, is_valid
+
+GATE_SEEDS = range(100)
+SEARCHED_SEEDS = range(5000)
+
+
+def test_the_effects_of_each_program_agree_with_its_outcome() -> None:
+    with simulated_campaign() as campaign:
+        campaign.require_no_violation(GATE_SEEDS)
+
+
+def test_the_programs_of_the_gate_are_valid_and_use_every_kind_of_statement() -> None:
+    programs = [generate(seed, Api.ASYNCIO) for seed in GATE_SEEDS]
+    assert all(is_valid(each, Place(Api.ASYNCIO)) for each in programs)
+    assert set(Kind) == {node.kind for each in programs for node in each.walk()}
+
+
+async def nothing(*arguments: object) -> None: ...
+
+
+def a_failed_scope_keeps_its_effects(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ScopeTree, "discard", lambda *arguments: None)
+
+
+def a_failed_scope_fails_the_transaction(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ScopeTree, "discard", lambda tree, *arguments: tree.fail(RolledBack("a scope has failed")))
+
+
+def a_caught_failure_is_forgotten(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ScopeTree, "fail", lambda *arguments: None)
+
+
+def children_are_not_awaited(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ScopeTree, "wait_for_children", nothing)
+
+
+def tasks_are_independent_after_a_rollback(patch: pytest.MonkeyPatch) -> None:
+    advance = ScopeTree.advance
+    patch.setattr(ScopeTree, "advance", lambda tree, stage: advance(tree, min(stage, Stage.RELEASED)))
+
+
+def a_try_phase_can_use_the_inbox(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Scope, "compensated_action", property(lambda scope: "", lambda scope, name: None))
+
+
+def compensations_run_concurrently(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Branch, "is_undone_in_turn", False)
+
+
+def a_late_step_is_not_compensated_again(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LateSteps, "watch", lambda *arguments: None)
+
+
+def the_coordinator_closes_at_once(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(OpenTransactions, "wait", nothing)
+
+
+def sessions_do_not_flush(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(OpenTransaction, "flush_objects", nothing)
+
+
+def messages_are_dropped(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(TransactionContext, "send", lambda *arguments, **options: nothing())
+
+
+ABLATIONS = {
+    a_failed_scope_keeps_its_effects: (Rule.SURVIVES_CHILD, Kind.SAVEPOINT),
+    a_failed_scope_fails_the_transaction: (Rule.NO_PROGRESS, Kind.SAVEPOINT),
+    a_caught_failure_is_forgotten: (Rule.SURVIVES_CHILD, Kind.CATCH),
+    children_are_not_awaited: (Rule.OVERTAKEN, Kind.GATHER),
+    tasks_are_independent_after_a_rollback: (Rule.SURVIVES_ROLLBACK, Kind.SPAWN),
+    a_try_phase_can_use_the_inbox: (Rule.SURVIVES_ROLLBACK, Kind.INBOX),
+    compensations_run_concurrently: (Rule.ORDER, Kind.TCC),
+    a_late_step_is_not_compensated_again: (Rule.SURVIVES_ROLLBACK, Kind.OUTAGE),
+    the_coordinator_closes_at_once: (Rule.NO_PROGRESS, Kind.LEAVE),
+    sessions_do_not_flush: (Rule.UNFLUSHED, Kind.ADD),
+    messages_are_dropped: (Rule.LOST, Kind.SEND),
+}
+"""The violation that each ablation causes, and a kind of statement that narrows the search for it."""
+
+
+def seeds_with(kind: Kind):
+    return (seed for seed in SEARCHED_SEEDS if any(node.kind is kind for node in generate(seed, Api.ASYNCIO).walk()))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("ablation", ABLATIONS)
+def test_a_program_violates_the_model_if(ablation, monkeypatch: pytest.MonkeyPatch) -> None:
+    rule, kind = ABLATIONS[ablation]
+    ablation(monkeypatch)
+    with simulated_campaign() as campaign:
+        assert any(each.rule is rule for verdict in campaign.run(seeds_with(kind)) for each in verdict.violations)
+
+
+@pytest.mark.full
+def test_a_connection_that_is_not_returned_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    kept = []
+    monkeypatch.setattr(OpenTransaction, "release", lambda transaction: nothing(kept.append(transaction)))
+    with simulated_campaign() as campaign:
+        [verdict] = campaign.run([next(seeds_with(Kind.TCC))])
+    assert {"a connection is checked out"} == {each.subject for each in verdict.violations}
+
+
+@pytest.mark.full
+def test_a_failing_program_shrinks_to_the_statements_that_matter(monkeypatch: pytest.MonkeyPatch) -> None:
+    a_failed_scope_keeps_its_effects(monkeypatch)
+    with simulated_campaign() as campaign:
+        verdicts = campaign.run(seeds_with(Kind.SAVEPOINT))
+        found, group = next((each, one.group) for each in verdicts for one in each.violations if one.subject == "send in savepoint")
+        kinds = [node.kind for node in campaign.shrunk(found, group).program.walk()]
+    assert [Kind.BEGIN, Kind.SESSION, Kind.CATCH, Kind.SAVEPOINT, Kind.SEND, Kind.RAISE] == kinds
+    assert len(kinds) < len(list(found.program.walk()))
