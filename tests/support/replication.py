@@ -66,7 +66,7 @@ class MariaDBPair(Pair):
         await as_administrator(self.replica, "STOP SLAVE")
 
     async def demote(self) -> None:
-        await as_administrator(self.primary, "SET GLOBAL read_only = 1")
+        await as_administrator(self.primary, "SET GLOBAL read_only = 1", "SET GLOBAL rpl_semi_sync_master_enabled = 0")
 
     async def promote(self) -> None:
         await as_administrator(self.replica, "RESET SLAVE ALL", "SET GLOBAL read_only = 0")

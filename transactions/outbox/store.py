@@ -24,7 +24,7 @@ from secrets import token_hex
 from socket import gethostname
 from typing import Any
 
-from sqlalchemy import ColumnElement, Row, Select, Update, and_, bindparam, case, func, insert, literal_column, or_, select, tuple_
+from sqlalchemy import Boolean, ColumnElement, Row, Select, Update, and_, bindparam, case, func, insert, literal_column, or_, select, tuple_
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, QuorateError
@@ -111,9 +111,9 @@ class OutboxStore:
         # The statements are built once, because building one takes as long as running it.
         self.insert = insert(OUTBOX).values(created_at=self._now, due_at=self._now + bindparam("delay_ms"))
         self._select_due = cache(self._due)
-        self._select_any: Select[Any] = select(
+        self._select_any = select(
             select(OUTBOX.c.seq).limit(1).scalar_subquery().label("seq"),
-            literal_column(f"({self._dialect.read_only_condition})").label("is_read_only"),
+            literal_column(f"({self._dialect.read_only_condition})", Boolean).label("is_read_only"),
         )
         self._unacknowledged: list[ClaimedMessage] = []
         """The messages of a claim that failed but may have committed. Unless they are returned, an outage uses up their attempts."""

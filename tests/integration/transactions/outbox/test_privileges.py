@@ -95,7 +95,8 @@ async def test_one_piece_of_advice_is_enough_for_the_inbox_and_is_repeated_after
 
     assert not await first()
     async with user.connections.control() as connection:
-        assert 0 == await inbox.remove_old(connection, unix_ms())
+        assert 1 == await inbox.remove_old(connection, unix_ms()), "only the duplicate's proof has expired"
+    assert not await first()
 
 
 @pytest.mark.parametrize("user", ["postgresql"], indirect=True)

@@ -2,6 +2,8 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from pathlib import Path
+from uuid import uuid4
 
 import pytest
 from sqlalchemy import create_engine, make_url, text
@@ -15,8 +17,8 @@ from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.tables import Mark
 from tests.contracts.resource_manager import COORDINATOR, new_branch
-from tests.support.databases import new_user
-from tests.support.transactions.sql.ledger import SPEND, Ledger, spend
+from tests.support.databases import MariaDB, new_user, running
+from tests.support.transactions.sql.ledger import SPEND, Ledger, new_ledger, spend
 
 on_servers = pytest.mark.parametrize(
     "ledger", ["postgresql", *(pytest.param(each, marks=pytest.mark.full) for each in ("mariadb", "mysql"))], indirect=True
@@ -85,3 +87,19 @@ async def test_a_read_only_error_renews_the_whole_pool_but_spares_open_transacti
     with engine.connect() as first, engine.connect() as second:
         assert ["off", "off"] == [each.scalar(text("SHOW transaction_read_only")) for each in (first, second)]
     engine.dispose()
+
+
+@pytest.mark.full
+async def test_mariadb_reports_an_unsafe_wait_point_and_serves_reads_while_it_is_read_only(tmp_path: Path) -> None:
+    with running(MariaDB, uuid4().hex) as server:
+        async with new_ledger(server, tmp_path) as ledger, ledger.application("at") as application:
+            connections = application.database._resource.connections
+            for is_enabled in True, False:
+                await server.execute(f"SET GLOBAL rpl_semi_sync_master_enabled = {is_enabled}")
+                async with connections.control() as connection:
+                    assert is_enabled == ("AFTER_SYNC" in str(await connections.dialect.durability(connection)))
+            await server.execute("SET GLOBAL read_only = 1")
+
+            await application.commit(lambda session: session.execute(text("SELECT * FROM account")))
+            with pytest.raises(QuorateError, match="the server is read-only"):
+                await application.commit(spend)
