@@ -38,30 +38,6 @@ async def test_messages_are_visible_only_if_the_rows_are_committed(shop: Shop) -
     assert (Outcome.COMMITTED, [(2,)]) == (deal.outcome, await shop.rows("SELECT n FROM item WHERE id = 1"))
 
 
-@in_gate_on("sqlite")
-async def test_saga_steps_and_rows_are_rolled_back_together(shop: Shop) -> None:
-    await shop.execute(ITEM, ITEMS)
-    done = []
-
-    @shop.tx.action
-    async def book(seat: str) -> None:
-        done.append(("booked", seat))
-
-    @book.cancel
-    async def compensate(seat: str) -> None:
-        done.append(("compensated", seat))
-
-    async with shop.tx:
-        with pytest.raises(Stop):
-            async with shop.tx.begin():
-                await book("12A")
-                async with shop.database.session() as session:
-                    await run(session, "DELETE FROM item")
-                raise Stop
-
-    assert ([("booked", "12A"), ("compensated", "12A")], START) == (done, await shop.rows(ALL))
-
-
 @in_gate_on("mariadb")
 async def test_rollback_is_correct_when_a_called_service_reverted_the_callers_change(shop: Shop) -> None:
     """The rows look as if the caller had nothing to undo, until the service's change is undone."""

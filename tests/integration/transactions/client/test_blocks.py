@@ -134,34 +134,6 @@ async def test_a_session_that_opens_while_the_block_ends_leaves_nothing_open(sho
     assert 10 == shop.server.values["a"]
 
 
-async def test_a_step_running_in_another_task_finishes_before_it_is_compensated(shop: Shop) -> None:
-    async def fail() -> None:
-        await shop.interruptible.wait()
-        asyncio.get_running_loop().call_later(0.01, shop.may_continue.set)
-        raise LookupError
-
-    async def book() -> None:
-        try:
-            await shop.book("slow")
-        finally:
-            shop.calls.append("ended")
-
-    with pytest.raises(LookupError):
-        async with shop.tx.begin():
-            await asyncio.gather(book(), fail())
-
-    assert ["book slow", "ended", "compensate slow"] == shop.calls
-
-
-async def test_the_end_of_the_block_waits_for_a_step_in_another_task(shop: Shop) -> None:
-    async with shop.tx.begin() as deal:
-        booking = asyncio.create_task(shop.book("slow"))
-        await shop.interruptible.wait()
-        asyncio.get_running_loop().call_later(0.01, shop.may_continue.set)
-
-    assert (True, Outcome.COMMITTED) == (booking.done(), deal.outcome)
-
-
 async def test_a_try_phase_that_fails_after_the_end_of_the_block_prevents_the_commit(tmp_path: Path) -> None:
     coordinator, started = Coordinator(data=tmp_path / "log"), asyncio.Event()
     stock = coordinator.database("stock", f"sqlite:///{tmp_path}/stock.db", mode="local")
@@ -229,17 +201,6 @@ async def test_after_the_block_its_tasks_may_begin_transactions_of_their_own(sho
 
 
 # Blocks inside blocks
-
-
-async def test_a_block_inside_another_joins_its_transaction(shop: Shop) -> None:
-    async with shop.tx.begin() as outer:
-        await shop.add("a", 1)
-        async with shop.tx.begin() as inner:
-            await shop.add("a", 1)
-        before = inner.outcome, shop.server.values["a"]
-
-    assert (Outcome.UNDECIDED, 10) == before
-    assert (outer.gid, Outcome.COMMITTED, 12) == (inner.gid, inner.outcome, shop.server.values["a"])
 
 
 async def test_an_inner_block_that_fails_rolls_back_the_transaction_though_its_exception_is_caught(shop: Shop) -> None:

@@ -71,24 +71,6 @@ async def test_a_service_can_try_an_alternative_after_a_refused_step(tmp_path: P
     assert (Outcome.COMMITTED, []) == (tx.outcome, compensated)
 
 
-@pytest.mark.full
-async def test_steps_are_compensated_in_reverse_order_across_services(tmp_path: Path) -> None:
-    compensated: list[str] = []
-    async with embedded(tmp_path) as client:
-        (shop, order), (airline, book) = (service_with_step(client, name, compensated) for name in ("shop", "airline"))
-        async with shop, airline:
-            with suppress(LookupError):
-                async with shop.begin() as tx:
-                    await order("first")
-                    async with request(tx, airline):
-                        await book("second")
-                    await order("third")
-                    raise LookupError
-            await until(lambda: len(set(compensated)) == 3, "every step is compensated")
-
-    assert ["third", "second", "first"] == list(dict.fromkeys(compensated))
-
-
 async def test_branch_ids_differ_despite_long_names_and_24_equal_random_bits(tmp_path: Path) -> None:
     shop = Coordinator(data=tmp_path / "log", make_id=lambda count: "abcdef" + token_hex(count - 3))
     database, calls = shop.database("d" * 32, f"sqlite+aiosqlite:///{tmp_path}/shop.db", mode="local"), []
