@@ -154,6 +154,8 @@ registration: Callable[[Branch], Registration] = itemgetter(slice(8))
 """Returns the fields of a branch that are sent in a command."""
 
 
+CALLER_GONE = "the process that began it is gone"
+"""The `reason` of a rollback after the caller's heartbeats have stopped."""
 REASSIGNED = "reassigned"
 """The `note` of a branch in an order to a new owner. It is never stored in the log."""
 RESTORED = "it was undecided in the backup and may have ended either way; run `quorate transactions commit` or `rollback`"

@@ -25,6 +25,7 @@ from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.resources import check_name
 from quorate.transactions.sql.connections import replace_inherited_connections
 from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.sql.session_writes import holding
 from quorate.transactions.sql.sessions import MAKERS, Sessions, engine_of
 
 if TYPE_CHECKING:
@@ -123,10 +124,12 @@ class Database(RenamedMembers, Generic[S]):
         with self._current()._work_span("session", self.name, self.mode):
             if self._at is not None:
                 async with self._at.session(self._current()) as session:
-                    yield cast(S, session)
+                    with holding(session.sync_session):
+                        yield cast(S, session)
                 return
             async with self._current().work_on(self._resource) as work:
-                yield cast(S, work.session)
+                with holding(cast(S, work.session).sync_session):
+                    yield cast(S, work.session)
 
     @asynccontextmanager
     async def reading_session(self) -> AsyncIterator[S]:

@@ -388,9 +388,7 @@ class TransactionContext(RenamedMembers, ABC):
 
     def interrupt(self) -> None:
         """Cancels the running actions and AT sessions."""
-        for child in self._scopes.children:
-            if child.effect is not None:
-                child.cancel()
+        self._scopes.cancel_actions()
 
     def next_branch(self, resource: str) -> BranchId:
         """Returns the id for the next local transaction in an AT database."""

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from contextlib import nullcontext
 from http import HTTPStatus
 from inspect import CO_COROUTINE
 from math import inf
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from quorate import tracing
 from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.arguments import advise, require
-from quorate.transactions.client.current import current, forget_ended_transaction, owning_transaction
+from quorate.transactions.client.current import current, detached, forget_ended_transaction, open_transaction, owning_transaction
 from quorate.transactions.client.joining import JoinedTransaction, invite, invite_from_thread, record_vote
 from quorate.transactions.client.responses import PendingResponse, ending, is_failure
 from quorate.transactions.errors import RolledBack
@@ -97,6 +98,10 @@ class TransactionMiddleware:
     async def _serve(self, scope: Message, receive: Receive, send: Send, joined: JoinedTransaction | None) -> None:
         failure: Exception | None = None
 
+        async def receive_detached() -> Message:
+            with detached():  # See `forget_ended_transaction`.
+                return await receive()
+
         async def send_when_decided(message: Message) -> None:
             nonlocal failure
             if message["type"] == "http.response.start":
@@ -115,7 +120,7 @@ class TransactionMiddleware:
             response.adopt_outer_blocks(scope)
             output = _Output(send, response, is_head=scope.get("method") == "HEAD")
             try:
-                await self._app(scope, receive, send_when_decided)
+                await self._app(scope, receive_detached, send_when_decided)
             except Exception:
                 if failure is None:
                     if not response.has_failure:
@@ -165,7 +170,8 @@ class _Output:
 
     async def flush(self) -> None:
         while self._withheld:
-            await self._send(self._withheld.pop(0))
+            with nullcontext() if open_transaction() else detached():  # The server and outer middleware have no part in a rollback.
+                await self._send(self._withheld.pop(0))
 
 
 async def _vote(joined: JoinedTransaction, status: int) -> str:
@@ -188,7 +194,6 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
 
     @web.middleware
     async def join(request: "Request", handler: Handler) -> "StreamResponse":
-        forget_ended_transaction()
         header = request.headers.get(HEADER)
         if header is None:
             return await handler(request)

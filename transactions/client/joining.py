@@ -55,6 +55,7 @@ class JoinedTransaction(TransactionContext):
         self._caller = invitation.trace
         self._outer: TransactionContext | None = None
         self._vote = ""
+        self._scopes.is_joined = True
         self._is_responding = True
         """True until the response is complete. The caller might need all of it before it decides."""
         self._become(Status.ACTIVE)

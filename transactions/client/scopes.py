@@ -11,14 +11,18 @@ Invariants:
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from types import TracebackType
+from typing import NamedTuple
 
 from quorate.interruptions import is_interruption
+from quorate.logs import application_logger
+from quorate.loops import running_loop
 from quorate.transactions.errors import Closed, RolledBack, error_text
 
 UNWIND_S = 1.0
@@ -27,7 +31,9 @@ DETACH = "Await this work inside the block, or start it in `with detached():` if
 
 Undo = Callable[[], Awaitable[None]]
 
-_innermost: ContextVar["Scope | None"] = ContextVar("quorate_scope", default=None)
+enclosing_scopes: ContextVar[tuple["Scope", ...]] = ContextVar("quorate_scopes", default=())
+"""The scopes around the calling code, innermost first. Use `set` only, because the synchronous API passes no `reset` on to a thread."""
+held_sessions: ContextVar[tuple["OpenSession", ...]] = ContextVar("quorate_sessions", default=())
 
 
 class Stage(IntEnum):
@@ -58,6 +64,19 @@ class Effect:
     is_undone: bool = False
 
 
+class OpenSession(ABC):
+    """A session whose writes only its own savepoints can undo."""
+
+    connection: object
+    outer_scopes: tuple["Scope", ...]
+    """The scopes for which the whole session is one effect, as an AT session is."""
+    is_held = False
+
+    @abstractmethod
+    def pending(self) -> Mapping[object, object]:
+        """Returns a mapping with one key for each change that has not been flushed."""
+
+
 class Scope:
     """A part of a transaction. Creating it makes it the innermost scope of the calling context, until `end` is called."""
 
@@ -76,23 +95,33 @@ class Scope:
         self.description = description
         self.effects: list[Effect] | None = []
         """The effects of this scope and of the scopes within it, or None once it has ended."""
-        self.parent: Scope | None = _innermost.get()
-        while self.parent is not None and self.parent.tree is not tree and self.parent.tree.holder is None:
-            self.parent = self.parent.parent  # A savepoint that was left open has outlived its transaction.
-        _innermost.set(self)
+        self.pending_before = {session: session.pending() for session in held_sessions.get() if session.is_held}
+        self._task_id = _task_id()
+        # A scope stays in the context if another task has ended it, or if it was left open until the end of its transaction.
+        outer = [each for each in enclosing_scopes.get() if each.tree.holder and (each.effects is not None or each.has_failed)]
+        enclosing_scopes.set((self, *outer))
 
     def end(self, *, has_failed: bool = False) -> None:
         """Ends the scope. This method is idempotent, and any thread can call it."""
-        effects, self.effects = self.effects, None
-        if has_failed and effects is not None:
-            self.has_failed = True
-            self.tree.discard(self, effects)
-        if _innermost.get() is self or self in self.tree.enclosing():
-            _innermost.set(self.parent)  # The synchronous API would not pass a `reset` on to the thread.
+        if has_failed and self.effects is not None:
+            for session in self.pending_before:
+                self.tree.record_write(session, session.pending())
+            # Another task, as that of `asyncio.shield`, cannot remove the scope from its creator's context, where work must continue.
+            self.has_failed = self._task_id == _task_id()
+            self.tree.discard(self, self.effects)
+        self.effects = None
+        enclosing_scopes.set(tuple([each for each in enclosing_scopes.get() if each is not self]))
 
 
-def innermost_scope() -> Scope | None:
-    return _innermost.get()
+def _task_id() -> int:
+    return id(running_loop() and asyncio.current_task())
+
+
+class Savepoint(NamedTuple):
+    name: str
+    scope: Scope
+    effect_index: int | None = None
+    """If the savepoint shares the scope of an earlier one, the position of its first effect in that scope."""
 
 
 class Child:
@@ -148,6 +177,7 @@ class ScopeTree:
     """The scopes and the running children of one transaction in this process."""
 
     stage = Stage.OPEN
+    is_joined = False
     gid = ""
     until = 0.0
     failure: BaseException | None = None
@@ -159,23 +189,19 @@ class ScopeTree:
         self.children: dict[Child, None] = {}
         self.discarded: dict[Effect, str] = {}
         """The effects that are waiting to be undone, each with the description of its failed scope."""
-        self.savepoints: dict[object, list[tuple[str, Scope]]] = {}
-        """The names and scopes of the savepoints that statements have set, by connection."""
+        self.savepoints: dict[object, list[Savepoint]] = {}
+        """The savepoints that statements have set, by connection."""
         self._stranded: dict[Effect, str] = {}
         """The writes of failed scopes that an enclosing savepoint can still undo."""
 
     def enclosing(self) -> Iterator[Scope]:
         """Yields this transaction's scopes around the calling code, innermost first."""
-        scope = _innermost.get()
-        while scope is not None:
-            if scope.tree is self:
-                yield scope
-            scope = scope.parent
+        return (scope for scope in enclosing_scopes.get() if scope.tree is self)
 
     @property
     def failed_scope(self) -> Scope | None:
         """The failed scope that the calling task has outlived, if there is one."""
-        return _innermost.get() and next((scope for scope in self.enclosing() if scope.has_failed), None)
+        return next((scope for scope in self.enclosing() if scope.has_failed), None)
 
     @property
     def is_in_vote(self) -> bool:
@@ -189,17 +215,22 @@ class ScopeTree:
         if self.stage is not Stage.OPEN and (self.stage is not Stage.WAITING or self.failure is not None):
             reason = "its `async with` block has ended" + " without a confirmed commit" * (self.stage is Stage.REVOKED)
             raise Closed(f"transaction {self.gid} accepts no more work because {reason}. {DETACH}")
-        if _innermost.get() is not None:
+        if enclosing_scopes.get():
             if (scope := self.failed_scope) is not None:
                 raise Closed(f"this work belongs to {scope.description} in transaction {self.gid}, which has failed. {DETACH}")
             if effect is not None:
                 self.record(effect)
 
-    def record(self, effect: Effect, within: Scope | None = None) -> None:
-        """Records an effect that has been admitted. With `within`, only the scopes inside that one are responsible for it."""
-        for scope in self.enclosing():
-            if scope is within:
-                break
+    def record_write(self, session: OpenSession, pending: Mapping[object, object] | None = None) -> None:
+        """Records a statement that writes. With `pending`, records unflushed changes instead, in the scopes that began without them."""
+        scopes = [scope for scope in self.enclosing() if scope not in session.outer_scopes]
+        if pending is not None:
+            scopes = [scope for scope in scopes if not pending.keys() <= scope.pending_before.get(session, {}).keys()]
+        self.record(Effect("a write in an open session", connection=session.connection), scopes)
+
+    def record(self, effect: Effect, scopes: list[Scope] | None = None) -> None:
+        """Records an effect that has been admitted, by default in all enclosing scopes."""
+        for scope in self.enclosing() if scopes is None else scopes:
             if scope.has_failed:
                 self.discard(scope, [effect])
             elif (effects := scope.effects) is not None:
@@ -265,6 +296,11 @@ class ScopeTree:
     def has_running_action(self) -> bool:
         return any(child.effect is not None for child in self.children)
 
+    def cancel_actions(self) -> None:
+        for child in self.children:
+            if child.effect is not None:
+                child.cancel()
+
     def on_child_ended(self, child: Child) -> None:
         del self.children[child]
         self.notify()
@@ -282,6 +318,10 @@ class ScopeTree:
         try:
             async with asyncio.timeout_at(self.until):
                 await self.undo_discarded()
+                if self.stage is Stage.REVOKED:
+                    await self.wait_until(lambda: not running(), UNWIND_S)
+                    if names := [each.task.get_name() for each in running() if each.task]:
+                        application_logger().warning("a rollback waits for these tasks until its deadline", gid=self.gid, tasks=names)
                 while running():
                     await self._next_change()
                     await self.undo_discarded()

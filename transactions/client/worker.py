@@ -17,7 +17,7 @@ from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.scopes import ScopeTree, Stage
 from quorate.transactions.errors import Closed, error_text
 from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import Branch, BranchState, Mode, capability
+from quorate.transactions.records import CALLER_GONE, Branch, BranchState, Mode, capability
 from quorate.transactions.resources import BranchId
 
 HEARTBEAT_INTERVAL_S = 1.0
@@ -163,10 +163,14 @@ class Worker:
 
     async def _begin_after(self, trees: list[ScopeTree], id: BranchId, packed: bytes) -> None:
         """Postpones a compensation while the transaction's actions run. A transaction that began here then compensates them itself."""
+        own = next((tree for tree in trees if not tree.is_joined), None)
+        with suppress(QuorateError):
+            if own is not None and (record := await self._log.show(id.gid)) is not None and record.reason != CALLER_GONE:
+                own.cancel_actions()  # The deadline has passed, or an operator does not want to wait for it.
         for tree in trees:
             await tree.wait_for_children()
         self._accepted.remove(id)
-        if id.gid not in self._log.own_outcomes:
+        if own is None:
             self._begin(id.gid, False, packed)
 
     def _start_waiting(self, needed: str) -> None:

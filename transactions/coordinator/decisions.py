@@ -55,6 +55,7 @@ from quorate.transactions.records import (
     ACTIVE,
     AS_DECIDED,
     BRANCH_BYTES_MAX,
+    CALLER_GONE,
     COMMITTED,
     GID_LENGTH,
     KEY_LENGTH_MAX,
@@ -201,7 +202,7 @@ class Decisions:
             elif transaction.state != ACTIVE:
                 continue
             elif expiry.worker and transaction.worker == expiry.worker:
-                self._record_decision(now_ms, transaction, commit=False, reason="the process that began it is gone")
+                self._record_decision(now_ms, transaction, commit=False, reason=CALLER_GONE)
             elif transaction.deadline_ms <= now_ms or (expiry.worker == OVERDUE and self.has_clock):
                 self._record_decision(now_ms, transaction, commit=False, reason="its deadline has passed")
         self.idempotency_keys.evict(self.outcomes.clock.steady_ms, EVICTED_KEYS_MAX)

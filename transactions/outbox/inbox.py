@@ -88,7 +88,7 @@ class Inbox:
                 "is_first_delivery needs a transaction, but the connection is in autocommit mode, so a failure after this call would "
                 "lose the message; give the connection another isolation_level"
             )
-        if (transaction := transaction_of(connection)) is None or not transaction.is_branch:
+        if (transaction := transaction_of(connection)) is None or not transaction.writes.is_branch:
             admit_inbox_record(row["id"], self._connections.name)
         is_first = dialect.insert_now(connection, inbox_insert(dialect), row)
         if not is_first and is_mysql(dialect) and _has_padded_twin(connection, row):

@@ -42,7 +42,7 @@ class _BranchWork(Work):
         self._database = database
         self._branch = branch
         self._transaction = transaction
-        transaction.is_branch = True
+        transaction.writes.become_branch()
 
     @property
     def session(self) -> AsyncSession:
@@ -54,7 +54,7 @@ class _BranchWork(Work):
 
     @property
     def has_written(self) -> bool:
-        return self._transaction.has_written
+        return self._transaction.writes.has_written
 
     async def flush(self) -> None:
         await self._transaction.flush_objects()

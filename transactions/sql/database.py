@@ -25,6 +25,7 @@ from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.evidence import Evidence
 from quorate.transactions.sql.migrations import guard_autogenerate
 from quorate.transactions.sql.open_transaction import OpenTransaction, Stage
+from quorate.transactions.sql.session_writes import holding
 from quorate.transactions.sql.tables import REMOVED_MAX, Mark, Row, Tables, check_branch, row
 
 Mode = Literal["xa", "local", "at"]
@@ -292,7 +293,8 @@ class SqlDatabase(DecidingResource, LocalResource):
             except Exception as error:
                 raise self.connections.explained(error) from None
             if is_admitted:
-                result = await work(transaction.session)
+                with holding(transaction.session.sync_session):
+                    result = await work(transaction.session)
                 await transaction.flush()
         except BaseException:
             await asyncio.shield(self.spawn(transaction.rollback()))

@@ -24,14 +24,13 @@ from sqlalchemy.sql.expression import RollbackToSavepointClause
 from quorate.errors import BadRequest, Refused
 from quorate.loops import running_loop
 from quorate.transactions.arguments import advise
-from quorate.transactions.client.current import open_transaction
-from quorate.transactions.client.scopes import Effect, innermost_scope
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.connection_user import ConnectionUser
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send, first_line
 from quorate.transactions.sql.savepoints import follow_statement
+from quorate.transactions.sql.session_writes import SessionWrites
 from quorate.transactions.sql.sqlalchemy_internals import before_commit_listeners
-from quorate.transactions.sql.statements import is_ordinary, is_write
+from quorate.transactions.sql.statements import is_ordinary
 
 OPTION = "quorate_transaction"
 """The name of the execution option through which a connection's event listeners find the `OpenTransaction`.
@@ -95,10 +94,7 @@ class OpenTransaction:
         Even when a reason is set, `stage` stays `OPEN`, because the connection still needs a rollback.
         """
         self._is_flushed = False
-        self.is_branch = False
-        """True if the transaction stays open until the global one ends. Otherwise, it is one effect of the scope in which it began."""
-        self._scope = innermost_scope()
-        self.has_written = False
+        self.writes = SessionWrites(self.session.sync_session)
         self._user = ConnectionUser()
         self.leftover = ""
         """A description of the changes that the rollback did not undo, or an empty string if there are none."""
@@ -287,12 +283,7 @@ class OpenTransaction:
                 )
         self._is_used = True
         follow_statement(connection, sql, is_final=isinstance(statement, RollbackToSavepointClause))
-        within = None if self.is_branch else self._scope
-        is_tracked = innermost_scope() is not within or (self.is_branch and not self.has_written)
-        if is_tracked and is_write(sql, is_mysql=connection.dialect.name in ("mysql", "mariadb")):
-            self.has_written = True
-            if (owner := open_transaction()) is not None:
-                owner._scopes.record(Effect("a write in an open session", connection=connection), within)
+        self.writes.on_statement(connection, sql)
 
     def on_error(self, connection: Connection, error: BaseException) -> None:
         """Checks whether the server has rolled back the whole transaction or only the failed statement."""

@@ -10,6 +10,7 @@ import pytest
 from quorate.errors import BadRequest, Unavailable, Uncertain
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions import Closed, Coordinator, Outcome, Refused, RolledBack, TransactionMiddleware, arguments
+from quorate.transactions.client.current import current
 from quorate.transactions.client.joining import invite, record_vote
 
 
@@ -242,3 +243,21 @@ async def test_a_timeout_that_is_nearly_used_up_is_not_an_invalid_argument(shop)
             with suppress(Unavailable, Uncertain):
                 await invite(tx)
             await asyncio.sleep(1)
+
+
+@simulated
+async def test_the_server_never_sees_the_transaction_of_a_request(shop):
+    seen = []
+
+    async def server(*_):
+        seen.append(current.get())
+
+    async def application(scope, receive, send):
+        async with shop.begin():
+            await receive()
+            await send({"type": "http.response.start", "status": 503})
+
+    async with shop.coordinator:
+        await TransactionMiddleware(application, shop.coordinator)({"type": "http"}, server, server)
+
+    assert [None, None] == seen

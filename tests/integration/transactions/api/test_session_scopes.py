@@ -2,14 +2,17 @@
 
 import asyncio
 from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
+from itertools import product
 
 import pytest
 from sqlalchemy import event, insert, text
 from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.transactions import Coordinator, Outcome, RolledBack, WriteOutsideAction, allow_writes, branch_key
+from quorate.transactions import Coordinator, Outcome, Refused, RolledBack, WriteOutsideAction, allow_writes, branch_key
+from quorate.transactions.sql.savepoints import SCOPES_MAX
 from tests.support.databases import mariadb, postgresql
-from tests.support.sync.bank import MODES, Entry, Stop, only_with_all, store
+from tests.support.sync.bank import MODES, Account, Entry, Stop, only_with_all, store
 
 __all__ = ["mariadb", "postgresql", "store"]
 
@@ -46,11 +49,25 @@ async def sql_savepoint(session):
     await session.execute(text("RELEASE SAVEPOINT line"))
 
 
+@asynccontextmanager
+async def shielded_savepoint(session):
+    savepoint = await session.begin_nested()
+    try:
+        yield
+        await asyncio.shield(savepoint.commit())
+    except Stop:
+        await asyncio.shield(savepoint.rollback())
+
+
+@pytest.mark.parametrize("unreleased_count", [0, SCOPES_MAX])
 @in_every_mode
-async def test_a_message_shares_the_fate_of_every_kind_of_savepoint(coordinator, bank, store):
+async def test_a_message_shares_the_fate_of_every_kind_of_savepoint(coordinator, bank, store, unreleased_count):
     async with coordinator:
         async with coordinator.begin() as tx, bank.session() as session:
             kinds = {"orm": session.begin_nested, "core": (await session.connection()).begin_nested, "sql": lambda: sql_savepoint(session)}
+            kinds["shielded"] = lambda: shielded_savepoint(session)
+            for number in range(unreleased_count):
+                await session.execute(text(f"SAVEPOINT earlier{number}"))
             for kind, savepoint in kinds.items():
                 for note in "dropped", kind:
                     with suppress(Stop):
@@ -131,3 +148,39 @@ async def test_a_step_records_in_the_inbox_only_what_may_survive_its_compensatio
             await handle()
 
     assert (Outcome.ROLLED_BACK if use == "message" else Outcome.COMMITTED) is tx.outcome
+
+
+async def test_the_savepoint_of_an_ordinary_session_fails_only_by_a_rollback(coordinator, bank):
+    async with coordinator:
+        async with coordinator.begin() as tx, AsyncSession(bank.engine) as session:
+            savepoint = await session.begin_nested()
+            await tx.send("notes", "dropped")
+            await savepoint.rollback()
+            await session.begin_nested()
+            await tx.send("notes", "kept")
+
+        assert ["kept"] == await published(coordinator)
+
+
+@pytest.mark.parametrize("store", ["sqlite-at", *only_with_all("postgresql-xa", "mariadb-xa")], indirect=True)
+async def test_a_change_to_an_object_belongs_to_the_scope_that_made_it_wherever_it_is_flushed(coordinator, bank):
+    @coordinator.action
+    async def refuse(change, flushes):
+        if change == "add":
+            session.add(Entry(account_id=0, note="refused"))
+        elif change == "update":
+            account.balance -= 1
+        elif change == "delete":
+            await session.delete(account)
+        if flushes:
+            await session.flush()
+        raise Refused("sold out")
+
+    async with coordinator:
+        for change, flushes in product(["", "add", "update", "delete"], [False, True]):
+            with pytest.raises(RolledBack, match="a write in an open session") if change else nullcontext():
+                async with coordinator.begin(), bank.session() as session:
+                    account = await session.get_one(Account, 1)
+                    account.balance += 10
+                    with pytest.raises(Refused, match="sold out"):
+                        await refuse(change, flushes)

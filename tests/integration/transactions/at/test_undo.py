@@ -272,7 +272,7 @@ async def test_a_table_that_replaces_rows_implicitly_is_refused(shop: Shop) -> N
 
 
 @pytest.mark.parametrize("shop", ["sqlite"], indirect=True)
-async def test_a_session_that_waits_for_its_database_until_the_block_has_ended_is_refused(
+async def test_a_session_that_waits_for_its_database_until_the_block_has_failed_is_refused(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await shop.execute(ITEM, ITEMS)
@@ -287,10 +287,12 @@ async def test_a_session_that_waits_for_its_database_until_the_block_has_ended_i
 
     async with shop.tx:
         monkeypatch.setattr(Participants, "open", open_late)
-        async with shop.tx.begin():
-            working = asyncio.create_task(work())
-            await asyncio.sleep(0)
-        answers.set()
+        with pytest.raises(Stop):
+            async with shop.tx.begin():
+                working = asyncio.create_task(work())
+                await asyncio.sleep(0)
+                answers.set()
+                raise Stop
         with pytest.raises(Closed):
             await working
 
