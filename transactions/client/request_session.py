@@ -4,6 +4,7 @@ Invariant: once the response starts, no further application statement reaches th
 the body of a streaming response runs concurrently with the commit and could otherwise add statements to the transaction.
 """
 
+import asyncio
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Generic, TypeVar
@@ -12,6 +13,7 @@ from greenlet import getcurrent, greenlet
 from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
+from quorate.loops import running_loop
 from quorate.transactions.client.current import current
 from quorate.transactions.client.responses import OpenBlock, is_ending
 from quorate.transactions.errors import Closed
@@ -32,6 +34,7 @@ class RequestSession(Generic[S]):
 
     def __init__(self, block: AbstractAsyncContextManager[S]) -> None:
         self._block = block
+        self._last_caller: asyncio.Task[object] | None = None
         self._last_call: greenlet | None = None
         """The greenlet of the latest call on the session. SQLAlchemy runs each awaited call in a new greenlet, which is dead once the call
         has returned.
@@ -58,7 +61,10 @@ class RequestSession(Generic[S]):
     async def _end(self, error: BaseException | None) -> None:
         if not self._open.holder.is_across_response:
             self._watch()
-        if error is None and self._last_call is not None and not self._last_call.dead:
+        is_busy = self._last_call is not None and not self._last_call.dead
+        if is_busy and self._last_caller is not None:
+            self._last_caller.cancel()  # The rollback waits for the statement, and the response must not wait until the deadline.
+        if error is None and is_busy:
             closed = Closed(TOO_LATE)
             await self._block.__aexit__(Closed, closed, None)
             raise closed
@@ -66,6 +72,6 @@ class RequestSession(Generic[S]):
 
     def _on_use(self, *_: object) -> None:
         if not any(response.has_started for response in self._open.responses):
-            self._last_call = getcurrent()
+            self._last_call, self._last_caller = getcurrent(), asyncio.current_task() if running_loop() else None
         elif not is_ending.get():
             raise Closed(TOO_LATE)

@@ -95,7 +95,7 @@ class Scope:
         self.description = description
         self.effects: list[Effect] | None = []
         """The effects of this scope and of the scopes within it, or None once it has ended."""
-        self.pending_before = {session: session.pending() for session in held_sessions.get() if session.is_held}
+        self.pending_before = {session: session.pending() for session in list(tree.sessions)}
         self._task_id = _task_id()
         # A scope stays in the context if another task has ended it, or if it was left open until the end of its transaction.
         outer = [each for each in enclosing_scopes.get() if each.tree.holder and (each.effects is not None or each.has_failed)]
@@ -104,8 +104,9 @@ class Scope:
     def end(self, *, has_failed: bool = False) -> None:
         """Ends the scope. This method is idempotent, and any thread can call it."""
         if has_failed and self.effects is not None:
-            for session in self.pending_before:
-                self.tree.record_write(session, session.pending())
+            for session in list(self.tree.sessions):
+                if session in held_sessions.get() or not session.is_held:  # Otherwise, the changes are another task's.
+                    self.tree.record_write(session, session.pending())
             # Another task, as that of `asyncio.shield`, cannot remove the scope from its creator's context, where work must continue.
             self.has_failed = self._task_id == _task_id()
             self.tree.discard(self, self.effects)
@@ -189,6 +190,7 @@ class ScopeTree:
         self.children: dict[Child, None] = {}
         self.discarded: dict[Effect, str] = {}
         """The effects that are waiting to be undone, each with the description of its failed scope."""
+        self.sessions: dict[OpenSession, None] = {}
         self.savepoints: dict[object, list[Savepoint]] = {}
         """The savepoints that statements have set, by connection."""
         self._stranded: dict[Effect, str] = {}

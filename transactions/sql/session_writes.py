@@ -81,6 +81,8 @@ def holding(session: Session) -> Iterator[None]:
     """Wraps the code that has been given a session, so that the scopes in that code notice their changes to its objects."""
     writes = writes_of(session)
     assert writes is not None, "the session belongs to an open transaction"
+    sessions = {} if (owner := open_transaction()) is None else owner._scopes.sessions
+    sessions[writes] = None
     if is_outermost := not writes.is_held:
         held_sessions.set((*(each for each in held_sessions.get() if each.is_held), writes))
         writes.is_held = True
@@ -90,4 +92,6 @@ def holding(session: Session) -> Iterator[None]:
     finally:
         if is_outermost:
             writes.is_held = False
+            if not writes.is_branch:
+                sessions.pop(writes, None)
             held_sessions.set(tuple(each for each in held_sessions.get() if each.is_held))

@@ -184,3 +184,23 @@ async def test_a_change_to_an_object_belongs_to_the_scope_that_made_it_wherever_
                     account.balance += 10
                     with pytest.raises(Refused, match="sold out"):
                         await refuse(change, flushes)
+
+
+@pytest.mark.parametrize("store", only_with_all("postgresql-xa"), indirect=True)
+@pytest.mark.parametrize("amount", [0, 1])
+async def test_an_object_that_changes_after_its_session_block_is_attributed_too(coordinator, bank, amount):
+    @coordinator.action
+    async def refuse():
+        async with bank.session():
+            pass
+        if amount:
+            account.balance -= amount
+        raise Refused("sold out")
+
+    with pytest.raises(RolledBack, match="a write in an open session") if amount else nullcontext():
+        async with coordinator, coordinator.begin():
+            async with bank.session() as session:
+                account = await session.get_one(Account, 1)
+            account.balance += 10
+            with pytest.raises(Refused, match="sold out"):
+                await refuse()
