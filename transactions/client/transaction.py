@@ -276,8 +276,8 @@ class Transaction(TransactionContext):
         if self._protocol.interruption is not None:
             self._protocol.interruption.add_note(self._note)
             raise self._protocol.interruption
-        if error is not None and error is self._flush_error:
-            raise rollback_error(self, error_text(error)) from error
+        if self._flush_error is not None and self._flush_error is error:
+            raise rollback_error(self, error_text(self._flush_error)) from error
 
     @property
     def _note(self) -> str:
