@@ -9,8 +9,10 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import Context
+from inspect import CORO_CREATED, getcoroutinestate
 from itertools import count
 from random import Random
+from types import CoroutineType
 from unittest.mock import patch
 
 from quorate.cluster.config.settings import TimingConfig
@@ -169,7 +171,16 @@ def _simulated_world() -> Iterator[SimulatedWorld]:
             with warnings.catch_warnings(action="ignore"), patch("sys.unraisablehook", lambda _: None):
                 Context().run(stack.close)
                 vars(world).clear()
-                Context().run(gc.collect)
+                Context().run(_collect_garbage)
+
+
+def _collect_garbage() -> None:
+    gc.collect()
+    gc.collect()  # The first pass has run cleanup code, which has made more coroutines.
+    # SQLAlchemy's suspended greenlets keep some of them alive, and Python would warn about those at exit.
+    for each in gc.get_objects():
+        if type(each) is CoroutineType and getcoroutinestate(each) == CORO_CREATED:
+            each.close()
 
 
 def _start(stack: ExitStack) -> SimulatedWorld:
