@@ -5,4 +5,5 @@ from quorate.django.http import TransactionMiddleware as TransactionMiddleware, 
 from quorate.django.messages import Outbox as Outbox, is_first_delivery as is_first_delivery, outbox as outbox
 from quorate.django.project import client as client, coordinator as coordinator
 from quorate.django.worker import run_worker as run_worker
-from quorate.transactions import WriteOutsideAction as WriteOutsideAction, allow_writes as allow_writes, detached as detached
+from quorate.transactions import WriteOutsideAction as WriteOutsideAction, allow_writes as allow_writes
+from quorate.sync.transactions import detached as detached

@@ -25,6 +25,7 @@ from quorate.transactions.at.restoring.rollback import BranchRollback
 from quorate.transactions.at.rows import Identity
 from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.undo_table import UndoTable
+from quorate.transactions.at.undone_objects import guard_objects
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.scopes import Child, Effect
 from quorate.transactions.owners import identity_digest
@@ -157,6 +158,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
                 branch = transaction.next_branch(self.name)
                 work = self._open_blocks[key] = await self.work(branch, timeout=transaction.left, check_free=transaction.check_free)
                 try:
+                    guard_objects(work.session.sync_session, transaction, branch)
                     yield work.session
                     transaction._scopes.admit()  # After a rollback in another task, there is no point in committing.
                 except GeneratorExit:  # A generator that is closed early counts as failed only if it has written something.

@@ -28,6 +28,8 @@ from quorate.transactions.resources import TOPICS
 
 DECISION_BACKOFF_S = Backoff(0.01, 1.0)
 """The delays between the queries of a task that has outlived its request and waits for the caller's decision."""
+RESPONSE_DELAY_S_MAX = 0.5
+"""How long after the vote work waits for the decision while the request is still being served, and might be waiting for that work."""
 LOOP_PATIENCE_S = 5.0
 """How long after a transaction's deadline a thread still waits for the transaction's event loop, which may have stopped."""
 
@@ -55,6 +57,7 @@ class JoinedTransaction(TransactionContext):
         self._caller = invitation.trace
         self._outer: TransactionContext | None = None
         self._vote = ""
+        self._voted_at = 0.0
         self._scopes.is_joined = True
         self._is_responding = True
         """True until the response is complete. The caller might need all of it before it decides."""
@@ -92,7 +95,8 @@ class JoinedTransaction(TransactionContext):
         await super()._wait_for_decision()
         pause_s = DECISION_BACKOFF_S.first
         while self._scopes.stage is Stage.VOTED:  # The coordinator decides by the deadline.
-            if self._is_responding or not isinstance(found := await self.log.outcome(self.gid, timeout=CALL_TIMEOUT_S), Decision):
+            is_holding_up_response = self._is_responding and self.log.loop.time() >= self._voted_at + RESPONSE_DELAY_S_MAX
+            if is_holding_up_response or not isinstance(found := await self.log.outcome(self.gid, timeout=CALL_TIMEOUT_S), Decision):
                 return False
             if found.state == State.ACTIVE:
                 await asyncio.sleep(pause_s)
@@ -166,6 +170,7 @@ class JoinedTransaction(TransactionContext):
                 self._vote = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
                 if voted and not self._has_written():
                     self._vote += "; readonly=1"
+                self._voted_at = self.log.loop.time()
                 self._scopes.advance(Stage.VOTED)
             if self.refused:
                 self._vote += f"; refused={','.join(self.refused)}"

@@ -42,12 +42,12 @@ class SessionWrites(OpenSession):
     def pending(self) -> dict[object, object]:
         if (session := self._session()) is None:
             return {}
-        groups = session.new, session.dirty, session.deleted
+        groups = session.new, (dirty := session.dirty), session.deleted
         if sum(counts := tuple(map(len, groups))) > COMPARED_MAX:
             return {counts: None}
         changes: dict[object, object] = {}  # The values keep the objects alive, so that their ids stay unique.
         for group_index, group in enumerate(groups):
-            for instance in group:
+            for instance in filter(session.is_modified, group) if group is dirty else group:
                 changes[id(instance), group_index] = instance
                 values, unmodified = dict(inspect(instance).dict), inspect(instance).unmodified
                 changes.update(((id(instance), name, id(value)), value) for name, value in values.items() if name not in unmodified)

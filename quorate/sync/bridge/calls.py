@@ -15,8 +15,8 @@ import asyncio
 import sys
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from queue import Empty
@@ -342,6 +342,17 @@ def shared_channel() -> Channel:
     return channel
 
 
+@contextmanager
+def separate_channel() -> Iterator[None]:
+    """Gives the calling thread another channel, which the timeouts of its open blocks do not cancel."""
+    token = _channel.set(None)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # A generator may be closed in another context.
+            _channel.reset(token)
+
+
 class Block:
     """An `async with` block that a thread enters and leaves.
 
@@ -428,7 +439,7 @@ class _Callback(Generic[T]):
         self.result: T
         self.contexts: Sequence[Callable[[], AbstractContextManager[object]]] = ()
         self._function = function
-        self._context = copy_context()
+        self.context = copy_context()
 
     def run(self, *, is_in_caller: bool) -> None:
         """Runs the function in the calling thread. In the thread that is waiting for the task, an interruption propagates."""
@@ -436,7 +447,7 @@ class _Callback(Generic[T]):
         try:
             with watching_for_interruptions(STOP_SIGNALS):
                 try:
-                    self.result = self._context.run(self._call)
+                    self.result = self.context.run(self._call)
                 except Exception as raised:
                     error = raised
                     raise
@@ -476,7 +487,10 @@ async def call_in_thread(function: Callable[[], T], *, in_worker: bool = False, 
     if in_worker or caller is None or not caller.offer(callback):
         callback.contexts = worker_contexts
         callback.channel.runtime.threads.start_worker(partial(callback.run, is_in_caller=False))
+    before = copy_context()
     await callback.channel.serve(lambda: callback.is_finished, on_cancel)
+    for variable, value in _differences(copy_context(), before):  # The task has the variables of the function's last call, not of its end.
+        variable.set(callback.context.get(variable, value))
     if task.cancelling() > cancelling_before:
         raise asyncio.CancelledError from callback.error
     if callback.error is not None:

@@ -5,7 +5,7 @@ from quorate.sync.transactions.database import Database as Database
 from quorate.sync.transactions.keys import Keys as Keys
 from quorate.sync.transactions.messages import TopicMessage as TopicMessage
 from quorate.sync.transactions.outbox import Outbox as Outbox, Publisher as Publisher
-from quorate.sync.transactions.transaction import JoinedTransaction as JoinedTransaction, Transaction as Transaction
+from quorate.sync.transactions.transaction import JoinedTransaction as JoinedTransaction, Transaction as Transaction, detached as detached
 from quorate.sync.transactions.wsgi import TransactionMiddleware as TransactionMiddleware
 
 # Errors, records and the built-in publishers are the same objects in both APIs.
@@ -31,5 +31,4 @@ from quorate.transactions import (
     alembic_filter as alembic_filter,
     allow_writes as allow_writes,
     branch_key as branch_key,
-    detached as detached,
 )

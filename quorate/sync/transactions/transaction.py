@@ -8,8 +8,8 @@ Invariants:
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
 from types import TracebackType
 from typing import Generic, Self, TypeVar, cast
@@ -17,12 +17,13 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import after_fork
-from quorate.sync.bridge.calls import Block, shared_channel
+from quorate.sync.bridge.calls import Block, separate_channel, shared_channel
 from quorate.sync.bridge.statements import GuardedBlock
 from quorate.sync.bridge.wrappers import Attribute, Handle, documented_like
 from quorate.transactions.client import joining, transaction
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current, open_transaction
+from quorate.transactions.client.current import detached as hiding_transaction
 from quorate.transactions.errors import Outcome, RolledBack
 
 C = TypeVar("C", transaction.Transaction, joining.JoinedTransaction)
@@ -46,6 +47,16 @@ def in_transaction(work: Callable[[], Awaitable[T]]) -> T:
 def transaction_block() -> Block:
     """Returns a block that is entered in the task of the calling thread's transaction."""
     return Block(shared_channel(), cancelled=interrupted)
+
+
+@contextmanager
+def detached() -> Iterator[None]:
+    """Runs the body of a `with` block as if there were no current transaction. The transaction's timeout does not apply to it.
+
+    Detached work **remains if the transaction is rolled back**. A `begin` block in it is a separate transaction.
+    """
+    with hiding_transaction(), separate_channel():
+        yield
 
 
 class ThreadState:

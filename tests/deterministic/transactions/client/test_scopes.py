@@ -261,3 +261,24 @@ async def test_the_server_never_sees_the_transaction_of_a_request(shop):
         await TransactionMiddleware(application, shop.coordinator)({"type": "http"}, server, server)
 
     assert [None, None] == seen
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+@simulated
+async def test_work_after_a_vote_follows_the_decision_unless_the_response_waits_for_it(shop, is_awaited):
+    async def serve(header):
+        async with shop.coordinator.join(header) as joined:
+            await joined.vote()
+            sending = asyncio.create_task(shop.coordinator.send("orders", 7))
+            await (sending if is_awaited else asyncio.sleep(0.01))
+        return sending
+
+    async with shop.coordinator:
+        with suppress(LookupError):
+            async with shop.begin() as tx:
+                sending = await asyncio.create_task(serve(await invite(tx)), context=Context())
+                await asyncio.sleep(2)
+                raise LookupError
+        await asyncio.wait([sending])
+
+    assert (not is_awaited, is_awaited) == (isinstance(sending.exception(), Closed), has_warned("after a joined request's vote"))

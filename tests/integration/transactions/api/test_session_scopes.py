@@ -9,6 +9,7 @@ from sqlalchemy import event, insert, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from quorate.errors import BadRequest
 from quorate.transactions import Coordinator, Outcome, Refused, RolledBack, WriteOutsideAction, allow_writes, branch_key
 from quorate.transactions.sql.savepoints import SCOPES_MAX
 from tests.support.databases import mariadb, postgresql
@@ -170,6 +171,8 @@ async def test_a_change_to_an_object_belongs_to_the_scope_that_made_it_wherever_
             session.add(Entry(account_id=0, note="refused"))
         elif change == "update":
             account.balance -= 1
+        elif not change:
+            other.balance = other.balance
         elif change == "delete":
             await session.delete(account)
         if flushes:
@@ -180,7 +183,7 @@ async def test_a_change_to_an_object_belongs_to_the_scope_that_made_it_wherever_
         for change, flushes in product(["", "add", "update", "delete"], [False, True]):
             with pytest.raises(RolledBack, match="a write in an open session") if change else nullcontext():
                 async with coordinator.begin(), bank.session() as session:
-                    account = await session.get_one(Account, 1)
+                    account, other = await session.get_one(Account, 1), await session.get_one(Account, 2)
                     account.balance += 10
                     with pytest.raises(Refused, match="sold out"):
                         await refuse(change, flushes)
@@ -204,3 +207,21 @@ async def test_an_object_that_changes_after_its_session_block_is_attributed_too(
             account.balance += 10
             with pytest.raises(Refused, match="sold out"):
                 await refuse()
+
+
+@pytest.mark.parametrize("store", ["sqlite-at"], indirect=True)
+async def test_a_retry_cannot_reuse_an_object_whose_insert_was_undone(coordinator, bank, store):
+    entry, errors = Entry(account_id=0, note="once"), [ConnectionError()]
+
+    @coordinator.action(backoff=0.001)
+    async def save():
+        async with bank.session() as session:
+            session.add(entry)
+        if errors:
+            raise errors.pop()
+
+    with pytest.raises(BadRequest, match="looks saved"):
+        async with coordinator, coordinator.begin():
+            await save()
+
+    assert [] == store.notes()
