@@ -123,6 +123,9 @@ def _reason_to_be_absent(history: History, node: Node, scopes: list[Node], has_c
 
 def _has_dropped(history: History, scope: Node, node: Node) -> bool:
     if scope.kind is Kind.CALL:
+        block = history.transaction(scope)
+        if block is not None and history.has_returned(block) and history.time(block, What.ENDED) < history.time(scope, What.STARTED):
+            return False  # After the commit, a request is an ordinary one, whose failure undoes nothing.
         # A caller that stops waiting learns nothing. A task that outlives the request is no part of the service's vote.
         has_failed = history.detail(scope, What.BODY_ENDED) or "(definite)" in history.error(scope)
         return bool(has_failed) and history.time(node, What.ENDED) < history.time(scope, What.BODY_ENDED)
