@@ -28,7 +28,7 @@ async def use_keys_and_locks(client: quorate.Client) -> None:
 
 
 async def use_transactions(client: quorate.Client) -> None:
-    coordinator = Coordinator(client)
+    coordinator = Coordinator(client, service="shop")
     shop = coordinator.database("shop", "sqlite+aiosqlite:///shop.db", mode="local")
 
     @shop.action

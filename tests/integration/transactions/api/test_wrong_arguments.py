@@ -58,6 +58,7 @@ DECLARING: dict[str, dict[str, tuple]] = {
     "RabbitMQ": {"url": BROKER, "exchange": ("", 7)},
     "RedisStreams": {"url": BROKER, "length": (None, 0, -1, nan, True, "100")},
     "TransactionMiddleware": {"app": FUNCTION, "coordinator": ("the coordinator", Logged(None), Logged("host:7001"))},
+    "alembic_filter": {"include_name": (None, "orders", 7)},
     "allow_writes": {"using": (None, False, ["a"])},
 }
 """For each argument, a valid value and then the wrong ones."""
