@@ -163,6 +163,7 @@ def _reject_aliases(text: str, source: str) -> None:
     """
     for token in yaml.scan(text, Loader=yaml.SafeLoader):
         if isinstance(token, yaml.AliasToken):
+            assert token.start_mark is not None, "the scanner gives every token a position"
             raise BadScenario(
                 f"{source}:{token.start_mark.line + 1}: YAML aliases are not supported; replace `*{token.value}` with the full value"
             )
