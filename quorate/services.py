@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 from quorate import _renamed
 from quorate.cluster.http.samples import Distribution, Sample
 from quorate.cluster.node.services import HostingNode, Service, ServicePort, StatusLine
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.wire.permissions import ADMINISTRATOR, ANY_USER, ANYBODY, OPERATOR, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.protocols.core import Clock, Entry, MemoryUse, StateMachine
@@ -31,6 +32,7 @@ __all__ = [
     "Method",
     "Permission",
     "Replica",
+    "ReplicaState",
     "Sample",
     "ServerConnection",
     "Service",

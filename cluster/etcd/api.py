@@ -167,7 +167,7 @@ class EtcdApi:
             if self._guard is not None and name not in _WITHOUT_USER:  # This comes first, so that a stranger learns nothing.
                 self._guard.identify(call)
             group = self._group
-            if group is None or group.replica.failure or not self._is_member:
+            if group is None or group.replica.refusal or not self._is_member:
                 group = self._usable_group()
             if call.headers.get(b"hasleader") == b"true" and group.replica.core.leader is None:
                 raise RpcError(*status.NO_LEADER)
@@ -205,7 +205,7 @@ class EtcdApi:
             raise RpcError(*status.NO_LEADER) from None
         except QuorateError as error:
             raise RpcError(Code.UNAVAILABLE, f"services.etcd.group: {error.message}") from None
-        if replica.failure:
+        if replica.refusal:
             raise RpcError(Code.UNAVAILABLE, replica.refusal)
         if not version:  # The node has not applied the start of its log yet.
             raise RpcError(*status.NO_LEADER)

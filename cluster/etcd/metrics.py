@@ -8,6 +8,7 @@ from quorate.cluster.etcd.status import Code
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.monitoring.metrics import METRICS, group_readings, log_readings
 from quorate.cluster.node.wiring import WiredNode
+from quorate.cluster.replica.life_cycle import ReplicaState
 
 EQUIVALENTS = {
     "has_leader": ["etcd_server_has_leader"],
@@ -29,7 +30,7 @@ def node_samples(node: WiredNode, group: str) -> Iterator[Sample]:
     if node.quota.limit_bytes:  # The alerts divide by it.
         readings.append(("store_quota_bytes", {}, node.quota.limit_bytes))
     replica = node.groups.get(group)
-    readings += [("has_leader", {}, 0)] if replica is None or replica.failure else group_readings(replica)
+    readings += [("has_leader", {}, 0)] if replica is None or replica.state is not ReplicaState.RUNNING else group_readings(replica)
     for name, _, value in readings:
         yield from (Sample(theirs, *METRICS[name], {}, value) for theirs in EQUIVALENTS.get(name, ()))
     leader_count = 0 if replica is None else replica.leader_wait.found_count

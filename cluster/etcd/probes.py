@@ -11,6 +11,7 @@ from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.transport.port import STOPPING
 from quorate.cluster.node.services import HostingNode
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.steps import Steps
 from quorate.tasks import BackgroundTasks
 
@@ -40,7 +41,7 @@ class Probes:
         return self._problem() if is_ready else reason or "the node is not ready"
 
     def _corruption(self) -> str:
-        return "alarm activated: CORRUPT" if any(replica.suspension for replica in self._node.replicas) else ""
+        return "alarm activated: CORRUPT" if any(replica.state is ReplicaState.SUSPENDED for replica in self._node.replicas) else ""
 
     def page(self, path: str, query: Mapping[str, list[str]]) -> Page | None:
         """Answers /health, /livez, /readyz and the paths of single checks, in the formats of etcd 3.5."""

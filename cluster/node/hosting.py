@@ -21,6 +21,7 @@ from quorate.cluster.node.service_groups import ServiceGroups
 from quorate.cluster.node.services import make_machine
 from quorate.cluster.peers.peers import GroupTransport, PeerNetwork
 from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshotting import ReplicaSnapshots, SnapshotResources
 from quorate.cluster.replica.turns import TurnScheduler
@@ -217,7 +218,7 @@ class GroupHost:
         if message.tag in CALL_TAGS:
             self.on_call(group, sender, message)
         elif replica is not None:
-            if replica.suspension and self.quarantines[group].stage is Stage.ISOLATED:
+            if self.quarantines[group].stage is Stage.ISOLATED:
                 return
             try:
                 replica.receive(sender, message)
@@ -256,7 +257,7 @@ class GroupHost:
 
     def _on_failed(self, reason: str) -> None:
         """Closes the peer connections once every replica has failed, so that the peers detect the failure without waiting for a timeout."""
-        if all(replica.failure for replica in self._groups.values()):
+        if all(replica.state is not ReplicaState.RUNNING for replica in self._groups.values()):
             self._log.error("this node has stopped participating", reason=reason, remedy="fix the cause and restart the node")
             self._start(self._network.close())
 

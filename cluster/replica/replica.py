@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.reading import Responder
 from quorate.cluster.replica.request_handling import RequestHandler
 from quorate.cluster.replicated_log import Consistency, Leadership
@@ -35,6 +36,11 @@ class Replica(RequestHandler):
         total = int(await replica.query(b"", timeout=5))
         ```
     """
+
+    @property
+    def state(self) -> ReplicaState:
+        """The replica's position in its life cycle. Requests fail with `Unavailable` unless it is `ReplicaState.RUNNING`."""
+        return self._life.state
 
     async def propose(self, command: bytes, *, timeout: float) -> bytes:
         """Replicates a command and waits until it has been applied on this node.

@@ -17,6 +17,7 @@ from quorate.cluster.replica.applying import ENTRY_BYTES, Applier
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.leader_wait import LeaderWait
+from quorate.cluster.replica.life_cycle import LifeCycle, ReplicaState
 from quorate.cluster.replica.merging import WriteMerger
 from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
 from quorate.cluster.replica.pacing import HELD_OVERHEAD_BYTES, Held, Pacer
@@ -169,10 +170,7 @@ class RequestHandler:
         self.expedite_commits: Callable[[NodeId], None] = getattr(core, "expedite_commits", lambda peer: None)
         """Is called for each write that a follower forwards, because the follower responds only when it has applied the write."""
         self.snapshots = snapshots
-        self.failure = ""
-        """The reason why this replica has stopped or is suspended, or an empty string while it is serving."""
-        self.suspension = ""
-        """The reason why the state must not be used although the core is running, including the remedy, or an empty string."""
+        self._life = LifeCycle(node)
         self.suspension_count = 0
         self.on_suspended: list[Callable[[], None]] = []
         self.on_applied: list[Callable[[], None]] = []
@@ -217,6 +215,27 @@ class RequestHandler:
         member = self.core.configuration.get(self.node)
         return member.number if member is not None else NUMBER_MAX
 
+    # The life cycle.
+
+    @property
+    def failure(self) -> str:
+        """The reason why this replica has failed or is suspended, and otherwise an empty string."""
+        return self._life.reason
+
+    @property
+    def suspension(self) -> str:
+        """The reason why this replica is suspended, including the remedy, and otherwise an empty string."""
+        return self._life.reason if self._life.state is ReplicaState.SUSPENDED else ""
+
+    @property
+    def refusal(self) -> str:
+        """The error message for requests, or an empty string while the replica is running."""
+        return self._life.refusal
+
+    def check_running(self) -> None:
+        if self._life.refusal:
+            raise Unavailable(self.refusal)
+
     def start(self) -> None:
         # The caller has already seen the initial members of this replica.
         self._configuration_index = self.core.configuration.index
@@ -225,39 +244,36 @@ class RequestHandler:
 
     def stop(self) -> None:
         """Stops the replica permanently. Pending requests fail with Uncertain."""
-        self.driver.stop()
-        self._stop_leading()
-        self._fail_all(Uncertain(f"{self.node} is shutting down"))
+        if self._life.become(ReplicaState.STOPPED):
+            self._halt()
 
     def fail(self, error: Exception) -> None:
         """Stops the replica after a disk or state machine failure. The replica acknowledges nothing more until the node restarts."""
-        if self.failure and not self.suspension:
-            return
-        self.failure, self.suspension = f"{type(error).__name__}: {error}", ""
-        self._log.error("replica stopped", reason=self.failure, exc_info=error)
-        self.driver.stop()
-        self._stop_leading()
-        self._fail_all(Uncertain(f"{self.node} stopped: {self.failure}; fix the cause and restart the node"))
-        for callback in self.on_failed:
-            callback(self.failure)
+        if self._life.become(ReplicaState.FAILED, f"{type(error).__name__}: {error}"):
+            self._log.error("replica stopped", reason=self.failure, exc_info=error)
+            self._halt()
+            for callback in self.on_failed:
+                callback(self.failure)
 
     def suspend(self, reason: str) -> None:
         """Refuses all requests until `resume` is called, because the state has diverged. See node/divergence/quarantine.py."""
-        if self.driver.stopped:
-            return
-        self.failure = self.suspension = reason
-        self.suspension_count += 1
-        self._stop_leading()
-        self._refuse_unproposed(Unavailable(self.refusal))
-        self.applier.suspend(f"{self.node} stopped: {reason}")
-        for callback in self.on_suspended:
-            callback()
+        if self._life.become(ReplicaState.SUSPENDED, reason):
+            self.suspension_count += 1
+            self._stop_leading()
+            self._refuse_unproposed(Unavailable(self.refusal))
+            self.applier.suspend(self.refusal)
+            for callback in self.on_suspended:
+                callback()
 
     def resume(self) -> None:
-        if not self.driver.stopped:
-            self.failure = self.suspension = ""
+        if self._life.become(ReplicaState.RUNNING):
             self.applier.resume()
             self._check_leadership()
+
+    def _halt(self) -> None:
+        self.driver.stop()
+        self._stop_leading()
+        self._fail_all(Uncertain(self.refusal))
 
     def _refuse_unproposed(self, error: QuorateError) -> None:
         self._merger.fail_all(error)
@@ -315,7 +331,7 @@ class RequestHandler:
         return (
             len(self._waiting) < WAITING_MAX
             and self.applier.backlog <= BACKLOG_MAX
-            and not self.failure
+            and not self._life.refusal
             and not self.is_restricted
             and admission.in_flight_bytes + batch_bytes + ENTRY_BYTES <= admission.in_flight_bytes_max
             and self._group_machine is not None
@@ -334,7 +350,7 @@ class RequestHandler:
         self.driver.wake()
 
     def _propose(self, responder: WriteResponder, request_id: int, data: bytes, size: int) -> None:
-        if self.failure:  # The core has just failed on the collected writes.
+        if self._life.refusal:  # The core has just failed on the collected writes.
             responder.fail(request_id, Unavailable(self.refusal))
             return
         token = self._new_origin()
@@ -396,15 +412,6 @@ class RequestHandler:
         token = self._new_origin()
         self._changing[token] = responder, request_id
         return token
-
-    def check_running(self) -> None:
-        if self.failure:
-            raise Unavailable(self.refusal)
-
-    @property
-    def refusal(self) -> str:
-        """The error message for requests to a replica that has a `failure`."""
-        return f"{self.node} stopped: {self.failure}{'' if self.suspension else '; fix the cause and restart the node'}"
 
     def receive(self, sender: NodeId, message: Message) -> None:
         if not self.snapshots.receive(sender, message):
@@ -520,10 +527,10 @@ class RequestHandler:
         """True if this node is the leader and has applied an entry of its own term, which implies that all earlier entries are
         applied too.
         """
-        return self.core.leader == self.node and self.applier.term == self.core.status.term and not self.suspension
+        return self.core.leader == self.node and self.applier.term == self.core.status.term and not self._life.refusal
 
     def _check_leadership(self) -> None:
-        now = Leadership(self.core.status.term, self.core.leader == self.node and not self.suspension)
+        now = Leadership(self.core.status.term, self.core.leader == self.node and not self._life.refusal)
         if now != self.current_leadership:
             if self.is_leader and not self._is_leaving:
                 self._deadlines.depose(self._origins.newest)
@@ -556,7 +563,7 @@ class RequestHandler:
     # Deadlines.
 
     def check_deadlines(self) -> None:
-        if self.failure and not self.suspension:
+        if self._life.refusal and self._life.state.is_final:
             return
         now_ms = self._clock.now_ms()
         try:
@@ -578,7 +585,7 @@ class RequestHandler:
         self.snapshots.check_deadlines(deadlines.passed_ms)
 
     def _propose_due(self, now_ms: int) -> None:
-        if self.core.leader != self.node or self.suspension:
+        if self.core.leader != self.node or self._life.refusal:
             return
         commands: Iterable[bytes] = ()
         # The first comparison avoids building the core's status, which would be most of the cost of checking an idle group.

@@ -8,6 +8,7 @@ from functools import partial
 
 from quorate.clock import perf_counter
 from quorate.cluster.replica.applying import ENTRY_BYTES, SLICE_S
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshot_transfers import STALL_TIMEOUT_MS, SnapshotTransfers, TransferResources
 from quorate.cluster.storage.background import DiskQueue
@@ -233,7 +234,7 @@ class ReplicaSnapshots:
         async with applier.paused():
             # A committed entry may not be durable on this node yet, and a snapshot must not be ahead of the node's own log.
             while core.status.durable < applier.index:
-                if replica.failure or replica.driver.stopped:
+                if replica.state is not ReplicaState.RUNNING:
                     raise Unavailable(f"cannot take a snapshot, because this replica has stopped: {replica.failure or 'shutting down'}")
                 await asyncio.sleep(DURABLE_POLL_S)
             if applier.index == 0 or applier.index == self.index:

@@ -16,6 +16,7 @@ from quorate.cluster.client.client import Client
 from quorate.cluster.node.engines import make_core
 from quorate.cluster.node.environment import MakeCore
 from quorate.cluster.node.services import groups_of_services
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
@@ -180,7 +181,7 @@ class SimulatedCluster:
 
     def failure(self, host: Host) -> str:
         replicas = [replica for group in self.groups for replica in self.replicas(group) if replica.node == host.name]
-        return next((replica.failure for replica in replicas if replica.failure and not replica.suspension), "")
+        return next((replica.failure for replica in replicas if replica.state is ReplicaState.FAILED), "")
 
     def has_converged(self) -> bool:
         """Returns whether all nodes are running and have applied the same entries in every group."""

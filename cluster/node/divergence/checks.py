@@ -21,6 +21,7 @@ from quorate.cluster.node.rpc.client import respond_with
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.state_hash import hash_in_steps
 from quorate.cluster.wire.codec import pack_value
@@ -76,7 +77,7 @@ class ReplicaChecks:
         }
 
     def on_hosted(self, replica: Replica) -> None:
-        if replica.suspension:
+        if replica.state is ReplicaState.SUSPENDED:
             self._raise_stopped(replica, "before the last restart")
 
     async def keep_checking(self) -> None:
@@ -218,7 +219,7 @@ class ReplicaChecks:
             raise BadRequest(f"{self._config.engine} cannot rebuild a replica; empty the node's disk and run `quorate member replace`")
         if source == replica.node:
             raise BadRequest(f"the source of a rebuild must be another node, got {source}")
-        if replica.driver.stopped:
+        if replica.state.is_final:
             replica.check_running()
         try:
             if quarantine.stage is Stage.SERVING:

@@ -14,6 +14,7 @@ from enum import Enum, auto
 
 from quorate.cluster.node.divergence.calls import ChunkRequest, PadRequest, PeerCalls, SnapshotRequest
 from quorate.cluster.peers.peers import GroupTransport
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshot_transfers import CHUNK_BYTES, QUEUE_DELAY_S_MAX, Chunk, Offer
 from quorate.cluster.storage.files import replace_file
@@ -159,7 +160,7 @@ class Quarantine:
     async def _pad_until(self, calls: PeerCalls, is_done: Callable[[], bool], goal: str) -> None:
         """Waits for a condition that needs new entries, which an idle group would never append."""
         replica, stalled_count, poll_count = self.replica, 0, 0
-        while stalled_count < STALLED_POLLS_MAX and not replica.driver.stopped:
+        while stalled_count < STALLED_POLLS_MAX and not replica.state.is_final:
             queued_index = replica.applier.queued_index
             await asyncio.sleep(POLL_S)
             if is_done():
@@ -169,7 +170,7 @@ class Quarantine:
                     with suppress(Unavailable):  # The leader has changed.
                         await calls.call(replica.group, leader, PadRequest(calls.new_id()))
                 poll_count += 1
-            is_catching_up = replica.suspension and replica.applier.queued_index > queued_index
+            is_catching_up = replica.state is ReplicaState.SUSPENDED and replica.applier.queued_index > queued_index
             stalled_count = 0 if is_catching_up or replica.snapshots.is_receiving else stalled_count + 1
         raise Unavailable(f"{replica.node} could not {goal} in group {replica.group}; check `quorate status` and repeat the rebuild")
 

@@ -1,6 +1,7 @@
 """Computes the results of /health, which reports whether a node needs a restart, and /ready, which reports whether it can serve clients."""
 
 from quorate.cluster.node.wiring import WiredNode
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import BUILT_IN_GROUPS, DEFAULT_GROUP
 
@@ -19,7 +20,7 @@ def health(node: WiredNode) -> tuple[bool, str]:
         return False, stall
     stopped = [f"{name}: stopped: {replica.failure}" for name, replica in node.groups.items() if replica.failure]
     # A restart does not repair a diverged replica, and would interrupt its rebuild.
-    running = [name for name, replica in node.groups.items() if not replica.failure or replica.suspension]
+    running = [name for name, replica in node.groups.items() if replica.state is not ReplicaState.FAILED]
     works = not node.groups or any(name not in node.service_groups for name in running)
     return works, "; ".join(stopped[:STOPPED_GROUPS_SHOWN])
 
@@ -56,7 +57,7 @@ def is_ignored(node: WiredNode, replica: Replica) -> bool:
         return False
     directory, is_new = node.opened.directory, replica.core.leader is None and not replica.core.status.last
     if replica.group in node.service_groups:
-        return bool(replica.failure) or is_new
+        return replica.state is not ReplicaState.RUNNING or is_new
     return is_new and directory.incarnation > 1 and not (directory.repair_reason or replica.failure or _new_group_problem(node, replica))
 
 

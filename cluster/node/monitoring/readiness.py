@@ -15,6 +15,7 @@ from collections.abc import Iterator
 
 from quorate.clock import Clock
 from quorate.cluster.config.settings import TimingConfig
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.reading import Read
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
@@ -175,7 +176,7 @@ class _Lag:
 
     @property
     def _has_leader(self) -> bool:
-        return self._replica.core.leader is not None and not self._replica.failure
+        return self._replica.core.leader is not None and self._replica.state is ReplicaState.RUNNING
 
     @property
     def _is_sole_voter(self) -> bool:

@@ -9,6 +9,7 @@ from quorate.cluster.node.monitoring import metrics
 from quorate.cluster.node.monitoring.health import is_ignored, ready, unready_reason
 from quorate.cluster.node.wiring import VERSION, WiredNode
 from quorate.cluster.peers.hello import PROTOCOL_VERSION
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.replica import Replica
 from quorate.loops import running_loop
 
@@ -103,7 +104,7 @@ def group_status(replica: Replica) -> dict[str, object]:
     return {
         "role": "failed" if replica.failure else status.role,
         "failure": replica.failure,
-        "has_diverged": bool(replica.suspension),
+        "has_diverged": replica.state is ReplicaState.SUSPENDED,
         "term": status.term,
         "leader": status.leader,
         "leader_address": leader.client_address if leader else "",

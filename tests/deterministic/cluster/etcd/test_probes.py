@@ -6,6 +6,7 @@ from urllib.parse import parse_qs
 
 from quorate.cluster.etcd.probes import NOT_SERVING, SERVICE_UNKNOWN, SERVING, Probes
 from quorate.cluster.etcd.status import Code
+from quorate.cluster.replica.life_cycle import ReplicaState
 
 LIVENESS = "/livez", "/livez/serializable_read", "/health?exclude=NOSPACE&serializable=true", "/readyz?exclude=linearizable_read&exclude=x"
 READINESS = "/readyz", "/readyz/linearizable_read", "/health", "/health?serializable=false"
@@ -33,7 +34,7 @@ async def test_the_probes_have_the_bodies_of_etcd(node):
     assert bodies == {target: get(node.api, target)[1] for target in bodies}
     assert None is get(node.api, "/livez/linearizable_read")
 
-    node.ready, node.replicas = lambda: (False, "why"), [SimpleNamespace(suspension="diverged")]
+    node.ready, node.replicas = lambda: (False, "why"), [SimpleNamespace(state=ReplicaState.SUSPENDED)]
     lines = "[-]data_corruption failed: alarm activated: CORRUPT\n[+]serializable_read ok\n[-]linearizable_read failed: why\n"
     assert [(503, lines), (503, '{"health":"false","reason":"why"}')] == [get(node.api, "/readyz"), get(node.api, "/health")]
 

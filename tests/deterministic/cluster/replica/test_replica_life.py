@@ -1,10 +1,12 @@
 """How a replica stops, fails, proposes due commands and serves callers in its own process. The tests step it manually."""
 
 import asyncio
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
+from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import (
     Unavailable,
@@ -149,3 +151,27 @@ async def test_an_event_that_breaks_the_core_stops_the_replica_and_not_the_task_
 
     assert "the core and its snapshots disagree" in world.replica.failure
     assert world.replica.driver.stopped
+
+
+@pytest.mark.parametrize(
+    ("events", "state", "failure"),
+    [
+        ("resume", ReplicaState.RUNNING, ""),
+        ("suspend resume", ReplicaState.RUNNING, ""),
+        ("suspend suspend", ReplicaState.SUSPENDED, "diverged"),
+        ("suspend fail resume", ReplicaState.FAILED, "OSError: no disk"),
+        ("fail suspend stop", ReplicaState.FAILED, "OSError: no disk"),
+        ("suspend stop resume", ReplicaState.STOPPED, ""),
+        ("stop suspend fail", ReplicaState.STOPPED, ""),
+    ],
+)
+async def test_only_a_running_replica_accepts_requests_and_final_states_are_never_left(
+    world: World, answers: Answers, events: str, state: ReplicaState, failure: str
+) -> None:
+    replica, arguments = world.replica, {"suspend": ["diverged"], "fail": [OSError("no disk")]}
+    for event in events.split():
+        getattr(replica, event)(*arguments.get(event, ()))
+
+    assert (state, failure, state.is_final) == (replica.state, replica.failure, replica.driver.stopped)
+    with nullcontext() if state is ReplicaState.RUNNING else pytest.raises(Unavailable):
+        replica.propose_for(answers, 1, b"a")
