@@ -28,6 +28,8 @@ async def test_the_counter_of_the_page_works_as_shown(tour: Tour) -> None:
         if not step.program:
             assert step.output == tour.run(step.command), step.command
     async with connect(tour.environment["QUORATE_ENDPOINTS"]) as client:
+        for invalid in (b"x", b"", b"\xff", b"9" * 4_300):  # `int` accepts the last one, but Python refuses to format the sum.
+            assert (await client.group("counters").propose(invalid, timeout=5)).startswith(b"error: ")
         address = (await client.status()).http_address
     async with aiohttp.ClientSession(f"http://{address}") as http:
         async with http.get("/counter") as answer:
