@@ -52,11 +52,13 @@ class GroupHost:
         scheduler: TurnScheduler,
         start: Callable[[Coroutine[object, object, None]], object],
         groups: dict[str, Replica],
+        on_hosted: Callable[[Replica], None],
         on_members: Callable[[Configuration], None],
     ) -> None:
         """Creates the host.
 
-        `start` runs a coroutine in the node's task group. `on_members` is called with each new configuration of the default group.
+        `start` starts a task whose failure stops the node. `on_hosted` is called with each replica once it is running, and
+        `on_members` with each new configuration of the default group.
         """
         self._config = config
         self._environment = environment
@@ -75,21 +77,20 @@ class GroupHost:
         self._groups = groups
         self._on_members = on_members
         self._service_groups = ServiceGroups(config, directory, start, self._make_recovered, self._begin)
-        self.on_hosted: Callable[[Replica], None] = lambda replica: None
-        """Called with each replica once it is running."""
-        self.on_version: Callable[[int], None] = lambda version: None
-        """Called with a group's command version whenever the group has applied a version marker or a snapshot."""
+        self._on_hosted = on_hosted
         self.quarantines: dict[str, Quarantine] = {}
-        self.on_call: Callable[[str, NodeId, Message], None] = lambda group, sender, message: None
-        """Called with the messages that compare and rebuild replicas."""
-        self._network: PeerNetwork
         self._log = logger()
         self.unknown: dict[str, None] = {}
         """The names of groups that appear in peers' messages but are not hosted on this node."""
         journal.on_failed = self._on_log_failed
 
-    def connect(self, network: PeerNetwork) -> None:
-        self._network = network
+    def connect(self, network: PeerNetwork, on_call: Callable[[str, NodeId, Message], None], on_version: Callable[[int], None]) -> None:
+        """Supplies the components that depend on this host, and therefore cannot be arguments of its constructor.
+
+        `on_call` receives the messages that compare and rebuild replicas. `on_version` is called with a group's command version whenever
+        the group has applied a version marker or a snapshot.
+        """
+        self._network, self._on_call, self._on_version = network, on_call, on_version
 
     async def host(self, initial: Configuration, recovered: Recovered) -> None:
         """Starts all groups. The default group starts from the given configuration and recovered state, and every other group from its own
@@ -129,7 +130,7 @@ class GroupHost:
             core.reads.is_lease_respected = self._network.is_lease_respected
         inner = make_machine(config.machine)
         machine = self._service_groups.default_machine(inner, self._committed_members) if group == DEFAULT_GROUP else GroupMachine(inner)
-        machine.allowed_version, machine.on_version = lambda: directory.commands_version, self.on_version
+        machine.allowed_version, machine.on_version = lambda: directory.commands_version, self._on_version
         work = ReplicaSnapshots(snapshots, transport, self._start, config.log.snapshot_mib << 20, self._snapshot_resources)
         replica = Replica(
             group,
@@ -181,7 +182,7 @@ class GroupHost:
             if self._journal.failed is not None:
                 # The log failed before this replica could be notified.
                 replica.fail(self._journal.failed)
-            self.on_hosted(replica)
+            self._on_hosted(replica)
 
     @property
     def absent(self) -> list[str]:
@@ -216,7 +217,7 @@ class GroupHost:
     def on_message(self, group: str, sender: NodeId, message: Message) -> None:
         replica = self._groups.get(group)
         if message.tag in CALL_TAGS:
-            self.on_call(group, sender, message)
+            self._on_call(group, sender, message)
         elif replica is not None:
             if self.quarantines[group].stage is Stage.ISOLATED:
                 return

@@ -97,8 +97,7 @@ class Node(WiredNode):
             unix_ms=self.environment.unix_ms(),
         ) as directory:
             try:
-                async with self._tasks:
-                    await self._serve(directory)
+                await self.tasks.run(self._serve(directory))
             except ExceptionGroup as group:
                 self.starts_again = repair.quarantine(directory, group.exceptions[0])
                 if not self.starts_again:
@@ -146,7 +145,7 @@ class Node(WiredNode):
             raise reason
 
         self.opened.network.on_disqualified = lambda reason: None
-        self._tasks.create_task(fail())
+        self.tasks.start_fatal(fail())
 
     async def _listen(self) -> None:
         self.is_restarting = self.opened.directory.incarnation > 1
@@ -173,8 +172,9 @@ class Node(WiredNode):
             await self._drain()
             self._log.info("stopped")
         finally:
-            for task in (*tasks, *self._started):
+            for task in tasks:
                 task.cancel()
+            self.tasks.cancel_logged()
             for replica in self.groups.values():
                 replica.stop()  # This also runs after an error or cancellation, so that nothing is left behind in the event loop.
             await self.ports.close(self.opened.network)
@@ -208,7 +208,7 @@ class Node(WiredNode):
         if self.config.discover.is_on:
             self.start(MemberDiscovery(self.config.discover, network.identity, self.environment.resolve).keep_discovering(network))
         if self.config.replicas.check_interval_s and self.environment.has_ports:
-            self.start(self.replica_checks.keep_checking())
+            self.start(self.opened.checks.keep_checking())
         if self.config.disk.reserve_mib:
             network.on_low_disk = self.reserve.on_peer_low
             self.start(self.reserve.watch(network.notify_low_disk))
@@ -222,7 +222,7 @@ class Node(WiredNode):
     def _on_hosted(self, replica: Replica) -> None:
         self.quota.add(replica, self.service_of(replica.group))
         self.security.on_hosted(replica)
-        self.replica_checks.on_hosted(replica)
+        self.opened.checks.on_hosted(replica)
         self.opened.addresses.watch(replica)
         self.opened.repair.watch(replica)
         if replica.group == DEFAULT_GROUP:

@@ -181,6 +181,7 @@ class HostingNode(ABC):
             connection: The connection on which the request arrived.
             id: The id of the request.
             work: The coroutine that computes the result. If it raises a `QuorateError`, that error is sent to the client instead.
+                Any other exception is logged, and fails only this request. The coroutine is cancelled when the node stops.
         """
 
 

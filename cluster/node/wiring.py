@@ -29,9 +29,10 @@ from quorate.cluster.node.monitoring.readiness import Readiness
 from quorate.cluster.node.ports import CONNECTIONS_MAX, Ports
 from quorate.cluster.node.repair import MemberRepair
 from quorate.cluster.node.rpc.backup import BackupService
-from quorate.cluster.node.rpc.client import ClientService, ServingNode, respond_with
+from quorate.cluster.node.rpc.client import ClientService, ServingNode
 from quorate.cluster.node.security import NodeSecurity
 from quorate.cluster.node.services import Service, StatusLine, groups_of_services, installed_services, settings_of
+from quorate.cluster.node.tasks import NodeTasks, respond_with
 from quorate.cluster.node.upgrade import Upgrade
 from quorate.cluster.peers.bootstrap import Bootstrapper
 from quorate.cluster.peers.handshake import PeerIdentity
@@ -70,6 +71,7 @@ class OpenParts:
     repair: MemberRepair
     stalls: StallDetector
     scrubber: Scrubber
+    checks: ReplicaChecks
 
 
 class WiredNode(ServingNode):
@@ -94,21 +96,18 @@ class WiredNode(ServingNode):
         self.steps = StepMeter(environment.clock, environment.cpu_s, self.alarms)
         self.started_ms = environment.clock.now_ms()
         self.stopping = asyncio.Event()
+        self.tasks = NodeTasks()
         self._outbox = Outbox()
         self.security = NodeSecurity(self, config, CONNECTIONS_MAX)
         self.services = [kind(self, settings_of(kind, config)) for kind in installed_services().values()]
-        self._started: set[asyncio.Task[None]] = set()
-        """The background tasks that services have started and that are still running."""
         self.ports = Ports(self, config, environment, self.security, self.services, self._outbox)
         self.activity = ActivityRecorder(self, self.ports.meters, self._activity_readings)
         self.space = DiskSpace(config.data, environment.free_bytes)
         self.reserve = DiskReserve(self, config, lambda: self.space.free_bytes)
         self.readiness = Readiness(environment.clock, config.timing)
-        self._tasks = asyncio.TaskGroup()
         self._detail = "starting"
         self._bootstrapper: Bootstrapper | None = None
         self._opened: OpenParts | None = None
-        self.replica_checks: ReplicaChecks
 
     @property
     def opened(self) -> OpenParts:
@@ -120,22 +119,61 @@ class WiredNode(ServingNode):
     ) -> None:
         """Creates the components that need the data directory. This does not open any ports or start any tasks."""
         config, environment = self.config, self.environment
-        witness = Witness(config.node, directory, journal, self.alarms)
-        witness.is_in_quorum = partial(self.readiness.is_caught_up, DEFAULT_GROUP)
+        witness = Witness(config.node, directory, journal, self.alarms, partial(self.readiness.is_caught_up, DEFAULT_GROUP))
 
         def on_synced() -> None:
             self._outbox.flush()
             witness.changed.set()
 
         journal.on_synced = on_synced
-        gap_ticks = self.config.timing.election_timeout_ms // TICK_MS // GAPS_PER_ELECTION_TIMEOUT
-        scheduler = TurnScheduler(self.clock, self._outbox.flush, environment.work_s, environment.timer_ticks, gap_ticks)
-        start = self._tasks.create_task  # An exception in one of these tasks stops the node, unlike in tasks from `self.start`.
-        scheduler.jobs = self.budgets.scheduler
-        hosting = GroupHost(config, environment, directory, journal, self.clock, scheduler, start, self.groups, on_members)
-        scheduler.on_tick = self.steps.on_tick
-        scheduler.may_rest, scheduler.jobs.on_busy = environment.timer_rests, scheduler.end_rest  # The step meter needs every busy tick.
-        hosting.on_hosted = on_hosted
+        scheduler = TurnScheduler(
+            self.clock,
+            self._outbox.flush,
+            self.budgets.scheduler,
+            timer_ticks=environment.timer_ticks,
+            gap_ticks=config.timing.election_timeout_ms // TICK_MS // GAPS_PER_ELECTION_TIMEOUT,
+            may_rest=environment.timer_rests,
+            on_tick=self.steps.on_tick,
+            encoded_bytes=lambda: network.encoded_bytes,
+        )
+        start = self.tasks.start_fatal
+        hosting = GroupHost(config, environment, directory, journal, self.clock, scheduler, start, self.groups, on_hosted, on_members)
+        network: PeerNetwork = PeerNetwork(
+            self._peer_identity(directory, hosting),
+            hosting.on_message,
+            hosting.on_lost,
+            self._outbox,
+            rng=environment.rng,
+            resolve=environment.resolve,
+            routes=config.routes,
+            coalesces=config.timing.coalesced,
+            refusal=partial(self.ports.limit.refusal, "peer"),
+            witness=witness,
+            log_sequence=lambda: journal.sequence,
+        )
+        self.peers = network
+        network.set_listed({name: member.peer for name, member in config.members.items()})
+        checks = ReplicaChecks(self, config, self.alarms, network, hosting.quarantines)
+        upgrade = Upgrade(self, directory, network)
+        hosting.connect(network, checks.calls.receive, upgrade.on_version)
+        self.space.measure()
+        self._opened = OpenParts(
+            directory=directory,
+            journal=journal,
+            recent_syncs=RecentSyncs(journal.counters),
+            hosting=hosting,
+            network=network,
+            addresses=AddressRecorder(self, network),
+            upgrade=upgrade,
+            witness=witness,
+            repair=MemberRepair(self, network),
+            stalls=StallDetector(self, config, self.alarms, directory, journal, network),
+            scrubber=Scrubber(self, self.alarms, directory, journal, self._disk_queue()),
+            checks=checks,
+        )
+
+    def _peer_identity(self, directory: DataDirectory, hosting: GroupHost) -> PeerIdentity:
+        config = self.config
         identity = PeerIdentity(
             config.cluster,
             config.node,
@@ -145,41 +183,15 @@ class WiredNode(ServingNode):
             hosting.configuration,
             engine=config.engine,
             groups=hosting.additional_configurations,
+            client_address=config.client_address if self.environment.has_ports and announces_addresses(config, directory) else "",
+            quota_bytes=self.quota.own.size_bytes,
+            lease_ms=config.timing.lease_ms,
+            priority=config.priority,
+            record_cluster_id=directory.record_cluster_id,
+            tls=self.security.tls,
         )
-        identity.tls = self.security.tls
-        identity.quota_bytes = self.quota.own.size_bytes
-        identity.lease_ms = config.timing.lease_ms
-        identity.priority = config.priority
-        identity.record_cluster_id = directory.record_cluster_id
         describe_cluster(identity, directory)
-        if environment.has_ports and announces_addresses(config, directory):
-            identity.client_address = config.client_address
-        network = self.peers = PeerNetwork(
-            identity,
-            hosting.on_message,
-            hosting.on_lost,
-            self._outbox,
-            rng=environment.rng,
-            resolve=environment.resolve,
-            routes=config.routes,
-            coalesces=config.timing.coalesced,
-            refusal=partial(self.ports.limit.refusal, "peer"),
-        )
-        network.witness, network.log_sequence = witness, lambda: journal.sequence
-        network.set_listed({name: member.peer for name, member in config.members.items()})
-        scheduler.encoded_bytes = lambda: network.encoded_bytes
-        hosting.connect(network)
-        self.replica_checks = ReplicaChecks(self, config, self.alarms, network, hosting.quarantines)
-        hosting.on_call = self.replica_checks.calls.receive
-        addresses, upgrade = AddressRecorder(self, network), Upgrade(self, directory, network)
-        hosting.on_version = upgrade.on_version
-        repair = MemberRepair(self, network)
-        self.space.measure()
-        stalls = StallDetector(self, config, self.alarms, directory, journal, network)
-        scrubber = Scrubber(self, self.alarms, directory, journal, self._disk_queue())
-        self._opened = OpenParts(
-            directory, journal, RecentSyncs(journal.counters), hosting, network, addresses, upgrade, witness, repair, stalls, scrubber
-        )
+        return identity
 
     def _disk_queue(self) -> DiskQueue:
         return DiskQueue(self.environment.in_background)
@@ -203,7 +215,7 @@ class WiredNode(ServingNode):
         Raises `BadRequest` if two methods have the same name, or if a method does not declare its required permissions in `needs`.
         """
         backups = BackupService(self, lambda group: self.config.for_group(group).machine, self._record_backup)
-        methods = ClientService(self, self.opened.network).methods() | backups.methods() | self.replica_checks.methods()
+        methods = ClientService(self, self.opened.network).methods() | backups.methods() | self.opened.checks.methods()
         methods |= self.security.methods() | self.opened.upgrade.methods() | self.activity.methods()
         methods |= faults
         for service in self.services:
@@ -310,23 +322,10 @@ class WiredNode(ServingNode):
         yield from self.opened.upgrade.facts()
 
     def start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
-        task = self._tasks.create_task(self._guarded(work))
-        self._started.add(task)
-        task.add_done_callback(self._started.discard)
-        task.add_done_callback(lambda _: work.close())  # A task that is cancelled before its first step never awaits `work`.
-        return task
-
-    async def _guarded(self, work: Coroutine[object, object, None]) -> None:
-        """Runs `work` and logs any exception, which would otherwise propagate to the task group and stop the node."""
-        try:
-            await work
-        except Exception as error:
-            self._log.error(
-                "a service's background task failed", work=repr(work), reason=f"{type(error).__name__}: {error}", exc_info=error
-            )
+        return self.tasks.start_logged(work)
 
     def answer(self, connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
-        self._tasks.create_task(respond_with(connection, id, work))
+        self.start(respond_with(connection, id, work)).add_done_callback(lambda _: work.close())
 
     @property
     def waiting_reason(self) -> str:

@@ -25,6 +25,12 @@ class PeerIdentity:
         *,
         engine: str,
         groups: Callable[[], Mapping[str, Configuration]] = dict,
+        client_address: str = "",
+        quota_bytes: int = 0,
+        lease_ms: int = 0,
+        priority: int = -1,
+        record_cluster_id: Callable[[str], None] = lambda cluster_id: None,
+        tls: NodeTls | None = None,
     ) -> None:
         """Creates the identity.
 
@@ -39,18 +45,17 @@ class PeerIdentity:
         self.member = False
         self.dialed_by: NodeId = ""
         """The latest peer that belongs to a cluster and has connected to this node by name, or an empty string."""
-        self.client_address = ""
+        self.client_address = client_address
         """The advertised client address. It is empty if the cluster should not record this node's addresses, for example because the node
         is behind a proxy.
         """
-        self.quota_bytes = self.lease_ms = 0
-        self.priority = -1
+        self.quota_bytes, self.lease_ms, self.priority = quota_bytes, lease_ms, priority
         self.commands_version = FIRST_COMMANDS_VERSION
         """The command version that the cluster has reached. It is below `COMMANDS_VERSION` until the upgrade is finished."""
         self.cluster_id = ""
-        self.record_cluster_id: Callable[[str], None] = lambda cluster_id: None
+        self.record_cluster_id = record_cluster_id
         """A callback that durably stores a cluster id learned from a peer. It can raise `OSError`."""
-        self.tls: NodeTls | None = None
+        self.tls = tls
         """The TLS setup with which nodes authenticate each other."""
         self._claims: dict[NodeId, tuple[str, tuple[int, ...]]] = {}
         """The storage id and `Hello.claim` that each member presented in its last successful handshake."""

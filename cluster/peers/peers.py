@@ -168,6 +168,8 @@ class PeerNetwork:
         routes: Mapping[NodeId, str] | None = None,
         coalesces: bool = True,
         refusal: Callable[[int], str] = lambda descriptor: "",
+        witness: Witness | None = None,
+        log_sequence: Callable[[], int] = lambda: 0,
     ) -> None:
         """Creates the network without opening any connections.
 
@@ -186,8 +188,8 @@ class PeerNetwork:
         self.on_message = on_message
         self._on_lost = on_lost
         self.on_low_disk: Callable[[NodeId], None] = lambda peer: None
-        self.witness: Witness | None = None
-        self.log_sequence: Callable[[], int] = lambda: 0
+        self.witness = witness
+        self.log_sequence = log_sequence
         """Returns the durable position of this node's log."""
         self.on_disqualified: Callable[[StorageError], None] = lambda reason: None
         """Called when a peer has evidence that this node is a clone or has gone back in time."""

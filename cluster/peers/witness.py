@@ -35,7 +35,7 @@ NOTICED_LATE = "The copy had already been in use when this was noticed, so the c
 class Witness:
     """Keeps the high-water marks of this node and of its peers."""
 
-    def __init__(self, node: str, directory: DataDirectory, journal: Journal, alarms: Alarms) -> None:
+    def __init__(self, node: str, directory: DataDirectory, journal: Journal, alarms: Alarms, is_in_quorum: Callable[[], bool]) -> None:
         self._node = node
         self._directory = directory
         self._file = directory.high_water
@@ -45,7 +45,7 @@ class Witness:
         self._saving = Lock()
         self._is_closed = self._has_warned = False
         self._log = logger().bind(node=node)
-        self.is_in_quorum: Callable[[], bool] = lambda: False
+        self.is_in_quorum = is_in_quorum
         """Returns True if this node has caught up with a leader."""
         self.changed = asyncio.Event()
         """Set when the marks need to be saved."""

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import Protocol
 
-from quorate.clock import Clock, perf_counter
+from quorate.clock import Clock
 from quorate.cluster.config.settings import TICK_MS
 from quorate.cluster.replica.applying import SLICE_S
 from quorate.cluster.scheduler import Scheduler
@@ -55,7 +55,16 @@ class TurnScheduler:
     """
 
     def __init__(
-        self, clock: Clock, flush: Callable[[], None], work_s: Callable[[], float] = perf_counter, timer_ticks: int = 1, gap_ticks: int = 1
+        self,
+        clock: Clock,
+        flush: Callable[[], None],
+        jobs: Scheduler,
+        *,
+        timer_ticks: int,
+        gap_ticks: int,
+        may_rest: bool,
+        on_tick: Callable[[], None],
+        encoded_bytes: Callable[[], int],
     ) -> None:
         """Creates the scheduler.
 
@@ -66,10 +75,11 @@ class TurnScheduler:
         assert 1 <= timer_ticks <= CHECK_INTERVAL, timer_ticks
         self._clock = clock
         self._flush = flush
-        self._work_s = work_s
-        self.jobs = Scheduler(work_s)
+        self._work_s = jobs.work_s
+        jobs.on_busy = self.end_rest  # The step meter needs every busy tick.
+        self.jobs = jobs
         """The scheduler of all other work of the node."""
-        self.encoded_bytes: Callable[[], int] = lambda: 0
+        self.encoded_bytes = encoded_bytes
         """Returns the total size of the messages that have been encoded for peers."""
         self._timer_ticks = timer_ticks
         self._loop = asyncio.get_running_loop()
@@ -90,12 +100,13 @@ class TurnScheduler:
         """The drivers that the last time slice for applying entries did not reach."""
         self._turn_due = False
         self._timer: asyncio.TimerHandle | None = None
-        self.may_rest = self._has_worked = False
+        self._may_rest = may_rest
+        self._has_worked = False
         self._timer_at = 0
         """The tick at which the timer last fired."""
         self._rest_ticks = 0
         """The delay of the timer if it is longer than usual, and otherwise 0."""
-        self.on_tick: Callable[[], None] = lambda: None
+        self._on_tick = on_tick
 
     def add(self, driver: ScheduledDriver) -> None:
         self._drivers[next(self._slots) % CHECK_INTERVAL][driver] = None
@@ -132,7 +143,7 @@ class TurnScheduler:
 
     @property
     def _can_rest(self) -> bool:
-        return self.may_rest and 0 < sum(map(len, self._drivers)) <= RESTING_DRIVERS_MAX
+        return self._may_rest and 0 < sum(map(len, self._drivers)) <= RESTING_DRIVERS_MAX
 
     def _rest(self) -> None:
         """Postpones the timer until the first driver is due. A rest is short enough not to count as a pause of the process."""
@@ -149,7 +160,7 @@ class TurnScheduler:
             self._start_timer()
 
     def _on_timer(self) -> None:
-        self.on_tick()
+        self._on_tick()
         self._start_timer()
         ticks = self.read_clock()
         passed = min(ticks - self._timer_at, CHECK_INTERVAL) if self._can_rest else self._timer_ticks

@@ -26,6 +26,7 @@ from quorate.cluster.wire.stream import Outbox as Outbox
 from quorate.cluster.wire.stream import Stream as Stream
 from quorate.cluster.wire.tcp import limit_unsent, set_keepalive
 from quorate.errors import BadRequest, Overloaded, ProtocolError, QuorateError, Unavailable, Uncertain, to_wire
+from quorate.logs import logger
 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
 CLOSING_ID = -1
@@ -230,6 +231,8 @@ class ServerConnection(PacedStream):
             method.handler(self, request_id, *params)
         except QuorateError as error:
             self.fail(request_id, error)
+        except Exception as error:
+            self.fail(request_id, unexpected_failure(error))
 
     def count_as(self, request_id: int, name: str, count: int) -> None:
         """Records a request in the meters as `count` requests of the method `name`.
@@ -329,3 +332,9 @@ class ServerConnection(PacedStream):
             params: The parameters, which must be serializable with MessagePack. For `Client.subscribe`, the first is the subscription ID.
         """
         self.send(pack((NOTIFICATION, method, params)))
+
+
+def unexpected_failure(error: Exception) -> Uncertain:
+    """Logs a bug in a handler, and returns the error for its client. The exception's text is not sent, because it can contain any data."""
+    logger().error("a request handler failed", reason=f"{type(error).__name__}: {error}", exc_info=error)
+    return Uncertain(f"the request failed with an unexpected {type(error).__name__} and may have taken effect; see the node's log")

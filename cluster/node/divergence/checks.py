@@ -17,7 +17,6 @@ from quorate.cluster.config.settings import UNSAFE, NodeConfig
 from quorate.cluster.node.divergence.calls import ChunkRequest, HashRequest, PadRequest, PeerCalls, Request, SnapshotRequest, Verdict
 from quorate.cluster.node.divergence.comparison import NOT_CANONICAL, Comparison
 from quorate.cluster.node.divergence.quarantine import Quarantine, Stage, take_snapshot
-from quorate.cluster.node.rpc.client import respond_with
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -65,7 +64,7 @@ class ReplicaChecks:
     def methods(self) -> dict[str, Method]:
         def handler(work: Callable[..., Coroutine[object, object, object]]) -> Callable[..., None]:
             def handle(connection: ServerConnection, id: int, *params: str) -> None:
-                self._node.start(respond_with(connection, id, work(*params)))  # `answer` would delay a shutdown until the work ends.
+                self._node.answer(connection, id, work(*params))
 
             return handle
 

@@ -1,7 +1,7 @@
 """The core RPC methods of a node's client port. Parameter types are checked before a handler runs."""
 
 from abc import abstractmethod
-from collections.abc import Coroutine, Mapping
+from collections.abc import Mapping
 
 from quorate.cluster.config.address_checks import destination_problems
 from quorate.cluster.config.settings import UNSAFE, NodeConfig, checked_name
@@ -18,7 +18,7 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.paced import WAITING_BYTES
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
-from quorate.errors import BadRequest, ChangeRefused, QuorateError, TooLarge, Unavailable
+from quorate.errors import BadRequest, ChangeRefused, TooLarge
 from quorate.protocols.core import NUMBER_MAX, AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 
 CONSISTENCIES = tuple(Consistency)
@@ -131,17 +131,6 @@ class ClientService:
             return {"id": snapshot.id, "index": snapshot.index, "term": snapshot.term, "size": snapshot.size}
 
         self._node.answer(connection, id, take())
-
-
-async def respond_with(connection: ServerConnection, id: int, work: Coroutine[object, object, object]) -> None:
-    """Responds to a request with the result of `work`, or with the error that it raises."""
-    try:
-        connection.reply(id, await work)
-    except QuorateError as error:
-        connection.fail(id, error)
-    except OSError as error:
-        # A full disk fails only this request. An exception that escaped this task would stop the node.
-        connection.fail(id, Unavailable(f"disk error: {error}"))
 
 
 def decode_change(row: list[object]) -> MembershipChange:

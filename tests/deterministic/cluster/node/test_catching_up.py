@@ -108,7 +108,7 @@ def test_a_distant_replica_is_rebuilt_with_several_chunks_in_each_round_trip() -
         away.come_back(delay_ms=75)
         away.catch_up()
         node, began_ns = away.host.node, away.cluster.loop.now_ns
-        task = away.host.process.spawn(node.opened.hosting.quarantines["default"]._download(node.replica_checks.calls, away.leader.name))
+        task = away.host.process.spawn(node.opened.hosting.quarantines["default"]._download(node.opened.checks.calls, away.leader.name))
         assert away.cluster.run_until(task.done, LIMIT)
 
         assert (away.cluster.loop.now_ns - began_ns) / (150 * MILLISECOND) < task.result().size / CHUNK_BYTES / 3

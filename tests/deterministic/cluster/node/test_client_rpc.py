@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.node.rpc.client import ClientService, ServingNode, decode_change, respond_with
+from quorate.cluster.node.rpc.client import ClientService, ServingNode, decode_change
+from quorate.cluster.node.tasks import respond_with
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.wire.rpc import ServerConnection

@@ -326,7 +326,7 @@ def test_a_replica_that_crashes_during_its_rebuild_stays_out_of_service(world: W
     world.corrupt(victim)
     world.do(world.client.snapshot(victim))
     world.check()
-    world.cluster.hosts[victim].process.spawn(world.node(victim).replica_checks.rebuild("default", world.leader))
+    world.cluster.hosts[victim].process.spawn(world.node(victim).opened.checks.rebuild("default", world.leader))
     world.until(lambda: not world.replica(victim).failure)
     world.restart(victim)
 

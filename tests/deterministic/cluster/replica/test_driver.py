@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from quorate.cluster.replica.driver import Driver
-from quorate.cluster.replica.turns import TurnScheduler
 from quorate.protocols.core import (
     Effects,
     Entry,
@@ -19,6 +18,7 @@ from quorate.protocols.core import (
 from quorate.protocols.raft.messages import HardState
 from tests.deterministic.cluster.replica.scripted_core import ScriptedCore
 from tests.support.clocks import VirtualClock
+from tests.support.cluster.node.world import turn_scheduler
 
 
 class HeldStorage:
@@ -50,7 +50,7 @@ class World:
     apply_count: int = 0
 
     def __post_init__(self) -> None:
-        self.scheduler = TurnScheduler(self.clock, lambda: None)
+        self.scheduler = turn_scheduler(self.clock, lambda: None)
         self.driver = Driver(self.core, self.storage, self, self.scheduler, self)
 
     def send(self, to: NodeId, message: Message) -> None:

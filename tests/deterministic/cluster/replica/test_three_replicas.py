@@ -14,14 +14,13 @@ import pytest
 from quorate.cluster.config.settings import TICK_MS
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshotting import ReplicaSnapshots
-from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.errors import QuorateError
 from quorate.protocols.core import Effects, Message, NodeId, Recovered
 from quorate.protocols.raft import RaftOptions, raft
 from tests.support.clocks import VirtualClock
-from tests.support.cluster.node.world import MEMBERS, Directory, Words
+from tests.support.cluster.node.world import MEMBERS, Directory, Words, turn_scheduler
 from tests.support.seeds import first_in_gate
 
 STEPS = 1_500
@@ -59,7 +58,7 @@ class ClusterNode:
         self.work = ReplicaSnapshots(SnapshotStore(path), self, cluster.start, SNAPSHOT_BYTES)
         core = raft(name, MEMBERS, OPTIONS, Random(f"{cluster.seed}/{name}"), 1, None, None, [])
         directory = Directory()
-        scheduler = TurnScheduler(cluster.clock, lambda: None)
+        scheduler = turn_scheduler(cluster.clock, lambda: None)
         self.replica = Replica("default", name, directory, MEMBERS, core, self.disk, self, cluster.clock, self.words, self.work, scheduler)
 
     def send(self, to: NodeId, message: Message) -> None:

@@ -5,11 +5,12 @@ from collections.abc import Callable, Sequence
 
 from quorate.cluster.config.settings import TICK_MS
 from quorate.cluster.replica.driver import Driver
-from quorate.cluster.replica.turns import CHECK_INTERVAL, TURN_BYTES_MAX, TurnScheduler
+from quorate.cluster.replica.turns import CHECK_INTERVAL, TURN_BYTES_MAX
 from quorate.protocols.core import Effects, Message, NodeId, Recovered, Send
 from quorate.protocols.raft.messages import Heartbeat
 from tests.deterministic.cluster.replica.scripted_core import ScriptedCore
 from tests.support.clocks import VirtualClock
+from tests.support.cluster.node.world import turn_scheduler
 
 
 class IdleCore(ScriptedCore):
@@ -75,7 +76,7 @@ class World:
         self.clock = VirtualClock()
         self.events: list[str] = []
         self.work_s = 0.0
-        self.scheduler = TurnScheduler(self.clock, lambda: self.events.append("flush"), lambda: self.work_s, timer_ticks)
+        self.scheduler = turn_scheduler(self.clock, lambda: self.events.append("flush"), lambda: self.work_s, timer_ticks)
 
     def group(self, name: str, due_ticks: int | None = None) -> Group:
         return Group(name, ScriptedCore() if due_ticks is None else IdleCore(due_ticks), self)
@@ -282,8 +283,7 @@ async def test_groups_with_more_to_send_take_turns_without_waiting_for_an_event(
 async def test_the_timer_of_an_idle_node_rests_without_losing_ticks_or_deadline_checks() -> None:
     world, loop, fired = World(), asyncio.get_running_loop(), []
     world.clock.now_ms = lambda: round(loop.time() * 1000)
-    scheduler = world.scheduler = TurnScheduler(world.clock, lambda: None, gap_ticks=20)
-    scheduler.may_rest, scheduler.on_tick = True, lambda: fired.append(None)
+    world.scheduler = turn_scheduler(world.clock, lambda: None, gap_ticks=20, may_rest=True, on_tick=lambda: fired.append(None))
     group = world.group("a", due_ticks=50)
     group.driver.start()
     await asyncio.sleep(1.055)

@@ -11,7 +11,6 @@ import pytest
 from quorate.cluster.peers.heartbeats import ROWS_MAX, HeartbeatBatch, pack_message, unpack_heartbeats
 from quorate.cluster.peers.peers import GroupTransport
 from quorate.cluster.replica.driver import Driver
-from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.wire.codec import decode
 from quorate.cluster.wire.rpc import Outbox
 from quorate.protocols.core import Configuration, Effects, Entry, Member, Message, NodeId, Storage
@@ -20,7 +19,7 @@ from quorate.protocols.raft.engine import Raft
 from quorate.protocols.raft.messages import Append, Heartbeat, HeartbeatReply, Vote
 from tests.integration.cluster.peers.peer_nodes import Node, dialled, hello
 from tests.support.clocks import VirtualClock
-from tests.support.cluster.node.world import NoDisk
+from tests.support.cluster.node.world import NoDisk, turn_scheduler
 from tests.support.waiting import until
 
 GROUPS = ("orders", "users", "stock")
@@ -148,7 +147,7 @@ class Wire:
     def __init__(self, leaders: int) -> None:
         self.clock = VirtualClock()
         self.outbox = Outbox()
-        self.scheduler = TurnScheduler(self.clock, self.outbox.flush)
+        self.scheduler = turn_scheduler(self.clock, self.outbox.flush)
         self.frames: list[bytes] = []
         self.alone: list[tuple[str, Message]] = []
         self.heartbeats = HeartbeatBatch(self.outbox, lambda frame: self.frames.append(frame))

@@ -5,9 +5,11 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from itertools import count
 from pathlib import Path
 
+from quorate.clock import perf_counter
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshotting import ReplicaSnapshots, SnapshotResources
 from quorate.cluster.replica.turns import TurnScheduler
+from quorate.cluster.scheduler import Scheduler
 from quorate.cluster.storage.files import Files
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.errors import QuorateError
@@ -206,7 +208,7 @@ class World:
         self.shared = shared or SnapshotResources(self.store.in_background)
         self.work = ReplicaSnapshots(self.store, self, self._start, SNAPSHOT_BYTES, self.shared)
         # With this work clock, long work makes one step in each iteration of the event loop.
-        self.scheduler = TurnScheduler(self.clock, lambda: None, count(step=0.01).__next__)
+        self.scheduler = turn_scheduler(self.clock, lambda: None, count(step=0.01).__next__)
         self.replica = Replica(
             "default",
             "n1",
@@ -278,3 +280,9 @@ class World:
             for word in words:
                 writing.write(word + b"\n")
             return writing.finish()
+
+
+def turn_scheduler(clock, flush, work_s=perf_counter, timer_ticks=1, **options) -> TurnScheduler:
+    """Returns a scheduler that belongs to no node."""
+    defaults = {"gap_ticks": 1, "may_rest": False, "on_tick": lambda: None, "encoded_bytes": lambda: 0}
+    return TurnScheduler(clock, flush, Scheduler(work_s), timer_ticks=timer_ticks, **defaults | options)
