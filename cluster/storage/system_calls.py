@@ -9,13 +9,15 @@ Windows runs no node, but `quorate backup` writes its file there with `sync_file
 import os
 import sys
 from contextlib import suppress
-from errno import EINVAL, ENOTSUP, ENOTTY
+from errno import EINVAL, ENOSYS, ENOTSUP, ENOTTY, EOPNOTSUPP
 
 if sys.platform == "darwin":
     import fcntl
 
 NO_FULL_SYNC = (ENOTSUP, EINVAL, ENOTTY)
 """The errors with which the file systems of macOS that lack F_FULLFSYNC, such as SMB and WebDAV, reject it."""
+NO_FALLOCATE = (EOPNOTSUPP, EINVAL, ENOSYS)
+"""The errors of posix_fallocate(3) on a file system without the call, such as NFS 3, if the C library does not emulate it."""
 
 
 def sync_file(fd: int) -> None:
@@ -64,9 +66,14 @@ def drop_cached(fd: int, offset: int, size: int) -> None:
 def allocate(fd: int, size: int) -> None:
     """Extends a file to at least `size` bytes, and reserves the space if the system can.
 
-    macOS has no posix_fallocate(3), so a full disk makes a later write or sync fail there, which is still before any acknowledgement.
+    macOS and some file systems cannot, so a full disk makes a later write or sync fail there, which is still before any acknowledgement.
     """
     if hasattr(os, "posix_fallocate"):
-        os.posix_fallocate(fd, 0, size)
-    elif os.fstat(fd).st_size < size:
+        try:
+            os.posix_fallocate(fd, 0, size)
+            return
+        except OSError as error:
+            if error.errno not in NO_FALLOCATE:
+                raise
+    if os.fstat(fd).st_size < size:
         os.ftruncate(fd, size)

@@ -3,6 +3,7 @@
 import errno
 import os
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -57,6 +58,18 @@ def test_without_posix_fallocate_a_file_grows_and_never_shrinks(monkeypatch: pyt
     system_calls.allocate(fd, 2)
 
     assert b"log\0\0\0\0\0" == os.pread(fd, 100, 0)
+
+
+@pytest.mark.parametrize(("number", "size"), [(errno.EOPNOTSUPP, 8), (errno.EINVAL, 8), (errno.ENOSYS, 8), (errno.ENOSPC, 0)])
+def test_a_file_grows_where_fallocate_is_unsupported_but_not_on_a_full_disk(monkeypatch, fd: int, number: int, size: int) -> None:
+    def fail(*_: int) -> None:
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(os, "posix_fallocate", fail)
+    with nullcontext() if size else pytest.raises(OSError, match="No space"):
+        system_calls.allocate(fd, 8)
+
+    assert size == os.fstat(fd).st_size
 
 
 def test_groups_that_differ_only_in_case_are_refused_only_where_they_would_share_a_directory(tmp_path: Path) -> None:
