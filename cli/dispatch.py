@@ -43,6 +43,7 @@ COMMANDS = {
     "security.access": ("user", "role", "access"),
     "cluster.upgrades": ("upgrade",),
     "cluster.backups": ("backup", "restore"),
+    "cluster.recovery": ("recover",),
     "testkit.bench": ("bench",),
     "testkit.proxy": ("proxy",),
     "testkit.chaos": ("chaos",),
@@ -59,7 +60,7 @@ COMMANDS = {
     "transactions.unfinished": ("transactions",),
 }
 """Maps each module of this package to the subcommands that its `add_to` function registers. The help lists them in this order."""
-NODE_COMMANDS = ("up", "down", "start", "kill", "logs", "node", "restore")
+NODE_COMMANDS = ("up", "down", "start", "kill", "logs", "node", "restore", "recover")
 """The subcommands that run or manage nodes on this machine, which Windows cannot do."""
 UNIX_COMMANDS = ("proxy", "chaos", "sim", "compare")
 """The test tools that depend on Unix processes and signals."""

@@ -12,7 +12,7 @@ WHOLE_CLUSTER = SELECTORS | CREDENTIALS
 ONE_GROUP = WHOLE_CLUSTER | {"--group"}
 """The options of a command that is not listed in `HONOURED`, such as that of a plugin. `Invocation.with_client` applies them."""
 HONOURED: dict[str, Collection[str]] = {
-    **dict.fromkeys(("node", "restore", "proxy", "sim", "compare", "verify", "gossip", "ring", "certificates create"), ()),
+    **dict.fromkeys(("node", "restore", "recover", "proxy", "sim", "compare", "verify", "gossip", "ring", "certificates create"), ()),
     **dict.fromkeys(
         ("backup merge", "backup verify", "chaos scenarios", "chaos report", "transactions explain", "transactions outbox"), ()
     ),

@@ -36,6 +36,7 @@ from quorate.cluster.node.node import Node
 from quorate.cluster.node.ports import resolve_in_process
 from quorate.cluster.node.upgrade import wait_for_marker
 from quorate.cluster.security.tls.credentials import Credentials
+from quorate.cluster.storage.directory import EMBEDDED
 from quorate.cluster.wire.tcp import Address
 from quorate.errors import BadRequest
 from quorate.platforms import require_node_support
@@ -43,8 +44,8 @@ from quorate.protocols.core import Configuration, Core, Idling, Recovered
 from quorate.protocols.raft import RaftOptions, raft
 from quorate.tasks import wait_until_done
 
-NAME = "embedded"
-"""The name of the cluster and of its node. It is stored in data directories and must never change."""
+NAME = EMBEDDED.node
+"""The name of the cluster and of its node."""
 PLACEHOLDER_ADDRESS = f"{NAME}:1"
 """A placeholder for the addresses that the configuration requires. Nothing listens on it."""
 LOG = LogConfig(segment_mib=4, snapshot_mib=8, keep_mib=0)

@@ -43,13 +43,13 @@ def existing_signals(*names: str) -> tuple[signal.Signals, ...]:
     return tuple(getattr(signal, name) for name in names if hasattr(signal, name))
 
 
-def lock_file(fd: int, *, wait: bool) -> None:
-    """Locks an open file exclusively until it is closed. Raises BlockingIOError if the file is already locked and `wait` is false."""
+def lock_file(fd: int, *, wait: bool, shared: bool = False) -> None:
+    """Locks an open file until it is closed. Raises BlockingIOError if the file is already locked and `wait` is false."""
     require_node_support()  # Only nodes and local clusters lock files.
     if sys.platform != "win32":
         import fcntl
 
-        fcntl.flock(fd, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | (0 if wait else fcntl.LOCK_NB))
 
 
 def usable_core_count() -> int:

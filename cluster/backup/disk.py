@@ -25,7 +25,7 @@ from quorate.cluster.storage.files import ReadOnlyFiles
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.platforms import require_unix
-from quorate.protocols.core import Kind, Recovered
+from quorate.protocols.core import Entry, Kind, Recovered, Snapshot
 from quorate.protocols.core.values import original
 
 
@@ -43,7 +43,7 @@ class DiskBackupResult:
     """True if the node is known to have acknowledged writes that its log no longer has."""
 
 
-class _NullLoop:
+class NullLoop:
     """A placeholder for the event loop. The journal is only read, so it never schedules a callback."""
 
     def call_soon(self, callback: Callable[..., object], /, *args: object) -> NoReturn:
@@ -66,13 +66,12 @@ def take_from_disk(
     `config` specifies the state machine of each group. Without `config`, groups are assumed to be key-value stores. If the backup will
     contain user accounts, `before_secrets` is called before anything is written.
     """
-    machines = groups_of_services()
     require_unix("reading a node's data directory")
     files = ReadOnlyFiles()
     directory, identity = DataDirectory.examine(path, files)
     with directory:
         engines.load(identity.engine)
-        journal = directory.open_journal(_NullLoop(), JournalOptions(threads=False))
+        journal = directory.open_journal(NullLoop(), JournalOptions(threads=False))
         if DEFAULT_GROUP not in journal.names or directory.files.exists(directory.restored_path):
             journal.close()
             reason = "the node has not joined a cluster, or has not finished a restore"
@@ -97,7 +96,7 @@ def take_from_disk(
         for group in sorted(journal.names, key=lambda name: (name != DEFAULT_GROUP, name)):
             if group == ACCESS_GROUP and not with_users:
                 continue
-            name = machines.get(group) or (config.for_group(group).machine if config is not None else KEYVALUE.name)
+            name = machine_name(group, config)
             machine = GroupMachine(make_machine(name))
             recovered = journal.group(group).load()
             term, index = _rebuild(machine, directory, group, recovered)
@@ -111,21 +110,28 @@ def take_from_disk(
     return DiskBackupResult(identity.node, groups, left_out, contents, directory.missing_end(journal) is not None)
 
 
+def machine_name(group: str, config: NodeConfig | None) -> str:
+    return groups_of_services().get(group) or (config.for_group(group).machine if config is not None else KEYVALUE.name)
+
+
 def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:
-    """Applies the group's snapshot and log to the state machine, and returns the term and index of the last applied entry.
+    if recovered.snapshot is not None:
+        snapshots = SnapshotStore(directory.snapshots_path(group), files=directory.files)
+        for _ in machine.restore(snapshots.read(recovered.snapshot)):
+            pass
+    return apply_log(machine, recovered.snapshot, recovered.entries)
+
+
+def apply_log(machine: GroupMachine, snapshot: Snapshot | None, entries: Sequence[Entry]) -> tuple[int, int]:
+    """Applies the entries to a state machine that has loaded the snapshot, and returns the term and index of the last applied entry.
 
     merging.py uses the term and index to find the most recent copy of a group. With Paxos, the ballot serves as the term, but a node that
     is catching up accepts old values under the newest ballot. Such a node could appear to be ahead of a node that already has all values. A
     ballot is therefore not reported as the term until the log contains a value that was first proposed in that ballot.
     """
-    term = index = 0
-    if recovered.snapshot is not None:
-        snapshots = SnapshotStore(directory.snapshots_path(group), files=directory.files)
-        for _ in machine.restore(snapshots.read(recovered.snapshot)):
-            pass
-        term, index = recovered.snapshot.term, recovered.snapshot.index
+    term, index = (snapshot.term, snapshot.index) if snapshot else (0, 0)
     newest_term = term
-    for voted in recovered.entries:
+    for voted in entries:
         if voted.index != index + 1:
             break
         entry = original(voted)

@@ -11,10 +11,10 @@ These rules keep the new cluster from being mistaken for the old one:
   same backup (peers/bootstrap.py).
 """
 
-import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing
 from dataclasses import dataclass, replace
+from pathlib import Path
 from zlib import crc32
 
 from quorate.cluster.backup.contents import BackupContents
@@ -24,11 +24,8 @@ from quorate.cluster.node.services import make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.storage.backups import BackupHeader, BackupReader, BackupWriter, GroupHeader
-from quorate.cluster.storage.directory import DataDirectory
-from quorate.cluster.storage.system_calls import sync_file
-
-FILE_MODE = 0o640
-"""The permissions of the restored file, which match those of the other files in a data directory."""
+from quorate.cluster.storage.directory import DataDirectory, Identity
+from quorate.cluster.storage.files import Files
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,38 +36,59 @@ class RestoredBackup:
     contents: BackupContents
 
 
-def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with_users: bool = True) -> RestoredBackup:
+def restore(
+    read: Callable[[int], bytes], name: str, config: NodeConfig, *, with_users: bool = True, files: Files | None = None
+) -> RestoredBackup:
     """Prepares this node's data directory, which must be empty. The restore completes when all nodes start for the first time."""
-    backup, contents = BackupReader(read, name), BackupContents()
-    if config.engine in UNSAFE:
-        raise ConfigError(f"cannot restore a backup with engine = {config.engine!r}; choose another engine. {UNSAFE[config.engine]}")
+    backup = BackupReader(read, name)
     if config.join:
         raise ConfigError(
             "cannot restore a backup with join = true, because a restore creates a new cluster; remove the setting and list the same "
             "`members` on every node, or start this node empty and add it afterwards"
         )
-    with DataDirectory.prepare(config.data) as directory:
+    return _prepare(backup, config.data, Identity(config.cluster, config.engine, config.node), config, files, with_users=with_users)
+
+
+def restore_as_source(read: Callable[[int], bytes], name: str, data: Path, *, with_users: bool = True) -> RestoredBackup:
+    """Works like `restore` without a configuration. The directory gets the names and the engine of the node that was backed up."""
+    backup = BackupReader(read, name)
+    header = backup.header
+    if "," in header.node:
+        raise ConfigError(f"{name} was merged from the nodes {header.node}; specify this node's configuration with --config")
+    return _prepare(backup, data, Identity(header.cluster, header.engine, header.node), None, None, with_users=with_users)
+
+
+def _prepare(
+    backup: BackupReader, data: Path, identity: Identity, config: NodeConfig | None, files: Files | None, *, with_users: bool
+) -> RestoredBackup:
+    if identity.engine in UNSAFE:
+        raise ConfigError(f"cannot restore a backup with engine = {identity.engine!r}; choose another engine. {UNSAFE[identity.engine]}")
+    contents = BackupContents()
+    with DataDirectory.prepare(data, files) as directory:
         partial = f"{directory.restored_path}.partial"
         try:
-            with open(partial, "xb", opener=lambda path, flags: os.open(path, flags, FILE_MODE)) as file:
-                origin = _copy_groups(backup, config, BackupWriter(file.write, backup.header), contents, with_users=with_users)
-                file.flush()
-                sync_file(file.fileno())
-            directory.record_restored(partial, origin, cluster=config.cluster, node=config.node, engine=config.engine)
+            with closing(directory.files.create(partial)) as file:
+                restored = BackupWriter(lambda part: file.write((part,), file.size()), backup.header)
+                origin = _copy_groups(backup, config, restored, contents, with_users=with_users)
+                file.sync()
+            directory.record_restored(partial, origin, **identity._asdict())
         finally:
-            with suppress(FileNotFoundError):
-                os.unlink(partial)
+            if directory.files.exists(partial):
+                directory.files.remove(partial)
     return RestoredBackup(backup.header, contents)
 
 
-def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWriter, contents: BackupContents, *, with_users: bool) -> str:
+def _copy_groups(
+    backup: BackupReader, config: NodeConfig | None, restored: BackupWriter, contents: BackupContents, *, with_users: bool
+) -> str:
     """Writes every group of the new cluster to the output backup (`restored`), and returns a fingerprint of the resulting state.
 
     Nodes that are restored with the same state compute the same fingerprint.
     """
-    missing = _configured_groups(config)
+    missing = _configured_groups(config) if config else set()
     for group in backup.groups():
-        _check_configured(group, config)
+        if config:
+            _check_configured(group, config)
         missing.discard(group.group)
         # The state is renumbered again when the node first starts. Doing it here as well detects an unreadable state while the directory is
         # still empty.
@@ -79,7 +97,7 @@ def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWrite
             # The new log must also start above the revision, which exceeds the index if writes were batched.
             restored.write_group(replace(group, term=0, index=max(group.index, contents.revisions.get(group.group, 0))), state)
     # A group that was added after the backup was taken may have issued revisions in the old cluster, so it must not start at index 0.
-    added = [GroupHeader(name, config.for_group(name).machine, 0, 0) for name in sorted(missing)]
+    added = [GroupHeader(name, config.for_group(name).machine, 0, 0) for name in sorted(missing)] if config else []
     for group in added:
         restored.write_group(group, GroupMachine(make_machine(group.machine)).freeze()())
     restored.finish()

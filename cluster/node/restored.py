@@ -13,6 +13,7 @@ After a crash, the installation is repeated with the same result.
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from statistics import median_high
 from typing import Protocol, runtime_checkable
 
@@ -20,6 +21,7 @@ from quorate.cluster.node.services import make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.storage.backups import BackupReader, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.files import reader_of
 from quorate.cluster.storage.journal import Journal
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.cluster.storage.storage_ids import first_start_unix_ms
@@ -122,8 +124,8 @@ def rebuild(backup: BackupReader, group: GroupHeader, machine: GroupMachine) -> 
 def _write_snapshots(directory: DataDirectory, members: Configuration) -> dict[str, Snapshot]:
     written: dict[str, Snapshot] = {}
     formed = formed_unix_ms(members)
-    with open(directory.restored_path, "rb") as file:
-        backup = BackupReader(file.read, directory.restored_path)
+    with closing(directory.files.open(directory.restored_path)) as file:
+        backup = BackupReader(reader_of(file), directory.restored_path)
         for group in backup.groups():
             if formed is None:
                 # An older release prepared these data directories. The files that it wrote already contain the final index, and some

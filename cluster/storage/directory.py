@@ -72,6 +72,10 @@ class Identity(NamedTuple):
     node: str
 
 
+EMBEDDED = Identity("embedded", "raft", "embedded")
+"""The identity of every embedded node. It is stored in data directories and must never change."""
+
+
 class DataDirectory:
     """An open data directory. This process holds a lock on the directory until `close` is called. Use `DataDirectory.open` to create an
     instance.
@@ -138,7 +142,7 @@ class DataDirectory:
         files = files or RealFiles()
         where = os.path.abspath(path)
         make_directory(files, where)
-        directory = DataDirectory(where, files, rng or SystemRandom(), _lock(files, where))
+        directory = DataDirectory(where, files, rng or SystemRandom(), lock_directory(files, where))
         try:
             directory._identify(cluster, node, engine, unix_ms)
             directory._leave_quarantine()
@@ -158,7 +162,7 @@ class DataDirectory:
         where = os.path.abspath(path)
         if not files.exists(os.path.join(where, "identity.json")):
             raise WrongDirectory(f"{where} is not the data directory of a node: it has no identity.json", path=where)
-        directory = DataDirectory(where, files, SystemRandom(), _lock(files, where))
+        directory = DataDirectory(where, files, SystemRandom(), lock_directory(files, where))
         try:
             identity, state = directory._read("identity.json"), directory._read("state.json")
             assert identity is not None, where
@@ -172,20 +176,44 @@ class DataDirectory:
             raise
 
     @staticmethod
+    def salvage(path: str, files: Files) -> tuple["DataDirectory", Identity | None, list[StorageError]]:
+        """Reads the small files that are valid. Returns the unlocked directory, its identity if known, and what is wrong with it."""
+        directory, identity = DataDirectory(path, files, SystemRandom(), lambda: None), None
+        errors: list[StorageError] = []
+
+        def read_identity() -> None:
+            nonlocal identity
+            fields = directory._read("identity.json") or {}
+            identity = Identity(*(_text(fields, name, directory._path("identity.json")) for name in Identity._fields))
+            directory._identity, directory.storage = fields, str(fields.get("storage", ""))
+
+        def read_quarantine() -> None:
+            if order := directory._read("quarantine.json"):
+                errors.append(WrongDirectory(str(order.get("reason"))))
+
+        for read in (read_identity, directory._read_state, directory._read_bootstrap, directory._read_groups, read_quarantine):
+            try:
+                read()
+            except DamagedDirectory as error:
+                errors.append(error)
+        directory._has_journal = True
+        return directory, identity, errors
+
+    @staticmethod
     def was_started(path: str | os.PathLike[str]) -> bool:
         """Returns True if a node has ever been started with this directory."""
         return os.path.exists(os.path.join(path, "state.json"))
 
     @staticmethod
-    def prepare(path: str | os.PathLike[str]) -> "DataDirectory":
+    def prepare(path: str | os.PathLike[str], files: Files | None = None) -> "DataDirectory":
         """Opens an empty directory so that `record_restored` can be called on it. Raises `WrongDirectory` if the directory is not empty."""
-        files, where = RealFiles(), os.path.abspath(path)
+        files, where = files or RealFiles(), os.path.abspath(path)
         make_directory(files, where)
         if found := [name for name in files.list(where) if name not in IGNORED_ENTRIES]:
             raise WrongDirectory(
                 f"{where} is not empty (it contains {found[0]}); a backup can be restored only into an empty directory", path=where
             )
-        return DataDirectory(where, files, SystemRandom(), _lock(files, where))
+        return DataDirectory(where, files, SystemRandom(), lock_directory(files, where))
 
     def __enter__(self) -> "DataDirectory":
         return self
@@ -280,15 +308,14 @@ class DataDirectory:
 
         Raises `DamagedLog` if the log is corrupt.
         """
-        clean = self._read("clean.json")
-        expected = None
-        if clean is not None:
-            expected = LogPosition(*(_integer(clean, name, self._path("clean.json")) for name in LogPosition._fields))
+        clean = self.clean_end()
         journal = Journal.open(
             self._path("wal"),
             loop,
             fresh=not self._has_journal,
-            clean=expected,
+            # A mark beyond the recorded end shows that clean.json is left over from an earlier copy of the directory.
+            clean=clean if clean and clean.sequence >= self.reached_sequence else None,
+            reached_sequence=self.reached_sequence or (clean.sequence if clean else 0),
             files=self.files,
             options=options,
             rng=self._rng,
@@ -299,6 +326,23 @@ class DataDirectory:
             self._write_state(self.incarnation)
         return journal
 
+    def clean_end(self) -> LogPosition | None:
+        """Returns the end of the log at the last shutdown, if that was clean."""
+        clean = self._read("clean.json")
+        return None if clean is None else LogPosition(*(_integer(clean, name, self._path("clean.json")) for name in LogPosition._fields))
+
+    @property
+    def reached_sequence(self) -> int:
+        """The batch that the log has reached according to its high-water mark, or 0 if there is no mark."""
+        mark = self.high_water.marks.get(self.storage)
+        return mark.sequence if mark else 0
+
+    @property
+    def is_alone(self) -> bool:
+        """True if the node is known to have formed its cluster by itself, and never to have had a peer."""
+        is_founder = self.bootstrap is not None and len(self.bootstrap.members) == 1
+        return is_founder and self.is_upgraded and self.high_water.marks.keys() == {self.storage}
+
     def missing_end(self, journal: Journal) -> DamagedLog | None:
         """Returns the evidence that the end of a recovered log is missing, if there is any."""
         end, mark = journal.recovery.position, self.high_water.marks.get(self.storage)
@@ -307,13 +351,17 @@ class DataDirectory:
         what = f"the log ends with batch {end.sequence}, but it had reached batch {mark.sequence} in incarnation {mark.incarnation}"
         return DamagedLog(self._path("wal"), end.offset, what)
 
-    def begin_run(self, journal: Journal) -> None:
-        """Durably records where this run begins in the log. Raises StorageError unless the log is known to be complete."""
+    def check_complete(self, journal: Journal) -> None:
+        """Raises StorageError unless the log is known to be complete."""
         if damage := self.missing_end(journal):
             raise damage
+        if not self.high_water.is_stored and self.runs and not self.files.exists(self._path("clean.json")):
+            raise DamagedDirectory(self._path("high-water"), "the file is missing or corrupt, so the log might be incomplete")
+
+    def begin_run(self, journal: Journal) -> None:
+        """Durably records where this run begins in the log. Raises StorageError unless the log is known to be complete."""
+        self.check_complete(journal)
         if not self.high_water.is_stored:
-            if self.runs and not self.files.exists(self._path("clean.json")):
-                raise DamagedDirectory(self._path("high-water"), "the file is missing or corrupt, so the log might be incomplete")
             self.high_water.save({})
         self.runs = [*self.runs, Mark(self.incarnation, self._rng.getrandbits(64), journal.sequence)][-RUNS_MAX:]
         self._write_state(self.incarnation)
@@ -421,7 +469,7 @@ class DataDirectory:
             if problem.errno not in (EACCES, EPERM, EINVAL):
                 raise
 
-    def _begin(self) -> None:
+    def _read_state(self) -> Fields | None:
         path = self._path("state.json")
         state = self._read("state.json")
         if state is not None:
@@ -431,13 +479,20 @@ class DataDirectory:
                 self.runs = decode_marks(bytes.fromhex(_text(state, "runs", path)), "")
         elif self.files.exists(self._path("wal")):
             raise DamagedDirectory(path, "the file is missing, but the directory contains a log")
+        return state
+
+    def _read_groups(self) -> None:
+        groups, where = self._read("groups.json") or {}, self._path("groups.json")
+        self.created_groups = {group: _configuration(groups, group, where) for group in groups}
+
+    def _begin(self) -> None:
+        state = self._read_state()
         if self.files.exists(self.damaged_path):
             self.repair_reason = str(self._identity.get("repair", ""))
         self._read_bootstrap()
         if self.bootstrap is None and state is not None and state.get("bootstrap"):
             raise DamagedDirectory(self._path("bootstrap.json"), "the file is missing, but this node has bootstrapped a cluster")
-        created_groups, where = self._read("groups.json") or {}, self._path("groups.json")
-        self.created_groups = {group: _configuration(created_groups, group, where) for group in created_groups}
+        self._read_groups()
         with suppress(DamagedDirectory):  # The time is only informational, so the file may be missing or damaged.
             self.last_backup_unix_ms = _integer(self._read("last-backup.json") or {}, "unix_ms", self.path)
         self.next_incarnation()  # This also syncs the directory.
@@ -511,7 +566,7 @@ def cluster_id_of(first: Configuration) -> str:
     return blake2b(json.dumps(members).encode(), digest_size=8).hexdigest()
 
 
-def _lock(files: Files, path: str) -> Callable[[], None]:
+def lock_directory(files: Files, path: str) -> Callable[[], None]:
     """Locks the directory. Raises DirectoryInUse if another process holds the lock."""
     try:
         return files.claim(os.path.join(path, "lock"))

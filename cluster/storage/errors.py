@@ -17,9 +17,14 @@ QuorateError
 from quorate.errors import QuorateError
 
 REPLACE_ADVICE = (
-    "If the other nodes have a leader, wipe the data directory and run `quorate member replace` for this node. Otherwise keep it, and see "
-    '"A majority is lost" in the runbooks. Never copy another node\'s files.'
+    "If the other nodes have a leader, move the data directory away, start this node empty, and run `quorate member replace` for it. "
+    "Otherwise, and for a single or embedded node, run `quorate recover DIR...` on the data directories. Never copy another node's files."
 )
+
+
+def without_advice(error: Exception) -> str:
+    """Returns what an error says has happened, for a caller that has its own remedy."""
+    return str(error).removesuffix(f". {REPLACE_ADVICE}")
 
 
 class StorageError(QuorateError):

@@ -152,6 +152,18 @@ def read_file(files: Files, path: str) -> bytes:
         return file.read(0, file.size())
 
 
+def reader_of(file: File) -> Callable[[int], bytes]:
+    """Returns a function that reads the next bytes of a file."""
+    offset = 0
+
+    def read(size: int) -> bytes:
+        nonlocal offset
+        offset += size
+        return file.read(offset - size, size)
+
+    return read
+
+
 def replace_file(files: Files, path: str, data: bytes) -> None:
     """Atomically and durably replaces a small file."""
     partial = f"{path}.partial"
@@ -177,6 +189,15 @@ def _file_system(fd: int) -> str:
 
 def _supports_dsync(file_system: str) -> bool:
     return hasattr(os, "RWF_DSYNC") and file_system in DSYNC_FILE_SYSTEMS
+
+
+def _lock_or_close(fd: int, path: str, *, shared: bool) -> None:
+    try:
+        lock_file(fd, wait=False, shared=shared)
+    except BlockingIOError as taken:
+        holder = os.pread(fd, 32, 0).decode(errors="replace").strip() or "unknown"
+        os.close(fd)
+        raise BlockingIOError(taken.errno, holder, path) from None
 
 
 class RealFile(File):
@@ -305,12 +326,7 @@ class RealFiles(Files):
 
     def claim(self, path: str) -> Callable[[], None]:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
-        try:
-            lock_file(fd, wait=False)
-        except BlockingIOError as taken:
-            holder = os.pread(fd, 32, 0).decode(errors="replace").strip() or "unknown"
-            os.close(fd)
-            raise BlockingIOError(taken.errno, holder, path) from None
+        _lock_or_close(fd, path, shared=False)
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
         return lambda: os.close(fd)
@@ -356,3 +372,12 @@ class ReadOnlyFiles(RealFiles):
 
     def sync_directory(self, directory: str) -> None:
         pass
+
+    def claim(self, path: str) -> Callable[[], None]:
+        """Keeps nodes out, but not other readers. It works on a read-only volume."""
+        try:
+            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return lambda: None
+        _lock_or_close(fd, path, shared=True)
+        return lambda: os.close(fd)

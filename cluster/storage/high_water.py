@@ -43,6 +43,12 @@ def includes(history: Sequence[Mark], mark: Mark) -> bool:
     return mark.sequence <= end_of_run.sequence
 
 
+def has_forked(history: Sequence[Mark], missing: Mark) -> bool:
+    """Returns True if a log that lacks the mark has been continued by another run."""
+    *runs, end = history
+    return any(run.incarnation >= missing.incarnation and run.run != missing.run and run.sequence < end.sequence for run in runs)
+
+
 def encode_marks(marks: Sequence[Mark], storage: str) -> bytes:
     """Encodes marks with a checksum that also covers the storage id, because a corrupted mark would accuse a sound node."""
     body = b"".join(MARK.pack(*mark) for mark in marks)

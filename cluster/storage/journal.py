@@ -21,7 +21,7 @@ from quorate.cluster.storage.commit import ABANDON, Counters, DurableSerials, Gr
 from quorate.cluster.storage.errors import DamagedLog, LogFailed
 from quorate.cluster.storage.files import Files, RealFiles
 from quorate.cluster.storage.records import NAME_BYTES_MAX, Fold, Record, pack_head, read_records
-from quorate.cluster.storage.recovery import Recovery, create_log, read_bodies, recover_log
+from quorate.cluster.storage.recovery import Recovery, create_log, read_bodies, recover_log, without_leftovers
 from quorate.cluster.storage.retention import GroupRetention, Retention
 from quorate.cluster.storage.segments import SEGMENT_BYTES, Segments
 from quorate.cluster.storage.verification import SHORTAGES, Steps, TailGuard, verify_segment
@@ -75,6 +75,11 @@ class GroupLog:
         fold, self._fold = self._fold, None
         assert fold is not None, f"{self.name}: the log has already been loaded or written to"
         return fold.recovered()
+
+    def entries(self) -> list[Entry]:
+        """Returns the recovered entries. Unlike `load`, this works without the engine."""
+        assert self._fold is not None, f"{self.name}: the log has already been loaded or written to"
+        return self._fold.entries()
 
     def begin_after(self, snapshot: Snapshot, synced: Callable[[int], None]) -> None:
         """Makes the log of an empty group start after `snapshot`. A later call to `load` returns that snapshot."""
@@ -190,12 +195,15 @@ class Journal:
         *,
         fresh: bool,
         clean: LogPosition | None = None,
+        reached_sequence: int = 0,
         files: Files | None = None,
         options: JournalOptions | None = None,
         rng: Random | None = None,
         before_first_write: Callable[[], None] | None = None,
     ) -> "Journal":
         """Recovers the log in `directory`. If `fresh` is True, a missing log is created instead of being reported as damage.
+
+        `reached_sequence` is a batch that the log is known to have reached. Only segments before that batch can be ignored as leftovers.
 
         `before_first_write` is called in the log thread before anything is appended. If it raises an exception, the log fails.
 
@@ -204,18 +212,18 @@ class Journal:
         options = options or JournalOptions()
         segments = Segments(files or RealFiles(), directory, options.segment_bytes)
         numbers = segments.numbers()
-        folds: dict[str, Fold] = {}
-        retention = Retention(numbers[0] if numbers else 1)
-        if not numbers and not fresh:
-            raise DamagedLog(directory, 0, "the log has no segments")
-        if numbers:
-            reader = _Reader(segments, folds, retention)
-            recovery = recover_log(segments, numbers, reader.replay, clean)
-            if numbers[0] > reader.oldest:
-                raise DamagedLog(segments.path(reader.oldest), 0, f"this segment is missing; the oldest existing segment is {numbers[0]}")
-        else:
+        if not numbers:
+            if not fresh:
+                raise DamagedLog(directory, 0, "the log has no segments")
             recovery = create_log(segments, (rng or SystemRandom()).getrandbits(64))
-        return Journal(segments, recovery, retention, folds, options, loop, before_first_write)
+            return Journal(segments, recovery, Retention(1), {}, options, loop, before_first_write)
+        try:
+            reader = _Reader(segments, numbers, clean)
+        except DamagedLog:
+            if (needed := without_leftovers(segments, numbers, reached_sequence)) == numbers:
+                raise
+            reader = _Reader(segments, needed, clean)
+        return Journal(segments, reader.recovery, reader.retention, reader.folds, options, loop, before_first_write)
 
     def group(self, name: str) -> GroupLog:
         """Returns the group's part of the log. Repeated calls return the same object."""
@@ -391,13 +399,16 @@ class Journal:
 
 
 class _Reader:
-    """Passes each recovered record to the group that wrote it."""
+    """Recovers the log from the given segments, and passes each record to the group that wrote it."""
 
-    def __init__(self, segments: Segments, folds: dict[str, Fold], retention: Retention) -> None:
+    def __init__(self, segments: Segments, numbers: list[int], clean: LogPosition | None) -> None:
         self.oldest = 1
         self._segments = segments
-        self._folds = folds
-        self._retention = retention
+        self.folds: dict[str, Fold] = {}
+        self.retention = Retention(numbers[0])
+        self.recovery = recover_log(segments, numbers, self.replay, clean)
+        if numbers[0] > self.oldest:
+            raise DamagedLog(segments.path(self.oldest), 0, f"this segment is missing; the oldest existing segment is {numbers[0]}")
 
     def replay(self, segment: int, body: memoryview) -> None:
         try:
@@ -410,12 +421,12 @@ class _Reader:
             if record.oldest is not None:
                 self.oldest = record.oldest
                 continue
-            fold = self._folds.get(record.group)
+            fold = self.folds.get(record.group)
             if fold is None:
-                fold = self._folds[record.group] = Fold()
+                fold = self.folds[record.group] = Fold()
             fold.add(record)
             mark_index = 0 if record.mark is None else unpack_value(Snapshot, record.mark).index
             last = record.last if record.entries else None
-            self._retention.of(record.group).note(
+            self.retention.of(record.group).note(
                 segment, record.mark, mark_index, record.truncate, record.promise, last, len(record.entries)
             )

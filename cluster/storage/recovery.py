@@ -13,9 +13,11 @@ as durable. Rewriting one batch is enough, because each batch is synced before t
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from quorate.cluster.storage.errors import DamagedLog, LogFailed
+from quorate.cluster.storage.records import read_records
 from quorate.cluster.storage.segments import HEADER_BYTES, SegmentHeader, Segments
 from quorate.cluster.storage.wal import ALIGNMENT, BATCH_HEADER, HEAD, MARKER, LogPosition, aligned, batch_checksum
 
@@ -92,6 +94,26 @@ def recover_log(segments: Segments, numbers: list[int], replay: Replay, clean: L
         return replace(found, cut_off=DamagedLog(path, end, f"the file was shortened to {len(data)} bytes, so batches may be missing"))
     _make_durable(segments, numbers, data, chain.last_offset, end, is_torn=torn is not None)
     return found
+
+
+def without_leftovers(segments: Segments, numbers: list[int], reached_sequence: int) -> list[int]:
+    """Returns the numbers without those of segments that the log has freed. A second copy over a first one leaves such files behind.
+
+    The highest numbers could be the leftovers instead, from an earlier log or from a copy that has run elsewhere. Nothing is therefore
+    dropped unless all segments belong to one log, and the directory is known to have got past the dropped ones.
+    """
+    headers: dict[int, SegmentHeader] = {}
+    for number in numbers:
+        with suppress(DamagedLog):
+            headers[number] = _next_header(segments, number)
+    if len({header.salt for header in headers.values()}) == 1:
+        with suppress(ValueError):
+            for number in reversed(headers):
+                records = (record for body in read_bodies(segments, number) for record in read_records(body))
+                if oldest := max((record.oldest or 0 for record in records), default=0):
+                    is_past = oldest in headers and headers[oldest].first <= reached_sequence
+                    return numbers[numbers.index(oldest) :] if is_past else numbers
+    return numbers
 
 
 def _is_cut_off(data: bytes, end: int, header: SegmentHeader, *, is_torn: bool) -> bool:

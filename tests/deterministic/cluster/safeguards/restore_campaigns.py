@@ -14,7 +14,6 @@ from quorate.cluster.backup.restoring import restore
 from quorate.cluster.backup.taking import take
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api import commands, decoding
-from quorate.cluster.node import restored
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage import directory
@@ -238,12 +237,7 @@ class World:
 def old_cluster(seed: int, **more: object) -> Iterator[World]:
     """A cluster with some data, whose nodes must agree in the end. `more` is passed to RunSettings."""
     with SimulatedCluster(seed, settings(timeout_ms=TIMEOUT_S * 1000, **more)) as cluster, MonkeyPatch.context() as patch:
-
-        def open_on_simulated_disk(path, mode):
-            return BytesIO(durable_files(cluster.hosts[cluster.loop.current.name])[path])
-
         world = World(cluster)
-        patch.setattr(restored, "open", open_on_simulated_disk, raising=False)
         patch.setattr(directory, "SystemRandom", lambda: world.rng)
         cluster.start()
         world.write()
