@@ -7,7 +7,7 @@ This check works for backups written by any release.
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from quorate.cluster.replica.group_machine import BatchingMachine, GroupMachine
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.accounts import Accounts
 
@@ -35,8 +35,8 @@ class BackupContents:
     def add(self, group: str, machine: GroupMachine) -> None:
         self.groups.add(group)
         self.created_groups.update(machine.created_groups)
-        if isinstance(machine.inner, BatchingMachine):
-            self.revisions[group] = machine.inner.revision
+        if (batching := machine.inner_hooks.batching) is not None:
+            self.revisions[group] = batching.revision
         if isinstance(machine.inner, Accounts):
             self.user_count, self.role_count = len(machine.inner.users), len(machine.inner.roles)
 

@@ -390,6 +390,7 @@ class _Write:
             fail(self._call, error)
 
     def pace(self) -> None:
+        """Takes the connection's turn before admission, because a follower must pace the writes that it forwards too."""
         call, pacer = self._call, self._group.replica.pacer
         if pacer.admits(call.peer, self._command):
             self.start()

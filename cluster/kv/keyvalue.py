@@ -8,6 +8,8 @@ for plain puts and for a simple compare-and-swap.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from dataclasses import replace
+from operator import methodcaller
 
 from quorate.cluster.kv import costs, decoder
 from quorate.cluster.kv import operations as op
@@ -31,6 +33,7 @@ from quorate.cluster.kv_api.limits import LEASES_MAX, Refusal, check_readable
 from quorate.cluster.replica.group_machine import UnknownCommands
 from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.protocols.core import Entry, MemoryUse
+from quorate.protocols.core.machine import ExtendedMachine, MachineHooks, public_hooks_of
 from quorate.steps import Steps, finished
 
 _BATCHED_CODES = codes.PUT, codes.DELETE, codes.DELETE_RANGE, codes.SWAP, codes.TXN, codes.LEASE_REVOKE, codes.PREPARE, codes.FINISH
@@ -51,7 +54,7 @@ LIMITS_RETRY_MS = 1_000
 """The time after which the leader proposes its history limits again if they have not been applied."""
 
 
-class KeyValueMachine:
+class KeyValueMachine(ExtendedMachine):
     """The state machine of the key-value store. It executes the operations in kv_api/commands.py. The `deadlines` attribute holds the lease
     expiry times, which only the leader tracks.
     """
@@ -76,9 +79,7 @@ class KeyValueMachine:
         self._adopt(Store(rules))
 
     version_of = staticmethod(codes.version_of)
-    cheap_head = decoder.PLAIN_PUT
     adds_data = staticmethod(costs.adds_data)
-    with_error_text = staticmethod(codes.with_error_text)
 
     @property
     def version(self) -> int | None:
@@ -106,6 +107,19 @@ class KeyValueMachine:
     @property
     def leases(self) -> Leases:
         return self.store.leases
+
+    def hooks(self) -> MachineHooks:
+        return replace(
+            public_hooks_of(self),
+            start_command=self.start_command,
+            start_query=self.start_query,
+            effort_of=self.effort_of,
+            renumbering=self.renumbering,
+            earlier_versions=self.earlier_versions,
+            with_error_text=codes.with_error_text,
+            batching=self,
+            is_plain_write=methodcaller("startswith", decoder.PLAIN_PUT),
+        )
 
     def apply(self, entry: Entry) -> bytes:
         return codes.with_error_text(finished(self.start_command(entry)))

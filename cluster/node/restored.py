@@ -15,7 +15,6 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from statistics import median_high
-from typing import Protocol, runtime_checkable
 
 from quorate.cluster.node.services import make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -26,7 +25,8 @@ from quorate.cluster.storage.journal import Journal
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.cluster.storage.storage_ids import first_start_unix_ms
 from quorate.logs import logger
-from quorate.protocols.core import Configuration, Snapshot, StateMachine
+from quorate.protocols.core import Configuration, Snapshot
+from quorate.protocols.core.machine import hooks_of
 
 ENTRIES_PER_MS_MAX = 1_000
 """An upper bound on the rate at which a log index or a revision grows.
@@ -46,13 +46,6 @@ START_INDEX_MAX = (1 << 53) - STEP
 Indexes must stay below 2^53, because larger numbers are reserved for caller-chosen lease ids and cannot be represented exactly as float64.
 The Unix time in microseconds reaches this limit in the year 2255.
 """
-
-
-@runtime_checkable
-class _RenumbersBytes(Protocol):
-    """A state machine that can adjust the revisions in its encoded state for a restored cluster, without loading the state into memory."""
-
-    def renumbering(self, index: int) -> StateMachine: ...
 
 
 async def install_restored(directory: DataDirectory, journal: Journal, members: Configuration) -> bool:
@@ -101,7 +94,7 @@ def renumbered_state(
     corrupt.
     """
     inner = make_machine(group.machine)
-    machine = GroupMachine(inner.renumbering(index) if isinstance(inner, _RenumbersBytes) else inner)
+    machine = GroupMachine(renumbering(index) if (renumbering := hooks_of(inner).renumbering) else inner)
     rebuild(backup, group, machine)
     on_loaded(group.group, machine)
     machine.begin_anew(index)

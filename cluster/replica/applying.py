@@ -18,6 +18,7 @@ from quorate.cluster.replica.reading import Read, ReadQueue, Waiter, fail_in_ste
 from quorate.cluster.scheduler import Scheduler
 from quorate.errors import QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapshot, StateMachine, Token
+from quorate.protocols.core.machine import hooks_of
 from quorate.steps import Steps
 
 T = TypeVar("T")
@@ -52,6 +53,7 @@ class Applier:
         work_s: Callable[[], float] = perf_counter,
     ) -> None:
         self.machine = machine
+        self._hooks = hooks_of(machine)
         self._scheduler = scheduler
         self._work_s = work_s
         self.waiting: dict[Token, Waiter] = {}
@@ -71,7 +73,7 @@ class Applier:
         self._captures: dict[int, list[Callable[[], None]]] = {}
         self._suspension = ""
         """The reason why the state must not be used or changed, or an empty string."""
-        self.reads = ReadQueue(machine, scheduler)
+        self.reads = ReadQueue(self._hooks.start_query, scheduler)
         self._on_applied = on_applied
         self._on_failed = on_failed
         self._wake = wake
@@ -124,7 +126,7 @@ class Applier:
 
     def _apply_slice(self) -> None:
         queue, waiting, work_s = self._queue, self.waiting, self._work_s
-        start = getattr(self.machine, "start_command", self.machine.apply)
+        start = self._hooks.start_command
         until = work_s() + SLICE_S
         while queue:
             entry = queue[0]

@@ -20,7 +20,6 @@ versioning, a snapshot started with the session count instead.
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from itertools import chain
 from struct import Struct
-from typing import Protocol, runtime_checkable
 
 from quorate.cluster.replicated_log import COMMANDS_VERSION, version_of_group
 from quorate.cluster.wire.batches import (
@@ -34,7 +33,7 @@ from quorate.cluster.wire.batches import (
     encode_results,
 )
 from quorate.errors import BadRequest, QuorateError, Unavailable
-from quorate.protocols.core import Configuration, Entry, RenumberedMachine, StateMachine, VersionedMachine
+from quorate.protocols.core import Configuration, Entry, StateMachine, VersionedMachine
 from quorate.protocols.shared.session_table import ChunkReader
 from quorate.protocols.shared.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION, PLAIN, Sessions, Status
 from quorate.steps import Steps
@@ -73,21 +72,6 @@ class UnknownCommands(QuorateError):
     """The log contains commands that this node does not support. The node must run the same release as the other nodes."""
 
 
-@runtime_checkable
-class BatchingMachine(Protocol):
-    """A state machine whose commands can share a log entry, and therefore a log index."""
-
-    @property
-    def revision(self) -> int:
-        """The highest number that the machine has issued to a client. It can exceed the log index."""
-
-    def can_batch(self, commands: list[bytes]) -> bool:
-        """Returns False if a command relies on a unique log index, or if `version_of` could refuse it. The commands may be malformed."""
-
-    def apply_at_once(self, commands: list[bytes]) -> list[bytes] | None:
-        """Applies all commands faster than `apply` would and returns their results, or applies none of them and returns None."""
-
-
 class GroupMachine(Sessions):
     """Adds client sessions and command versioning to a group's state machine.
 
@@ -117,9 +101,8 @@ class GroupMachine(Sessions):
         """Returns the command version that this node records in the log when it is the leader."""
         self.on_version: Callable[[int], None] = lambda version: None
         """Called with the log's command version whenever a version marker or a snapshot has been applied."""
-        self._versioned = inner if isinstance(inner, VersionedMachine) else None
-        self._batching = inner if isinstance(inner, BatchingMachine) else None
-        self._cheap_head: bytes = getattr(self._batching, "cheap_head", b"")
+        hooks = self.inner_hooks
+        self._versioned, self._batching, self._is_plain_write = hooks.versioned, hooks.batching, hooks.is_plain_write
         self._begin_version(0, 0)
         self._service_groups = service_groups
         self._members = members
@@ -148,9 +131,9 @@ class GroupMachine(Sessions):
         return self.version >= BATCH_COMMANDS_VERSION and self._batching is not None and self._batching.can_batch(commands)
 
     def can_merge(self, envelope: bytes) -> bool:
-        """Returns True for a small put of a session, if every replica can apply it from a merged entry. Other commands gain little."""
-        is_put = envelope[COMMAND_OFFSET : COMMAND_OFFSET + 2] == self._cheap_head != b"" and envelope[0] == IN_SESSION
-        return is_put and len(envelope) <= BATCHED_BYTES_MAX and self.version >= MERGED_COMMANDS_VERSION
+        """Returns True for a small plain write of a session, if every replica can apply it from a merged entry. Others gain little."""
+        is_plain = len(envelope) <= BATCHED_BYTES_MAX and self._is_plain_write(envelope[COMMAND_OFFSET:])
+        return is_plain and envelope[0] == IN_SESSION and self.version >= MERGED_COMMANDS_VERSION
 
     def _refuse(self, versioned: VersionedMachine, required_version: int | None) -> None:
         if required_version is None or required_version > versioned.newest_version:
@@ -195,14 +178,10 @@ class GroupMachine(Sessions):
         return version_mark(version, self._machine_version_at(version))
 
     def _machine_version_at(self, version: int) -> int:
-        """Returns the version that the state machine has in the release with this command version.
-
-        A built-in state machine declares `earlier_versions`, which maps each earlier command version to the machine's version at that time.
-        A missing entry means 0.
-        """
+        """Returns the version that the state machine has in the release with this command version."""
         if version == COMMANDS_VERSION:
             return self._newest_machine_version
-        earlier_versions: Mapping[int, int] | None = getattr(self.inner, "earlier_versions", None)
+        earlier_versions = self.inner_hooks.earlier_versions
         if earlier_versions is not None:
             return earlier_versions.get(version, 0)
         # The version that another state machine had in the earlier release is known only from the log.
@@ -273,8 +252,8 @@ class GroupMachine(Sessions):
         """
         self.forget_sessions()
         self.created_groups = {}
-        if isinstance(self.inner, RenumberedMachine):
-            self.inner.begin_anew(index)
+        if self.inner_hooks.begin_anew is not None:
+            self.inner_hooks.begin_anew(index)
 
     def _freeze(self, convert: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
         header = _MARK.pack(MARKED) + _HEADER.pack(self.version, self._machine_version, len(self.created_groups))

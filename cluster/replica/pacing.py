@@ -9,11 +9,13 @@ A follower forwards the commands of all its connections through one tunnel, so i
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable
-from typing import NamedTuple, Protocol, runtime_checkable
+from itertools import filterfalse
+from typing import NamedTuple
 
 from quorate.cluster.replica.applying import Applier
 from quorate.cluster.wire.budgets import Account
 from quorate.errors import Overloaded, QuorateError
+from quorate.protocols.core.machine import MachineHooks
 
 CHEAP_EFFORT_MAX = 150
 """The estimated microseconds up to which applying a command costs about as much as receiving it, which the scheduler shares fairly."""
@@ -34,12 +36,6 @@ HELD_BYTES_MAX, HELD_OVERHEAD_BYTES = 16 << 20, 1_000
 """The memory of the held commands above which a connection can have only one. At twice this size, no more commands are held."""
 
 
-@runtime_checkable
-class EstimatingMachine(Protocol):
-    def effort_of(self, command: bytes) -> int:
-        """Estimates the microseconds that applying a command takes. Raises a QuorateError for a command that must not enter the log."""
-
-
 class Held(NamedTuple):
     """A command that waits for its turn."""
 
@@ -56,10 +52,8 @@ class Held(NamedTuple):
 class Pacer:
     """Paces the commands of one group."""
 
-    def __init__(self, machine: object, applier: Applier, last_index: Callable[[], int]) -> None:
-        self._effort_of: Callable[[bytes], int] = machine.effort_of if isinstance(machine, EstimatingMachine) else lambda command: 0
-        self._cheap_head: bytes = getattr(machine, "cheap_head", b"")
-        """The first two bytes of the most common command, which needs no estimate if it is small."""
+    def __init__(self, hooks: MachineHooks, applier: Applier, last_index: Callable[[], int]) -> None:
+        self._effort_of, self._is_plain_write = hooks.effort_of, hooks.is_plain_write
         self._applier, self._last_index = applier, last_index
         self._held: OrderedDict[Hashable, deque[Held]] = OrderedDict()
         self._held_bytes = 0
@@ -70,7 +64,7 @@ class Pacer:
 
     def are_cheap(self, owner: Hashable, commands: Iterable[bytes]) -> bool:
         """Returns True if small commands can be proposed together, without `admits`."""
-        others = [command for command in commands if command[:2] != self._cheap_head]
+        others = filterfalse(self._is_plain_write, commands)
         return owner not in self._held and all(self._effort_of(command) <= CHEAP_EFFORT_MAX for command in others)
 
     def admits(self, owner: Hashable, command: bytes) -> bool:

@@ -13,7 +13,6 @@ from quorate.cluster.scheduler import TURN_S_MAX, Scheduler
 from quorate.cluster.wire.budgets import SMALL_BYTES
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
-from quorate.protocols.core import StateMachine
 from quorate.steps import Steps
 
 RESPONSES_PER_STEP = 64
@@ -61,8 +60,8 @@ class Read(NamedTuple):
 class ReadQueue:
     """The reads that have passed their read barrier, and wait for a log index to be applied."""
 
-    def __init__(self, machine: StateMachine, scheduler: Scheduler) -> None:
-        self._machine = machine
+    def __init__(self, start_query: Callable[[bytes], bytes | Steps[bytes]], scheduler: Scheduler) -> None:
+        self._query = start_query
         self._scheduler = scheduler
         self._reads: deque[tuple[int, list[Read]]] = deque()
         self.count = 0
@@ -136,7 +135,7 @@ class ReadQueue:
         if self.suspension or self._stopped:
             raise Unavailable(self.suspension or "the read failed, because this replica has stopped")
         query = read.query
-        return query() if callable(query) else getattr(self._machine, "start_query", self._machine.query)(query)
+        return query() if callable(query) else self._query(query)
 
     def _answer_in_steps(self, read: Read, unstarted: list[object], is_large: bool) -> Steps[None]:
         """Runs the query in `unstarted`, or a new one if the scheduler has closed that. A large read needs room at its start."""

@@ -7,12 +7,12 @@ barrier.
 """
 
 from collections.abc import Callable, Collection, Iterable
-from functools import partial
 from itertools import count
 from operator import attrgetter
 from typing import Protocol
 
 from quorate.clock import Clock, perf_counter
+from quorate.cluster.replica.admission import WAITING_MAX, AdmissionControl, Pacing, Unpaced, WriteAdmission
 from quorate.cluster.replica.applying import ENTRY_BYTES, Applier
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -20,10 +20,10 @@ from quorate.cluster.replica.leader_wait import LeaderWait
 from quorate.cluster.replica.life_cycle import LifeCycle, ReplicaState
 from quorate.cluster.replica.merging import WriteMerger
 from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
-from quorate.cluster.replica.pacing import HELD_OVERHEAD_BYTES, Held, Pacer
+from quorate.cluster.replica.pacing import Pacer
 from quorate.cluster.replica.reading import Read, Responder, WriteResponder
 from quorate.cluster.replica.turns import TurnScheduler
-from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
+from quorate.cluster.replicated_log import Consistency, Leadership
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import ChangeRefused, NotLeader, Overloaded, QuorateError, Superseded, TooLarge, Unavailable, Uncertain
@@ -38,19 +38,14 @@ from quorate.protocols.core import (
     NodeId,
     Reason,
     RequestRefused,
-    ShrinkingMachine,
     Snapshot,
     StateMachine,
     Storage,
     Token,
     Transport,
 )
+from quorate.protocols.core.machine import hooks_of
 from quorate.protocols.shared import sessions
-
-# The maximum number of pending proposals, and of pending reads. Further requests fail immediately with Overloaded.
-WAITING_MAX = 16_384
-# The number of unapplied committed entries above which proposals are refused. It is about one second of work.
-BACKLOG_MAX = 50_000
 
 WARNING_NOTES = frozenset({"errant_truncated", "follower_lost_log", "promoted_by_hand", "semisync_off", "started_over"})
 """The kinds of protocol events (`Note`) that are logged as warnings, because they indicate that acknowledged writes are at risk or lost."""
@@ -107,30 +102,6 @@ class Snapshots(Protocol):
     async def compact_to(self, index: int) -> None: ...
 
 
-class AdmissionControl:
-    """Decides whether there is enough memory for a proposal.
-
-    This base class admits every proposal. The subclass in quota.py enforces the storage quota.
-    """
-
-    in_flight_bytes = 0
-    """The memory size of the node's unapplied proposals. The size is measured periodically. Between measurements, replicas add the size of
-    each new proposal.
-    """
-    in_flight_bytes_max = float("inf")
-    """The threshold for admission checks. While `in_flight_bytes` is below this value, replicas accept proposals without
-    calling `admit`.
-    """
-
-    def admit(self, group: str, command: bytes, size: int) -> None:
-        """Raises `Overloaded` if there is currently no room for a command that adds data. `size` is the command's memory size in bytes."""
-
-    def on_applied(self, size: int) -> None:
-        """Called on both leaders and followers after entries or a snapshot have been applied. `size` is the memory size of the applied
-        data.
-        """
-
-
 class RequestHandler:
     """Handles the requests of one replica.
 
@@ -158,12 +129,12 @@ class RequestHandler:
         self.node = node
         self.machine = machine.inner if isinstance(machine, sessions.Sessions) else machine
         """The state machine of the group, without the session layer."""
-        self._shrinking = self.machine if isinstance(self.machine, ShrinkingMachine) else None
+        hooks = machine.inner_hooks if isinstance(machine, sessions.Sessions) else hooks_of(machine)
         self.admission = AdmissionControl()
         self._clock = clock
         self._log = logger().bind(group=group)
         self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, scheduler.jobs, work_s)
-        self.pacer = Pacer(self.machine, self.applier, lambda: self.core.status.last)
+        self.pacer = Pacer(hooks, self.applier, lambda: self.core.status.last)
         self.driver = Driver(core, storage, transport, scheduler, self)
         self.scheduler = scheduler.jobs
         self.core = core
@@ -190,8 +161,7 @@ class RequestHandler:
         self._deadlines = Deadlines(clock.now_ms())
         self._waiting = self.applier.waiting
         self._group_machine = machine if isinstance(machine, GroupMachine) else None
-        self._check_known = self._group_machine.check if self._group_machine is not None else lambda command: None
-        self._check_command: Callable[[bytes], None] = self._check_known
+        self._writes = WriteAdmission(self, self._life, hooks, self._group_machine)
         self._merger = WriteMerger(self._propose)
         self._read_tokens = count(1)
         self._reads: list[Read] = []
@@ -292,51 +262,30 @@ class RequestHandler:
 
     # Requests.
 
-    def propose_for(self, responder: WriteResponder, request_id: int, command: bytes) -> None:
+    def propose_for(self, responder: WriteResponder, request_id: int, command: bytes, pacing: Pacing = Unpaced.TRUSTED) -> None:
         """Replicates `command` and responds with the state machine's result. This is the hot path of a write.
 
         `command` must already include the session header that sessions.py defines.
         """
-        waiting = self._waiting
-        if len(waiting) >= WAITING_MAX or self.applier.backlog > BACKLOG_MAX:
-            raise Overloaded(
-                f"{self.node} is overloaded, with {len(waiting)} proposals waiting and {self.applier.backlog} entries to apply; retry later"
-            )
-        self.check_running()
-        self._check_command(command)
-        admission, size = self.admission, len(command) + ENTRY_BYTES
-        has_room = admission.in_flight_bytes + size <= admission.in_flight_bytes_max
-        if not has_room and (adding := self.command_that_adds_data(command)) is not None:
-            admission.admit(self.group, adding, size)
-        self.submit(responder, request_id, command)
+        self._writes.admit(responder, request_id, command, pacing)
 
     def propose_paced(self, connection: ServerConnection, responder: WriteResponder, request_id: int, command: bytes) -> None:
-        """Does the same as `propose_for`, but an expensive command waits for the turn of its connection."""
-        inner = sessions.command_in(command)
-        if connection.member:
-            self.expedite_commits(connection.member)
-        if not (inner and self.is_leader) or self.pacer.admits(connection, inner):
-            self.propose_for(responder, request_id, command)
-        else:
-            release, size = partial(self.propose_for, responder, request_id, command), 2 * len(command) + HELD_OVERHEAD_BYTES
-            # The commands in a tunnel come from many clients and have no order, so the cheap ones pass those that are held.
-            owner = connection.member or connection
-            self.pacer.hold(
-                owner, Held(inner, release, partial(responder.fail, request_id), lambda: connection.is_open, connection.unsent, size)
-            )
+        """The earlier form of `propose_for` with a connection."""
+        self.propose_for(responder, request_id, command, connection)
 
     def accepts_batch(self, commands: list[bytes], batch_bytes: int) -> bool:
-        """Returns True if the commands can share one log entry, and `propose_for` would accept each of them without a closer look."""
-        admission = self.admission
-        return (
-            len(self._waiting) < WAITING_MAX
-            and self.applier.backlog <= BACKLOG_MAX
-            and not self._life.refusal
-            and not self.is_restricted
-            and admission.in_flight_bytes + batch_bytes + ENTRY_BYTES <= admission.in_flight_bytes_max
-            and self._group_machine is not None
-            and self._group_machine.can_batch(commands)
-        )
+        return self._writes.accepts_batch(commands, batch_bytes)
+
+    def command_that_adds_data(self, envelope: bytes) -> bytes | None:
+        return self._writes.command_that_adds_data(envelope)
+
+    def restrict(self, check: Callable[[bytes], None] | None) -> None:
+        """Installs an additional `check` function that can refuse a proposal by raising an exception. Passing None removes the check."""
+        self._writes.restriction = check
+
+    @property
+    def is_restricted(self) -> bool:
+        return self._writes.restriction is not None
 
     def submit(self, responder: WriteResponder, request_id: int, command: bytes) -> None:
         """Proposes a command or a batch that has passed all checks."""
@@ -359,27 +308,6 @@ class RequestHandler:
             self.core.propose(data, token)
         except Exception as error:
             self.fail(error)
-
-    def command_that_adds_data(self, envelope: bytes) -> bytes | None:
-        """Returns the command without its session header if the command adds data, and None otherwise. Commands that add data are refused
-        when space is low.
-
-        Commands that open or close a session are never refused, because a client needs a session in order to delete data. On a follower,
-        the result is always None, so that the client is redirected to the leader rather than refused.
-        """
-        if not self.is_leader or not envelope or envelope[0] not in (sessions.PLAIN, sessions.IN_SESSION):
-            return None
-        command = sessions.command_in(envelope)
-        adds_data = self._shrinking.adds_data(command) if self._shrinking is not None else not self.group.startswith(OWN_GROUP)
-        return command if adds_data else None
-
-    def restrict(self, check: Callable[[bytes], None] | None) -> None:
-        """Installs an additional `check` function that can refuse a proposal by raising an exception. Passing None removes the check."""
-        self._check_command = self._check_known if check is None else lambda command: self._check_known(command) or check(command)
-
-    @property
-    def is_restricted(self) -> bool:
-        return self._check_command is not self._check_known
 
     def read_for(
         self, responder: Responder, request_id: int, query: bytes | Callable[[], object], consistency: Consistency, leader_term: int = 0

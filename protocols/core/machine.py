@@ -1,9 +1,15 @@
-"""The interfaces of the deterministic state machines that a group replicates."""
+"""The interfaces of the deterministic state machines that a group replicates.
 
-from collections.abc import Callable, Iterable, Iterator
+Invariant: the runtime learns the optional abilities of a state machine only from `hooks_of`.
+"""
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from quorate.protocols.core.values import Entry
+from quorate.steps import Steps
 
 
 class StateMachine(Protocol):
@@ -150,3 +156,68 @@ class MeasuredMachine(StateMachine, Protocol):
         """Returns the current size of the state. This method is called often to enforce the storage quota, so it must not iterate over all
         items.
         """
+
+
+class BatchingMachine(Protocol):
+    """A state machine whose commands can share a log entry, and therefore a log index."""
+
+    @property
+    def revision(self) -> int:
+        """The highest number that the machine has issued to a client. It can exceed the log index."""
+
+    def can_batch(self, commands: list[bytes]) -> bool:
+        """Returns False if a command relies on a unique log index, or if `version_of` could refuse it. The commands may be malformed."""
+
+    def apply_at_once(self, commands: list[bytes]) -> list[bytes] | None:
+        """Applies all commands faster than `apply` would and returns their results, or applies none of them and returns None."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachineHooks:
+    """Everything that the runtime uses of a state machine, apart from `due`, `freeze` and `restore`."""
+
+    start_command: Callable[[Entry], bytes | Steps[bytes]]
+    """Applies a command and returns the result to store, or returns the remaining steps. Only queries run until they end."""
+    start_query: Callable[[bytes], bytes | Steps[bytes]]
+    """Returns the result of a query, or the steps that compute it."""
+    versioned: VersionedMachine | None = None
+    begin_anew: Callable[[int], None] | None = None
+    adds_data: Callable[[bytes], bool] | None = None
+    memory_use: Callable[[], MemoryUse] | None = None
+    state_hash_version: int = 0
+    """The version of the snapshot encoding, or 0 if equal states can have different snapshots."""
+    with_error_text: Callable[[bytes], bytes] = bytes
+    """Turns a stored result into the result to send."""
+    effort_of: Callable[[bytes], int] = lambda command: 0
+    """Estimates the microseconds that applying a command takes. Raises a QuorateError for a command that must not enter the log."""
+    batching: BatchingMachine | None = None
+    is_plain_write: Callable[[bytes], bool] = lambda command: False
+    """Recognizes the most common command of a batching machine. A small one needs no estimate, and can be merged with others."""
+    earlier_versions: Mapping[int, int] | None = None
+    """The machine's version at each earlier command version of the cluster. A missing entry means 0."""
+    renumbering: Callable[[int], StateMachine] | None = None
+    """Returns a machine that performs `begin_anew` on a snapshot without loading the state into memory."""
+
+
+class ExtendedMachine(StateMachine):
+    """The base class of the built-in state machines. They declare their hooks, so the method names of other machines mean nothing."""
+
+    @abstractmethod
+    def hooks(self) -> MachineHooks: ...
+
+
+def hooks_of(machine: StateMachine) -> MachineHooks:
+    return machine.hooks() if isinstance(machine, ExtendedMachine) else public_hooks_of(machine)
+
+
+def public_hooks_of(machine: StateMachine) -> MachineHooks:
+    """Returns the hooks of the documented interfaces that a state machine implements."""
+    return MachineHooks(
+        start_command=machine.apply,
+        start_query=machine.query,
+        versioned=machine if isinstance(machine, VersionedMachine) else None,
+        begin_anew=machine.begin_anew if isinstance(machine, RenumberedMachine) else None,
+        adds_data=machine.adds_data if isinstance(machine, ShrinkingMachine) else None,
+        memory_use=machine.memory_use if isinstance(machine, MeasuredMachine) else None,
+        state_hash_version=getattr(machine, "state_hash_version", 0),
+    )

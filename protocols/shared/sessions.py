@@ -26,6 +26,7 @@ from types import GeneratorType
 from typing import Any, cast
 
 from quorate.protocols.core import Entry, StateMachine
+from quorate.protocols.core.machine import ExtendedMachine, MachineHooks, hooks_of
 from quorate.protocols.shared.session_table import (
     NONCE_BYTES,
     RESULT_OVERHEAD,
@@ -186,13 +187,13 @@ def opened(result: bytes) -> tuple[int, int]:
     return session, ttl_ms
 
 
-class Sessions:
+class Sessions(ExtendedMachine):
     """A `StateMachine` that deduplicates the commands of client sessions and passes them to an inner machine. Queries pass through."""
 
     def __init__(self, inner: StateMachine) -> None:
         self.inner = inner
-        self._apply: Callable[[Entry], bytes | Steps[bytes]] = getattr(inner, "start_command", inner.apply)
-        self._with_error_text: Callable[[bytes], bytes] = getattr(inner, "with_error_text", bytes)
+        self.inner_hooks = hooks_of(inner)
+        self._apply, self._with_error_text = self.inner_hooks.start_command, self.inner_hooks.with_error_text
         self.evicts_results = False
         """True if the log's command version makes room for new results instead of refusing their commands."""
         self._adopt({}, 0)
@@ -218,10 +219,7 @@ class Sessions:
         return finished(self.start_command(entry))
 
     def start_command(self, entry: Entry) -> bytes | Steps[bytes]:
-        """Applies an entry and returns its result, or returns the remaining steps. Until they end, the machine can only be queried.
-
-        The inner machine can have this method too. If it has `with_error_text`, that turns the result to store into the result to send.
-        """
+        """Applies an entry and returns its result, or returns the remaining steps. Until they end, the machine can only be queried."""
         data = entry.data
         kind = data[0] if data else -1
         if kind == IN_SESSION and len(data) >= COMMAND_OFFSET:
@@ -310,9 +308,8 @@ class Sessions:
     def query(self, query: bytes) -> bytes:
         return self.inner.query(query)
 
-    def start_query(self, query: bytes) -> bytes | Generator[None, None, bytes]:
-        """Does the same as `query`, or returns the steps of a long query if the inner machine has this optional method too."""
-        return getattr(self.inner, "start_query", self.inner.query)(query)
+    def hooks(self) -> MachineHooks:
+        return MachineHooks(start_command=self.start_command, start_query=self.inner_hooks.start_query)
 
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
         yield from self._idleness.overdue(self._sessions, self.prefix_counts, now_ms, term)

@@ -5,13 +5,15 @@ A log entry consists of the time at which the leader accepted the command, follo
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from heapq import nsmallest
 from itertools import islice
 from typing import Any, NamedTuple
 
 from msgpack import Packer, Unpacker, packb, unpackb
 
-from quorate.protocols.core import Entry, MemoryUse, StateMachine
+from quorate.protocols.core import Entry, MemoryUse
+from quorate.protocols.core.machine import ExtendedMachine, MachineHooks, public_hooks_of
 from quorate.steps import Steps, finished
 from quorate.transactions import commands
 from quorate.transactions.commands import (
@@ -123,7 +125,7 @@ def extends_transaction(command: bytes) -> bool:
     return False
 
 
-class CoordinatorMachine(Decisions, StateMachine):
+class CoordinatorMachine(Decisions, ExtendedMachine):
     """One replica of the coordinator."""
 
     state_hash_version = 1
@@ -141,6 +143,15 @@ class CoordinatorMachine(Decisions, StateMachine):
         """Refuses a command that is far larger than any valid one. The others are not paced, because they hold locks in databases."""
         check_shape(command[STAMP.size :], _LIMITS, arrays_max=ARRAYS_MAX, elements_max=2 * KEYS_MAX)
         return 0
+
+    def hooks(self) -> MachineHooks:
+        return replace(
+            public_hooks_of(self),
+            start_command=self.start_command,
+            start_query=self.start_query,
+            effort_of=self.effort_of,
+            earlier_versions=self.earlier_versions,
+        )
 
     def apply(self, entry: Entry) -> bytes:
         return finished(self.start_command(entry))

@@ -16,6 +16,7 @@ from msgpack import packb
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.services import HostingNode, Service, StatusLine
+from quorate.cluster.replica.admission import Unpaced
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
@@ -141,9 +142,8 @@ class TransactionsService(Service):
         gets a response in this format.
         """
         entry = stamped(self.node.unix_ms(), command)
-        CoordinatorMachine.effort_of(entry)
         try:
-            self.node.replica(GROUP).propose_for(connection, id, sessions.plain(entry))
+            self.node.replica(GROUP).propose_for(connection, id, sessions.plain(entry), Unpaced.URGENT)
         except Overloaded as error:
             if not is_batch(entry):
                 raise

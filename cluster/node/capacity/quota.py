@@ -20,14 +20,15 @@ from quorate.cluster.config.settings import NodeConfig, is_loopback
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit
 from quorate.cluster.node.monitoring.metrics import Reading
 from quorate.cluster.node.services import HostingNode, Service
+from quorate.cluster.replica.admission import AdmissionControl
 from quorate.cluster.replica.applying import ENTRY_BYTES
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replica.request_handling import AdmissionControl
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import Overloaded, QuorateError
 from quorate.logs import logger
-from quorate.protocols.core import MeasuredMachine, MemoryUse, NodeId
+from quorate.protocols.core import MemoryUse, NodeId
+from quorate.protocols.core.machine import hooks_of
 
 MIB = 1 << 20
 PROCESS_BYTES = 128 * MIB
@@ -132,7 +133,7 @@ class _GroupUsage:
 
     replica: Replica
     service: Service
-    machine: MeasuredMachine | None
+    memory_use: Callable[[], MemoryUse] | None
     measured_at: tuple[int, ...] = ()
     data_bytes: int = 0
     history_bytes: int = 0
@@ -145,7 +146,7 @@ class _GroupUsage:
         if self.measured_at == (now := (applied, snapshots.index, snapshots.uncovered_bytes)):
             return False
         self.measured_at = now
-        self.data_bytes, self.history_bytes = self.machine.memory_use() if self.machine is not None else MemoryUse(snapshots.size)
+        self.data_bytes, self.history_bytes = self.memory_use() if self.memory_use is not None else MemoryUse(snapshots.size)
         self.log_bytes = snapshots.uncovered_bytes + ENTRY_BYTES * max(0, applied - snapshots.index)
         return True
 
@@ -177,9 +178,7 @@ class Quota(AdmissionControl):
 
     def add(self, replica: Replica, service: Service) -> None:
         """Starts enforcing the quota on a hosted group. `service` is the service that owns the group's state machine."""
-        self._groups[replica.group] = _GroupUsage(
-            replica, service, replica.machine if isinstance(replica.machine, MeasuredMachine) else None
-        )
+        self._groups[replica.group] = _GroupUsage(replica, service, hooks_of(replica.machine).memory_use)
         replica.admission = self
 
     @property
@@ -315,7 +314,7 @@ class Quota(AdmissionControl):
         if self._data_bytes >= self.limit_bytes and self._node.clock.now_ms() >= self._next_unmeasured_snapshot_ms:
             self._next_unmeasured_snapshot_ms = self._node.clock.now_ms() + int(UNMEASURED_SNAPSHOT_S * 1000)
             for group in groups:
-                if group.machine is None and not group.replica.group.startswith(OWN_GROUP):
+                if group.memory_use is None and not group.replica.group.startswith(OWN_GROUP):
                     group.replica.snapshots.take_soon()
 
     def _log_state_change(self) -> None:

@@ -29,6 +29,7 @@ from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.logs import logger
 from quorate.protocols.core import NodeId
+from quorate.protocols.core.machine import hooks_of
 from quorate.protocols.shared.sessions import touch
 
 LAG_S_MAX = 10.0
@@ -235,7 +236,7 @@ class ReplicaChecks:
 
 def _hash_version(replica: Replica) -> int:
     """Returns the state machine's `state_hash_version`, or 0 if its snapshots are not known to be canonical."""
-    return getattr(replica.machine, "state_hash_version", 0)
+    return hooks_of(replica.machine).state_hash_version
 
 
 def _pad(replica: Replica, count: int) -> None:

@@ -75,7 +75,7 @@ class ClientService:
         if len(command) > ENVELOPED_BYTES_MAX:
             raise TooLarge(f"a command must be at most {ENVELOPED_BYTES_MAX} bytes, got {len(command)}")
         responder = connection if connection.caller is None else self._log_permissions.redacting(group, connection, connection.caller)
-        self._node.replica(group).propose_paced(connection, responder, id, command)
+        self._node.replica(group).propose_for(responder, id, command, connection)
 
     def _query(self, connection: ServerConnection, id: int, group: str, consistency: int, query: bytes) -> None:
         if not 0 <= consistency < len(CONSISTENCIES):

@@ -6,6 +6,7 @@ returns all users and roles, without the digests of the users' secrets and witho
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 from msgpack import Unpacker, packb, unpackb
@@ -17,7 +18,8 @@ from quorate.cluster.security.access.secrets import DIGEST_BYTES, SALT_BYTES
 from quorate.cluster.security.access.signed_tokens import KEY_BYTES, KEYS_MAX, SigningKey
 from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.cluster.wire.stored_messages import CodedText, StoredMessage
-from quorate.protocols.core import Entry, StateMachine
+from quorate.protocols.core import Entry
+from quorate.protocols.core.machine import ExtendedMachine, MachineHooks, public_hooks_of
 
 USERS_MAX, ROLES_MAX = 10_000, 1_000
 """The maximum user count and the maximum role count. All users and roles must fit in one response."""
@@ -50,7 +52,7 @@ class User(NamedTuple):
     rate_max: int = 0
 
 
-class Accounts(StateMachine):
+class Accounts(ExtendedMachine):
     """The state machine that stores the users and roles. `on_changed` is called after each change."""
 
     state_hash_version = 1
@@ -77,6 +79,14 @@ class Accounts(StateMachine):
 
     def grants_of(self, user: User) -> list[Grant]:
         return [grant for role in user.roles for grant in self.roles[role]]
+
+    def hooks(self) -> MachineHooks:
+        return replace(
+            public_hooks_of(self),
+            start_command=self.start_command,
+            with_error_text=self.with_error_text,
+            earlier_versions=self.earlier_versions,
+        )
 
     def apply(self, entry: Entry) -> bytes:
         return self.with_error_text(self.start_command(entry))

@@ -16,13 +16,15 @@ Deliveries are not logged. The leader delivers messages (delivery.py), and consu
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import islice
 from typing import Protocol
 
 from msgpack import Packer, packb, unpackb
 
 from quorate.errors import BadRequest
-from quorate.protocols.core import Entry, MemoryUse, StateMachine
+from quorate.protocols.core import Entry, MemoryUse
+from quorate.protocols.core.machine import ExtendedMachine, MachineHooks, public_hooks_of
 from quorate.steps import Steps, finished
 from quorate.transactions.coordinator.log_clock import STEP_MS_MAX, TICK_INTERVAL_MS
 from quorate.transactions.coordinator.outcomes import Outcomes
@@ -110,7 +112,7 @@ class Listener(Protocol):
     def on_held(self) -> None: ...
 
 
-class TopicsMachine(StateMachine):
+class TopicsMachine(ExtendedMachine):
     """The state machine that stores the topics, and the messages that are held back until their transactions are decided."""
 
     state_hash_version = 1
@@ -145,6 +147,15 @@ class TopicsMachine(StateMachine):
             raise BadRequest(limits)
         check_shape(command[STAMP.size :], limits, arrays_max=ARRAYS_MAX, elements_max=ELEMENTS_MAX)
         return len(command) // 256
+
+    def hooks(self) -> MachineHooks:
+        return replace(
+            public_hooks_of(self),
+            start_command=self.start_command,
+            start_query=self.start_query,
+            effort_of=self.effort_of,
+            earlier_versions=self.earlier_versions,
+        )
 
     def apply(self, entry: Entry) -> bytes:
         return finished(self.start_command(entry))

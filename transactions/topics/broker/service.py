@@ -106,7 +106,7 @@ class TopicsService(Service):
         The response consists of a status byte followed by the operations' results. Every command that is sent without a client session gets
         a response in this format.
         """
-        self.node.replica(GROUP).propose_paced(connection, connection, id, sessions.plain(stamped(self.node.unix_ms(), command)))
+        self.node.replica(GROUP).propose_for(connection, id, sessions.plain(stamped(self.node.unix_ms(), command)), pacing=connection)
 
     def _consume(
         self,

@@ -15,6 +15,7 @@ from quorate.cluster.wire.budgets import MIB, PROGRESS_S, Budgets
 from quorate.cluster.wire.paced import CHUNK_BYTES, FLUSHES_MAX, READ_AHEAD_BYTES
 from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection, pack
 from quorate.protocols.core import Configuration
+from quorate.protocols.core.machine import ExtendedMachine, MachineHooks
 from quorate.protocols.shared.sessions import Sessions
 from tests.deterministic.cluster.kv.serving import Wire
 from tests.support.clocks import spin
@@ -67,10 +68,11 @@ class Client(Wire):
             self.connection.data_received(data[start : start + CHUNK_BYTES])
 
 
-class Node:
+class Node(ExtendedMachine):
     """A client port and its state machine. A query names the size of its result, and each unit of work takes 0.1 ms."""
 
-    apply = query = None
+    def hooks(self) -> MachineHooks:
+        return MachineHooks(start_command=self.apply, start_query=self.start_query)
 
     def __init__(self, step_count: int = 0) -> None:
         self.work_count = self.view_count = 0

@@ -187,7 +187,7 @@ def test_writes_wait_while_no_snapshot_frees_the_log(small_log: None) -> None:
 
 
 def test_a_machine_that_reports_no_size_counts_with_its_snapshot(small_log: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quota, "MeasuredMachine", NoneType)
+    monkeypatch.setattr("quorate.protocols.core.machine.MeasuredMachine", NoneType)
     with limited(2) as (cluster, client):
         assert do(cluster, fill(client)) <= 3 * PER_MIB
         do(cluster, client.compact(do(cluster, client.delete_prefix("fill/")).revision))

@@ -1,6 +1,6 @@
 """Version markers and group creation in a group's log. An unknown command never causes divergence."""
 
-from collections.abc import Mapping
+from dataclasses import replace
 
 import pytest
 
@@ -10,7 +10,8 @@ from quorate.cluster.kv_api.commands import encode, limit_history, put
 from quorate.cluster.replica.group_machine import RETRY_MS, GroupMachine, UnknownCommands, create_group_envelope, version_mark
 from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.errors import BadRequest, Unavailable
-from quorate.protocols.core import Configuration, Member
+from quorate.protocols.core import Configuration, Entry, Kind, Member
+from quorate.protocols.core.machine import ExtendedMachine, MachineHooks, public_hooks_of
 from quorate.protocols.shared.sessions import Sessions, Status, in_session, open_session, plain
 from tests.contracts.machine import entry, image, restore, run
 from tests.support.cluster.node.world import MEMBERS, Words
@@ -168,12 +169,14 @@ def test_a_command_of_a_finished_upgrade_waits_for_its_marker_while_the_next_upg
         machine.check(plain(encode(limit_history(1_000, 1 << 20))))
 
 
-class NewlyVersioned(Words):
+class NewlyVersioned(Words, ExtendedMachine):
     """A built-in state machine that has no versions in earlier releases."""
 
     newest_version = 1
-    earlier_versions: Mapping[int, int] = {}
     version: int | None = None
+
+    def hooks(self) -> MachineHooks:
+        return replace(public_hooks_of(self), earlier_versions={})
 
     def version_of(self, command: bytes) -> int:
         return int(command == b"new")
@@ -225,3 +228,13 @@ def test_a_snapshot_carries_the_version_and_the_created_groups_and_an_old_one_op
     assert whole == image(new)
     assert image(old) == image(restore(new, [image(old)]))[16:]
     assert (0, {}, 0) == (new.version, new.created_groups, new.inner.version)
+
+
+@pytest.mark.parametrize("name", ["start_command", "start_query", "with_error_text", "effort_of", "hooks"])
+def test_a_method_of_a_custom_machine_is_not_mistaken_for_an_internal_hook(name: str) -> None:
+    def outcomes(inner: Words) -> tuple[object, ...]:
+        machine = GroupMachine(inner)
+        result = machine.apply(Entry(1, 1, 0, Kind.COMMAND, b"\0word"))
+        return result, machine.hooks().start_query(b""), machine.inner_hooks.effort_of(b"word")
+
+    assert outcomes(Words()) == outcomes(type("Custom", (Words,), {name: lambda *_: b"unrelated"})())

@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from quorate.cluster.replica.admission import BACKLOG_MAX, WAITING_MAX
 from quorate.cluster.replica.origins import DEPOSED_MS, PROPOSAL_MS_MAX
-from quorate.cluster.replica.request_handling import BACKLOG_MAX, CHANGE_RETRY_S, WAITING_MAX
+from quorate.cluster.replica.request_handling import CHANGE_RETRY_S
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import (
     ChangeRefused,

@@ -19,7 +19,7 @@ from quorate.protocols.core import (
     RemoveMember,
 )
 from quorate.protocols.shared import sessions
-from tests.support.cluster.node.world import Answers, World
+from tests.support.cluster.node.world import Answers, Words, World
 
 
 @pytest.fixture
@@ -110,12 +110,13 @@ async def test_due_commands_are_proposed_only_by_a_leader_that_has_applied_an_en
 # For callers in this process.
 
 
-async def test_a_local_caller_gets_the_result_of_its_command(world: World) -> None:
+async def test_a_local_caller_gets_the_result_of_its_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Words, "apply", lambda *_: bytes([sessions.Status.DONE]) + b"result")
+    world = await World(tmp_path).begin()
     calling = asyncio.create_task(world.replica.propose(b"x", timeout=5))
     await world.turn()
     [(command, token)] = world.core.all("propose")
     assert isinstance(command, bytes) and isinstance(token, int)
-    world.words.apply = lambda entry: bytes([sessions.Status.DONE]) + b"result"  # type: ignore[method-assign]
     await world.commit(Entry(1, 1, token, Kind.COMMAND, command))
 
     assert sessions.plain(b"x") == command
