@@ -91,7 +91,7 @@ class Members:
     def status(self, call: Call, request: Message) -> None:
         require(call, ANY_USER)
         group, replica = self._group, self._group.replica
-        state, size = replica.core.status, sum(group.machine.memory_use())
+        state, size = replica.core.status, max(1, sum(group.machine.memory_use()))  # etcdctl 3.6 divides by the size.
         response = pb.StatusResponse(
             header=group.header(),
             version=SERVER_VERSION,

@@ -92,6 +92,9 @@ class JsonConnection(Responder):
 
     def _step(self) -> bool:
         """Handles one event, or returns False if the connection has to wait."""
+        if self._charged_input_bytes and (parsed_bytes := self._charged_input_bytes - self._input_bytes()) > 0:
+            self._charged_input_bytes -= parsed_bytes  # Their call is about to be charged for them.
+            self.received.release(parsed_bytes)
         if self._phase is _Phase.WEBSOCKET:
             return self._step_websocket()
         if self._phase is _Phase.RESPONSE:

@@ -194,8 +194,9 @@ class _GrpcCall(TransportCall):
         needed_bytes, allowed_bytes = self._next_request_bytes(), len(self._buffer) + self._stream.receive_window
         if needed_bytes > STREAM_WINDOW_BYTES and not self._admitted_bytes:
             self.await_admission(needed_bytes)
-        elif allowed_bytes < needed_bytes or allowed_bytes < STREAM_WINDOW_BYTES // 2:
-            increment = max(needed_bytes, STREAM_WINDOW_BYTES) - allowed_bytes
+        elif allowed_bytes <= needed_bytes or allowed_bytes < STREAM_WINDOW_BYTES // 2:
+            # Rust's hyper sends the empty frame that ends a request only while the window has a spare byte.
+            increment = max(needed_bytes + 1, STREAM_WINDOW_BYTES) - allowed_bytes
             self._stream.receive_window += increment
             self._framer.write_window_update(self._stream.id, increment)
             self._connection.schedule()

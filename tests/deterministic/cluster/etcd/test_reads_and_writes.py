@@ -652,3 +652,7 @@ async def test_writes_that_timed_out_do_not_block_their_connection_once_the_lead
     await asyncio.sleep(0.1)
 
     assert b"fresh" in node.leader.proposals[-1][0][:20]
+
+
+async def test_an_empty_store_has_a_size_that_etcdctl_can_divide_by(node):
+    assert (await node.call("Status")).responses[0].dbSize > 0

@@ -355,6 +355,17 @@ async def test_a_backlog_of_keep_alives_is_received_in_larger_parts(served: Serv
     assert 128 == len(await calls[0].receive())
 
 
+@pytest.mark.parametrize("size_bytes", [WINDOW_BYTES - 1, WINDOW_BYTES, WINDOW_BYTES + 1, 200_000])
+async def test_a_request_leaves_a_byte_of_its_window_for_the_end_of_the_stream(served: Served, size_bytes: int) -> None:
+    client, data = await served.grpc(), framed(pb.PutRequest(key=b"a", value=bytes(size_bytes - 12)))
+    await client.upload(stream_id := client.open("Put"), data)
+    await client.sync()
+
+    assert (size_bytes, True) == (len(data), client.streams[stream_id].window_bytes > 0)
+    await client.upload(stream_id, b"", ends=True)
+    assert OK == (await client.end_of(stream_id)).status
+
+
 async def test_the_window_of_the_connection_is_replenished(served: Served) -> None:
     client = await served.grpc()
     window_bytes = client.streams[0].window_bytes

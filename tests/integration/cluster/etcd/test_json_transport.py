@@ -325,6 +325,14 @@ async def test_the_budgets_of_the_port_apply(monkeypatch: pytest.MonkeyPatch) ->
         assert b"holds too many bytes of requests" in await greedy.rest()
 
 
+async def test_a_body_that_is_parsed_in_several_turns_is_charged_once(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    ends_s = iter([0])  # Only the first turn runs out of time.
+    monkeypatch.setattr(served.budgets.scheduler, "end_s", lambda: next(ends_s, resources.NEVER))
+    served.budgets.received.bytes_max = 50_000
+
+    assert ECHO == await (await served.http()).call(PUT, b'{"key": "YQ=="}'.rjust(45_000))
+
+
 async def test_closing_the_port_ends_calls_with_unavailable(served: Served) -> None:
     unary, stream, idle = await served.http(), await served.http(), await served.http()
     await idle.call(PUT, KEY)
