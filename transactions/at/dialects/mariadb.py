@@ -319,13 +319,15 @@ def _opens_unknown_tables(sql: SqlExecutor, table: Table, visible: dict[Qualifie
         reachable |= new
         pending += new
 
-    def opened_count() -> int:
+    def opened_count(statement: str) -> int:
         before = sum(int(count) for _, count in sql.rows(OPENED_TABLES))
-        sql.rows("PREPARE quorate_plan FROM {0}", f"DELETE FROM {table.sql}")
+        sql.rows("PREPARE quorate_plan FROM {0}", statement)
         sql.execute("DEALLOCATE PREPARE quorate_plan")
         return sum(int(count) for _, count in sql.rows(OPENED_TABLES)) - before
 
-    return all(opened_count() > 1 + len(reachable) for _ in range(2))  # The first attempt may also open the statistics tables.
+    # The first attempt may also open the statistics tables. With log_output=TABLE, every statement opens the general log.
+    extra_counts = (opened_count(f"DELETE FROM {table.sql}") - 1 - len(reachable) for _ in range(2))
+    return all(count > 0 and count > opened_count("DO 0") for count in extra_counts)
 
 
 def _matches(pattern: str, schema: str) -> bool:

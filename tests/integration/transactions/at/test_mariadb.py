@@ -173,16 +173,21 @@ async def test_a_subquery_of_a_write_reads_the_latest_rows_as_in_a_plain_transac
     assert 1 == result.rowcount
 
 
-async def test_a_cascade_into_a_database_that_the_user_cannot_see_is_refused(mariadb: Server, tmp_path: Path) -> None:
+@pytest.mark.parametrize("log", ["OFF", "ON"])
+async def test_a_cascade_into_a_database_that_the_user_cannot_see_is_refused(mariadb: Server, tmp_path: Path, log: str) -> None:
     name, other = await mariadb.new_database(), await mariadb.new_database()
     await as_administrator(mariadb, ITEM, ITEMS, "CREATE TABLE free (id INT PRIMARY KEY)", "INSERT INTO free VALUES (1)", database=name)
     await as_administrator(
         mariadb, f"CREATE TABLE part (item INT, FOREIGN KEY (item) REFERENCES {name}.item (id) ON DELETE CASCADE)", database=other
     )
     shop = Shop("mariadb", mariadb.url(name, "asyncmy", await new_user(mariadb, f"ALL ON {name}.*")), tmp_path / "log")
-    async with shop.tx:
-        await shop.assert_undone("free", "DELETE FROM free")
-        await shop.assert_refused(r"GRANT REFERENCES ON \*\.\*", "DELETE FROM item")
+    await as_administrator(mariadb, f"SET GLOBAL log_output = 'TABLE', general_log = {log}", database=name)
+    try:
+        async with shop.tx:
+            await shop.assert_undone("free", "DELETE FROM free")
+            await shop.assert_refused(r"GRANT REFERENCES ON \*\.\*", "DELETE FROM item")
+    finally:
+        await as_administrator(mariadb, "SET GLOBAL general_log = DEFAULT, log_output = DEFAULT", database=name)
     await shop.close()
 
 
