@@ -134,7 +134,10 @@ async def _check_location(alias: str, own: AsyncConnection) -> None:
         try:
             with connection.cursor() as cursor:
                 if OUTBOX.name not in connection.introspection.table_names(cursor):
-                    raise BadRequest(f"Quorate's tables are missing from database {alias!r}; run `manage.py migrate --database {alias}`")
+                    raise BadRequest(
+                        f"Quorate's tables are missing from database {alias!r}; run `manage.py migrate --database {alias}`. If they "
+                        f"have been dropped since, first run `manage.py migrate quorate zero --fake --database {alias}`"
+                    )
                 cursor.execute(LOCATION[connection.vendor])
                 return LOCATION[connection.vendor], cursor.fetchone()[0]
         except Error as error:

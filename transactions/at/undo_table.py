@@ -11,6 +11,7 @@ from sqlalchemy import text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
+from quorate import clock
 from quorate.errors import BadRequest
 from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.owners import identity_digest
@@ -20,6 +21,8 @@ from quorate.transactions.sql.tables import Tables, remove_old_rows
 
 PARKED = -1
 """The special `position` value of a branch that has been left for an operator to resolve. Other branches do not wait for such a branch."""
+LOST = "lost:undo"
+"""The gid of the rows in `quorate_branches` that record when a dropped undo table was replaced. It sorts after every real gid."""
 LISTED_MAX = 1_000
 """The maximum number of records that one scan for unfinished branches lists."""
 
@@ -54,6 +57,8 @@ class UndoTable:
     async def open(self, connection: AsyncConnection) -> None:
         """Creates the table if it does not exist, and checks the user's privileges on it."""
         try:
+            if await connection.run_sync(self._dialect.has_lost, self.name):
+                await self._record_loss(connection)
             await self._dialect.ensure_table(connection, self.name, self.create)
             for probe in self.probes:
                 await verbatim(connection, probe)
@@ -61,6 +66,20 @@ class UndoTable:
             if self._dialect.failure(error) is not Failure.FORBIDDEN:
                 raise
             raise self.missing_privileges() from None
+
+    async def _record_loss(self, connection: AsyncConnection) -> None:
+        insert = f"INSERT INTO {self._tables.branches} (gid, branch, phase, operation) VALUES ('{LOST}', :now, 0, '')"
+        try:
+            await self._dialect.insert(connection, insert, {"now": f"{clock.unix_ms():012x}"})
+            await connection.commit()
+        except SQLAlchemyError as error:
+            if self._dialect.failure(error) is not Failure.MISSING:  # Otherwise, the branches wait for the database's lost identity.
+                raise
+
+    async def may_have_lost(self, connection: AsyncConnection, branch: BranchId) -> bool:
+        """Returns True if the branch's transaction began before the table was replaced, so that a missing record proves nothing."""
+        select = f"SELECT COUNT(*) FROM {self._tables.branches} WHERE gid = '{LOST}' AND branch > :gid"
+        return bool(await connection.scalar(text(select), {"gid": branch.gid}))
 
     def missing_privileges(self) -> BadRequest:
         grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {self.name} TO {self._tables.grantee}"

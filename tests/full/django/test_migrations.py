@@ -100,3 +100,12 @@ def test_the_migration_does_not_hide_the_tables_of_a_later_schema(project: Proje
     project.manage("migrate")
 
     assert "1\n" == project.python("print(len(outbox.pending()))")
+
+
+def test_the_advice_for_a_dropped_table_restores_it_and_keeps_the_others(project: Project) -> None:
+    project.manage("migrate")
+    project.sql("INSERT INTO quorate_inbox VALUES ('billing', 'm', 1)", "DROP TABLE quorate_outbox")
+    for command in reversed(re.findall(r"`manage.py (.+?)`", project.manage("quorate_worker", code=1))):
+        project.manage(*command.split())
+
+    assert (6, [(1,)]) == (len(tables(project)), project.sql("SELECT COUNT(*) FROM quorate_inbox"))

@@ -39,6 +39,8 @@ class BranchRollback:
         # Look for the record first. In InnoDB, a tombstone insert that fails as a duplicate takes a shared lock, which would deadlock two
         # undos of the same branch.
         found = await table.find(connection, branch)
+        if found is None and await table.may_have_lost(connection, branch):
+            return f"not undone: its undo record may have been in {table.name} when that table was dropped"
         if found is None and not await table.insert_tombstone(connection, branch):
             found = await table.find(connection, branch)  # The branch has committed in the meantime.
         if found is None or not found.changes:

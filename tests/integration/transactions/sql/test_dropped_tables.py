@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from sqlalchemy import inspect, text
 
-from quorate import Client
-from quorate.transactions import Coordinator
+from quorate import Client, Refused, clock
+from quorate.transactions import Coordinator, Outcome, detached
 from quorate.transactions.administration import Administration
 from quorate.transactions.doctor import examine
 from quorate.transactions.sql.witnesses import CONTENTS
 from tests.support.transactions.services import cluster, new_stock, sql, stock_of
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, until
 
 __all__ = ["cluster"]
 
@@ -57,6 +57,39 @@ async def test_the_next_start_reports_dropped_tables_once_and_works(cluster: Cli
         await use_all_tables(cluster, url)
         assert lost == losses_in(caplog.text)
     assert 7 == await stock_of(url)
+
+
+async def test_a_rollback_is_mixed_only_if_its_undo_record_may_have_been_dropped(cluster: Client, tmp_path: Path, host) -> None:
+    url = await new_stock(host, tmp_path, "shop")
+    coordinator, restarted = (Coordinator(cluster, service="shop") for _ in range(2))
+    shop, _ = (each.database("shop", url, mode="at") for each in (coordinator, restarted))
+
+    @coordinator.action
+    async def try_to_stock() -> None:
+        async with shop.session() as session:
+            await session.execute(text("INSERT INTO stock VALUES (2, 0)"))
+        raise Refused("sold out")
+
+    async with coordinator:
+        with pytest.raises(LookupError):
+            async with coordinator.begin() as earlier:
+                async with shop.session() as session:
+                    await session.execute(text("UPDATE stock SET n = n - 1"))
+                with detached():
+                    await sql(url, "DROP TABLE quorate_undo")
+                    async with restarted:
+                        raise LookupError
+        replaced_ms = clock.unix_ms()
+        await until(lambda: earlier.log.now_ms() > replaced_ms)
+        with pytest.raises(LookupError):
+            async with coordinator.begin() as later:
+                with pytest.raises(Refused, match="sold out"):
+                    await try_to_stock()
+                await later.send("orders", 7)  # This undoes the session, so the rollback finds no record either.
+                raise LookupError
+
+    assert (Outcome.MIXED, Outcome.ROLLED_BACK, 9) == (earlier.outcome, later.outcome, await stock_of(url))
+    assert "dropped" in earlier.differences[0]
 
 
 @pytest.mark.full
