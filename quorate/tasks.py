@@ -6,10 +6,14 @@ Invariant: every background task has an owner that holds a strong reference to i
 import asyncio
 from collections.abc import Awaitable, Collection, Coroutine, Sequence
 from contextlib import suppress
+from contextvars import Context, ContextVar
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+task_variables: list[ContextVar[Any]] = []
+"""The context variables that describe the task that runs some work, rather than the code that requested it. Each has a default."""
 
 
 class BackgroundTasks:
@@ -81,6 +85,14 @@ async def gather_all(works: Sequence[Awaitable[object]]) -> None:
     for result in await asyncio.gather(*works, return_exceptions=True):
         if isinstance(result, BaseException):
             raise result
+
+
+async def run_in_context(context: Context, work: Coroutine[object, object, T]) -> T:
+    """Runs postponed work in a copy of the context in which it was requested, but with the current values of `task_variables`."""
+    context = context.copy()
+    for variable in task_variables:
+        context.run(variable.set, variable.get())
+    return await asyncio.create_task(work, context=context)
 
 
 async def run_to_completion(work: Coroutine[object, object, None]) -> None:

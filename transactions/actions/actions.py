@@ -15,13 +15,14 @@ import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from typing import Generic, ParamSpec, TypeVar
 
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
+from quorate.tasks import run_in_context
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryPolicy
 from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
@@ -477,15 +478,16 @@ class XaAction(Action[P, T]):
                     await self._can(args, kwargs)
                 return await self._run(args, kwargs)
         transaction.check_open()
+        context = copy_context()
         called = [_snapshot(value) for value in (*args, *kwargs.values())]
 
         def check() -> Awaitable[None]:
             """Compares the arguments before any handler has started, because handlers and actions may change them."""
             if any(old and old != _snapshot(value) for old, value in zip(called, (*args, *kwargs.values()))):
                 transaction.fail(BadRequest(f"an argument of {self.name} changed before phases=3 could run the action; pass a copy"))
-            return self._can(args, kwargs)
+            return run_in_context(context, self._can(args, kwargs))
 
-        transaction.defer(check, lambda: self._run(args, kwargs))
+        transaction.defer(check, lambda: run_in_context(context, self._run(args, kwargs)))
         return None  # type: ignore[return-value]
 
     async def _run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> T:

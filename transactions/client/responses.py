@@ -23,7 +23,7 @@ from types import FrameType
 from typing import NamedTuple
 
 from quorate.logs import application_logger
-from quorate.tasks import run_to_completion
+from quorate.tasks import run_to_completion, task_variables
 from quorate.transactions.errors import RolledBack
 
 End = Callable[[BaseException | None], Awaitable[None]]
@@ -46,6 +46,7 @@ is_ending: ContextVar[bool] = ContextVar("quorate_is_ending", default=False)
 """True while Quorate flushes, prepares and commits before a response. During that time, Quorate may still use the sessions, but the
 application may not.
 """
+task_variables.append(is_ending)
 
 
 class OpenBlock:

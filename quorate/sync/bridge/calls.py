@@ -28,6 +28,7 @@ from quorate.interruptions import STOP_SIGNALS, is_interruption, watching_for_in
 from quorate.loops import running_loop
 from quorate.sync.bridge.runtime import Runtime, current_runtime
 from quorate.sync.bridge.uwsgi import PausingLoop
+from quorate.tasks import task_variables
 
 T = TypeVar("T")
 Work = Callable[[], Awaitable[T]]
@@ -45,6 +46,7 @@ _caller: ContextVar["Call[Any] | None"] = ContextVar("quorate_caller", default=N
 """In a task, the call that the task is working on."""
 _channel: ContextVar["Channel | None"] = ContextVar("quorate_channel", default=None)
 """In a thread, the channel that `shared_channel` returns."""
+task_variables.append(_caller)
 _MISSING = object()
 
 worker_contexts: list[Callable[[], AbstractContextManager[object]]] = []

@@ -4,6 +4,7 @@ import asyncio
 import signal
 import threading
 import time
+from contextvars import ContextVar
 
 import pytest
 from sqlalchemy.orm import Session
@@ -195,3 +196,20 @@ def test_a_deferred_action_does_not_commit_with_arguments_that_changed_after_the
             pay(payment)
 
     assert 100 == store.balances()[0]
+
+
+@pytest.mark.parametrize("store", ["sqlite-at"], indirect=True)
+def test_a_deferred_action_has_the_context_of_its_call_and_the_thread_of_its_block(coordinator: Coordinator, store: Store) -> None:
+    bank, tenant, checked, ran = coordinator.database("bank", store.url, mode=store.mode), ContextVar("tenant", default=""), set(), []
+
+    @bank.action
+    def pay(session) -> None:
+        ran.append((tenant.get(), threading.get_ident()))
+
+    pay.check(lambda session: checked.add(tenant.get()) or True)
+    with coordinator.begin(phases=3):
+        for name in "ab":
+            pay()
+            tenant.set(name)
+
+    assert ({"", "a"}, [(each, threading.get_ident()) for each in ("", "a")]) == (checked, ran)
