@@ -9,6 +9,7 @@ from .client.events import TransactionEvent as TransactionEvent
 from .client.http import TransactionMiddleware as TransactionMiddleware
 from .client.joining import JoinedTransaction as JoinedTransaction
 from .client.keys import Keys as Keys
+from .client.status import BranchStatus as BranchStatus, TransactionStatus as TransactionStatus
 from .client.transaction import Transaction as Transaction
 from .errors import (
     Closed as Closed,

@@ -5,7 +5,8 @@ Quorate-Transaction: <gid>; branches=1; voted=shop.3f9a  response: the service j
 Quorate-Transaction: <gid>; failed=1                     response: the service joined and votes no
 
 In either response, `refused` can list the branches that were registered but had no effect. `readonly=1` means that none of the
-prepared branches has written anything. Older releases ignore both parameters.
+prepared branches has written anything. In a request, `calls` lists ids that the caller can revoke; see client/calls.py. Older releases
+ignore these three parameters.
 """
 
 from collections.abc import Mapping
@@ -28,9 +29,11 @@ class TransactionHeader(NamedTuple):
     left: float = REMAINING_S_DEFAULT
     trace: str = ""
     """The caller's trace context, from `tracing.carried`. Older releases ignore this parameter."""
+    calls: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return f"{self.gid}; left={self.left:.3f}" + (self.trace and f"; trace={self.trace}")
+        calls = f"; calls={','.join(self.calls)}" if self.calls else ""
+        return f"{self.gid}; left={self.left:.3f}{calls}" + (self.trace and f"; trace={self.trace}")
 
     @classmethod
     def parse(cls, header: str) -> "TransactionHeader":
@@ -41,7 +44,7 @@ class TransactionHeader(NamedTuple):
         except ValueError:
             raise BadRequest(f"`left` in the {HEADER} header must be a number of seconds, got {values['left']!r:.40}") from None
         check_number(left, f"`left` in the {HEADER} header")
-        return cls(gid, left, values.get("trace", ""))
+        return cls(gid, left, values.get("trace", ""), voted_branches(values, "calls"))
 
 
 def no_vote(gid: str) -> str:

@@ -287,9 +287,7 @@ class CoordinatorLog:
 
     async def outcome(self, gid: str, *, timeout: float) -> Decision | Forgotten | Unknown:
         """Returns the state of a transaction according to the log."""
-        if not is_gid(gid):
-            raise BadRequest(f"a transaction id must be {GID_LENGTH} hexadecimal digits, got {gid!r:.80}")
-        result = await self._ask(GetOutcome(gid), timeout)
+        result = await self._ask(GetOutcome(check_gid(gid)), timeout)
         # A placeholder such as the all-zero id precedes every horizon, although no transaction has ever had it.
         return Unknown() if isinstance(result, Forgotten) and began_ms(gid) == 0 else result
 
@@ -448,6 +446,12 @@ def _closed(gid: str, result: Ended | Unknown) -> Closed:
     if isinstance(result, AlreadyDecided):
         return Closed(f"transaction {gid} was already {OUTCOMES[result.state].value}{f': {result.reason}' if result.reason else ''}")
     return Closed(f"transaction {gid} is unknown to the coordinator, so no work can be added to it")
+
+
+def check_gid(gid: str) -> str:
+    if not is_gid(gid):
+        raise BadRequest(f"a transaction id must be {GID_LENGTH} hexadecimal digits, got {gid!r:.80}")
+    return gid
 
 
 def _decision(result: Decision | Ended | Unknown) -> tuple[Outcome, str]:

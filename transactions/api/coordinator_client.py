@@ -19,6 +19,7 @@ from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.transactions.actions.actions import SagaStep
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
+from quorate.transactions.administration import Administration
 from quorate.transactions.arguments import advise, check_number, require
 from quorate.transactions.client.context import SUFFIX_BYTES, TransactionContext
 from quorate.transactions.client.current import current_context, decided_owner, owning_transaction
@@ -28,6 +29,7 @@ from quorate.transactions.client.joining import JoinedTransaction
 from quorate.transactions.client.outcomes import find_outcome
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.recovery import Recovery
+from quorate.transactions.client.status import TransactionStatus, read_status
 from quorate.transactions.client.status_checks import StatusCheckResponder
 from quorate.transactions.client.transaction import TIMEOUT_S, Transaction
 from quorate.transactions.client.worker import Worker
@@ -405,6 +407,22 @@ class Coordinator:
             BadRequest: If `gid` is invalid, or the transaction is so old that its outcome is no longer retained.
         """
         return await find_outcome(self._opened(), self._participants, self._messages.opened(), gid, timeout=timeout)
+
+    async def status(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> TransactionStatus | None:
+        """Returns the progress of a transaction, as `quorate transactions show` does.
+
+        Args:
+            gid: The id of the transaction.
+            timeout: The timeout of each request to the cluster, in seconds.
+
+        Returns:
+            The status, or None if the coordinator's log has no record of the transaction. It may still have committed; see `outcome`.
+
+        Raises:
+            BadRequest: If `gid` is invalid, or the coordinator has not been entered.
+        """
+        has_labels = await self._opened().opening("", "") is not None
+        return await read_status(Administration(self._group(GROUP)), gid, has_labels=has_labels, timeout=timeout)
 
     def _opened(self) -> CoordinatorLog:
         if self._log is None:

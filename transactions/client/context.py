@@ -92,6 +92,8 @@ class TransactionContext(RenamedMembers, ABC):
     _observer: Observer | None = None
     _flush_error: Exception | None = None
     """The error from the end of a session's block. It is the database's vote, so the transaction's block reports it as RolledBack."""
+    _call_ids: tuple[str, ...] = ()
+    """The ids of the revocable calls through which this process has joined the transaction. See calls.py."""
     _is_stale = False
     """True if the block was left from another context, as a discarded generator is. Its holder then keeps it as the current transaction."""
     can_be_decided_here = False

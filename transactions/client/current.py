@@ -50,7 +50,7 @@ def open_transaction() -> TransactionContext | None:
 
 
 def _is_being_decided(context: TransactionContext) -> bool:
-    return Stage.CLOSED <= context._scopes.stage < Stage.RELEASED and not context._scopes.is_in_vote
+    return Stage.CLOSED <= context._scopes.stage < Stage.RELEASED and not (context._scopes.is_in_vote or context._scopes.failed_scope)
 
 
 async def decided_owner(log: CoordinatorLog) -> TransactionContext | None:

@@ -19,7 +19,7 @@ class TransactionEvent:
     decision if `branch` is empty, and otherwise the caller's attempt to finish that branch.
     """
     branch: str = ""
-    """The id of the branch, as `quorate transactions show` lists it, or an empty string for a step of the whole transaction."""
+    """The id of the branch, as in `BranchStatus`, or an empty string for a step of the whole transaction."""
     error: str = ""
     """Why the branch voted no or has not followed the decision, or an empty string if the step succeeded."""
 

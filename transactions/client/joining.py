@@ -10,28 +10,26 @@ from types import TracebackType
 
 from quorate import tracing
 from quorate.backoff import Backoff
-from quorate.errors import BadRequest, Unavailable
+from quorate.errors import BadRequest
 from quorate.logs import application_logger
 from quorate.loops import running_loop
 from quorate.tasks import run_to_completion
-from quorate.transactions.arguments import advise
+from quorate.transactions.client.calls import invite, require_yes_vote
 from quorate.transactions.client.context import Status, TransactionContext
 from quorate.transactions.client.current import current
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.scopes import Child, Effect, Stage
+from quorate.transactions.client.scopes import Stage
 from quorate.transactions.commands import Decision, LockConflict
-from quorate.transactions.errors import Closed, NotJoined, RolledBack, error_text
-from quorate.transactions.header import TransactionHeader, no_vote, parse_header, voted_branches
+from quorate.transactions.encoding import Forgotten
+from quorate.transactions.errors import RolledBack, error_text
+from quorate.transactions.header import TransactionHeader, no_vote
 from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
 from quorate.transactions.records import Branch, Mode, State
-from quorate.transactions.resources import TOPICS
 
 DECISION_BACKOFF_S = Backoff(0.01, 1.0)
 """The delays between the queries of a task that has outlived its request and waits for the caller's decision."""
 RESPONSE_DELAY_S_MAX = 0.5
 """How long after the vote work waits for the decision while the request is still being served, and might be waiting for that work."""
-LOOP_PATIENCE_S = 5.0
-"""How long after a transaction's deadline a thread still waits for the transaction's event loop, which may have stopped."""
 
 
 class JoinedTransaction(TransactionContext):
@@ -55,6 +53,7 @@ class JoinedTransaction(TransactionContext):
         super().__init__(log, participants, invitation.gid, f".{suffix}")
         self._left = invitation.left
         self._caller = invitation.trace
+        self._call_ids = invitation.calls
         self._outer: TransactionContext | None = None
         self._vote = ""
         self._voted_at = 0.0
@@ -95,14 +94,21 @@ class JoinedTransaction(TransactionContext):
         await super()._wait_for_decision()
         pause_s = DECISION_BACKOFF_S.first
         while self._scopes.stage is Stage.VOTED:  # The coordinator decides by the deadline.
-            is_holding_up_response = self._is_responding and self.log.loop.time() >= self._voted_at + RESPONSE_DELAY_S_MAX
-            if is_holding_up_response or not isinstance(found := await self.log.outcome(self.gid, timeout=CALL_TIMEOUT_S), Decision):
+            # A call is revoked before its transaction commits, so the decision must be read first.
+            found, *calls = [await self.log.outcome(id, timeout=CALL_TIMEOUT_S) for id in (self.gid, *self._call_ids)]
+            if any(isinstance(each, Decision) and each.state == State.ROLLED_BACK for each in (found, *calls)):
+                self._scopes.advance(Stage.REVOKED)
+            elif not isinstance(found, Decision):
                 return False
-            if found.state == State.ACTIVE:
+            elif found.state == State.COMMITTED:
+                if any(isinstance(each, Forgotten) for each in calls):
+                    return False
+                self._scopes.advance(Stage.RELEASED)
+            elif self._is_responding and self.log.loop.time() >= self._voted_at + RESPONSE_DELAY_S_MAX:
+                return False
+            else:
                 await asyncio.sleep(pause_s)
                 pause_s = DECISION_BACKOFF_S.after(pause_s)
-            else:
-                self._scopes.advance(Stage.RELEASED if found.state == State.COMMITTED else Stage.REVOKED)
         return True
 
     def _on_step_ended(self, id: str) -> None:
@@ -135,6 +141,14 @@ class JoinedTransaction(TransactionContext):
         await super().abandon()
         for leftover in self.leftovers():
             application_logger().error("rollback is incomplete", gid=self.gid, difference=leftover)
+
+    async def invite(self) -> str:
+        """Returns the header for a request to a further service. See `Transaction.invite`."""
+        return await invite(self)
+
+    def record_vote(self, header: str | None, *, service: str) -> tuple[str, ...]:
+        """Records the vote of a further service, and returns the ids of its branches. See `Transaction.record_vote`."""
+        return require_yes_vote(self, header, service)
 
     async def vote(self) -> str:
         """Prepares this service's branches and returns its vote.
@@ -178,74 +192,3 @@ class JoinedTransaction(TransactionContext):
                 self._become(Status.VOTED)
                 self._span.end(self.failure)
         return self._vote
-
-
-def request_header(transaction: TransactionContext) -> str:
-    """Returns the `Quorate-Transaction` header for an outgoing request."""
-    return str(TransactionHeader(transaction.gid, transaction.left, tracing.carried()))
-
-
-async def invite(transaction: TransactionContext) -> str:
-    """Prepares the transaction for a call to another service, and returns the header for that call. Any event loop can await this."""
-    transaction.check_open()
-    if asyncio.get_running_loop() is not transaction.log.loop:
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(invite(transaction), transaction.log.loop))
-    async with Child(transaction._scopes):
-        await transaction.announce()
-    return request_header(transaction)
-
-
-def invite_from_thread(transaction: TransactionContext) -> str:
-    """Works like `invite`, in a thread that has inherited the transaction from a task, for example through `asyncio.to_thread`."""
-    transaction.check_open()
-    if running_loop() is not None:
-        raise BadRequest(
-            f"a synchronous HTTP client would block the event loop inside transaction {transaction.gid}; use httpx.AsyncClient, or make "
-            "this call in another thread with `asyncio.to_thread`"
-        )
-    loop = transaction.log.loop
-    try:
-        return asyncio.run_coroutine_threadsafe(invite(transaction), loop).result(transaction.until - loop.time() + LOOP_PATIENCE_S)
-    except TimeoutError:
-        raise Unavailable(f"the event loop of transaction {transaction.gid} did not respond, so the request was not sent") from None
-
-
-def record_vote(transaction: TransactionContext, header: str | None, service: str, status: int) -> None:
-    """Records the vote that a service returned in its response header.
-
-    Raises NotJoined if the service did not join the transaction. In that case, the service's changes cannot be rolled back.
-    """
-    try:
-        gid, values = parse_header(header or "")
-    except BadRequest:
-        gid, values = "", {}
-    if gid != transaction.gid:
-        reason = (
-            "the service failed, or it does not use the transaction middleware"
-            if status >= 500
-            else "the service does not use the transaction middleware"
-        )
-        missing = NotJoined(f"{service} responded with status {status} and did not join transaction {transaction.gid}: {reason}")
-        transaction.fail(missing)
-        raise missing
-    if "failed" in values:
-        transaction.fail(RolledBack(f"{service} failed and voted no"))
-    _record_branches(transaction, service, voted_branches(values), has_written="readonly" not in values)
-    transaction.refused.extend(voted_branches(values, "refused"))
-    if "failed" in values and transaction.is_closed:  # The block can no longer report this failure, and the status might be 200.
-        raise Closed(f"{service} voted no after the block of transaction {transaction.gid} had ended; await the request inside the block")
-
-
-def _record_branches(transaction: TransactionContext, service: str, ids: Sequence[str], *, has_written: bool) -> None:
-    resources = {(service, id.rpartition(".")[0]) for id in ids}
-    for _, name in resources & transaction._remote_writes:
-        advise(
-            name == TOPICS or name.rpartition(".")[2].isdecimal(),  # Actions and AT sessions are numbered, and their changes are visible.
-            "each request has its own XA branch or key transaction, so this one cannot see what an earlier request of the transaction "
-            'wrote there; if it depends on those writes, combine the requests or use mode="at"',
-            f"{name} at {service}",
-        )
-    if ids and has_written:
-        transaction._remote_writes |= resources
-        transaction._scopes.record(Effect(f"a call to {service}"))
-    transaction.votes.extend(ids)

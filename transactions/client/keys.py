@@ -286,6 +286,11 @@ class Keys:
     def __repr__(self) -> str:
         return f"<Keys {self._resource.group}>"
 
+    @property
+    def name(self) -> str:
+        """The name of the group's branch in `TransactionEvent` and `BranchStatus`, such as "keys.default"."""
+        return self._resource.name
+
     @asynccontextmanager
     async def _work(self) -> AsyncIterator[KeysWork]:
         async with self._current().work_on(self._resource) as work:

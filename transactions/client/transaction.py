@@ -13,6 +13,7 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.loops import running_loop
 from quorate.tasks import run_to_completion
 from quorate.transactions.arguments import advise
+from quorate.transactions.client.calls import invite, require_yes_vote
 from quorate.transactions.client.context import Status, TransactionContext
 from quorate.transactions.client.current import current, decided_owner
 from quorate.transactions.client.events import Observer
@@ -98,7 +99,7 @@ class Transaction(TransactionContext):
         if self._status is not Status.NEW:
             raise BadRequest(f"transaction {self.gid} can be entered only once; call `begin()` again for a new transaction")
         if outer is not None and isinstance(self._timeout, _Default):
-            self._timeout = outer.left
+            self._timeout = _Default(outer.left)
         self.until = asyncio.get_running_loop().time() + self._timeout
         await (self._begin() if outer is None else self._nest_in(outer))
         self._timer = asyncio.timeout_at(self.until)
@@ -136,6 +137,11 @@ class Transaction(TransactionContext):
             (self._given_phases, outer.phases) != (2, 3),
             "a nested `begin` with phases=2 follows the outer phases=3, so its database actions are deferred and return None",
             self.gid,
+        )
+        advise(
+            outer.phases == 2 or isinstance(self._timeout, _Default),
+            "the timeout of a nested `begin` does not limit the actions that the outer phases=3 defers",
+            self._timeout,
         )
         self._child = Child(outer._scopes)
         await self._child.__aenter__()
@@ -177,10 +183,41 @@ class Transaction(TransactionContext):
             BadRequest: If the body is too large or cannot be encoded. The transaction then rolls back.
             Closed: If the transaction's block has ended.
         """
-        if self._outer is not None and self._status is Status.NESTED:
-            await self._outer.send(topic, body, key=key, id=id)
-        else:
-            await super().send(topic, body, key=key, id=id)
+        await TransactionContext.send(self._outermost, topic, body, key=key, id=id)
+
+    async def invite(self) -> str:
+        """Writes the transaction to the coordinator's log, so that a service can join it over a protocol that has no middleware.
+
+        Call this method once for each request, and pass the service's vote to `record_vote`.
+
+        Returns:
+            The header that the service passes to `Coordinator.join`.
+
+        Raises:
+            BadRequest: If the transaction has a session with `mode="local"`.
+            Closed: If the transaction's block has ended.
+        """
+        return await invite(self._outermost)
+
+    def record_vote(self, header: str | None, *, service: str) -> tuple[str, ...]:
+        """Records the vote of an invited service. Without its vote, a transaction in which that service has done work rolls back.
+
+        Args:
+            header: The result of the service's `JoinedTransaction.vote`, or None if its response has no vote.
+            service: The name of the service, for error messages.
+
+        Returns:
+            The ids of the branches that the service has prepared.
+
+        Raises:
+            NotJoined: If `header` is not a vote in this transaction. The transaction then rolls back.
+            Closed: If the service voted no. The transaction then rolls back.
+        """
+        return require_yes_vote(self._outermost, header, service)
+
+    @property
+    def _outermost(self) -> TransactionContext:
+        return self._outer if self._outer is not None and self._status is Status.NESTED else self
 
     def inner_response(self) -> PendingResponse | None:
         """Returns the `PendingResponse` with which other tasks register their sessions, so that those sessions end when this transaction

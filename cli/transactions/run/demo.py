@@ -6,7 +6,6 @@ phase takes effect once, and a cancel without a try changes no balance.
 
 import json
 from functools import partial
-from http import HTTPStatus
 from typing import NamedTuple
 
 from quorate.cli.transactions.run.participant import Participant
@@ -16,7 +15,6 @@ from quorate.cluster.client import Client
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import Refused, Unavailable
 from quorate.transactions import Coordinator, Keys, Transaction
-from quorate.transactions.client.joining import invite
 
 PREFIX = "quorate-demo/"
 
@@ -106,11 +104,11 @@ class AccountParticipant(Participant):
     async def _prepare(self, transaction: Transaction) -> str:
         self._refuse_if_asked()
         key = _key(transaction.gid, self.name)
-        async with self._coordinator.join(await invite(transaction)) as joined:
+        async with self._coordinator.join(await transaction.invite()) as joined:
             account = Account.of(await self._keys.get(key)).after("apply", self._amount)
             await self._keys.put(key, account.encoded())
             vote = await joined.vote()
-        self._count_vote(transaction, vote, HTTPStatus.OK)
+        self._count_vote(transaction, vote)
         return f"{account} is prepared, the account is locked"
 
     async def _advance(self, phase: str, gid: str) -> str:

@@ -17,10 +17,7 @@ from quorate.cli.transactions.run.timeline import Report, Timeline, reason_of
 from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import QuorateError, Refused
-from quorate.transactions import Coordinator, NotJoined, Outcome
-from quorate.transactions.administration import Administration
-from quorate.transactions.records import AS_DECIDED, BranchState, State, TransactionRecord
-from quorate.transactions.status_report import participant
+from quorate.transactions import Coordinator, NotJoined, Outcome, TransactionStatus
 
 POLL_INTERVAL_S = 0.05
 """The interval between reads of the transaction's record. It is half the time for which a process collects its reports."""
@@ -46,19 +43,20 @@ class Execution:
     async def run(self, client: Client) -> Exit:
         plan, timeline = self._plan, self._timeline
         await _check_groups(client, plan)
-        log, coordinator = Administration(client), Coordinator(client, service=plan.service_name)
+        coordinator = Coordinator(client, service=plan.service_name)
         if plan.is_demo:
             self._demo = Demo(plan, timeline, coordinator, client)
             self._participants += self._demo.participants
         for each in self._participants:
             each.declare(coordinator, client)
         if plan.recover:
-            await self._show_remains(log)  # Entering the coordinator starts the recovery.
+            async with Coordinator(client, service=plan.service_name) as observer:  # Without declarations, it recovers nothing.
+                await self._show_remains(observer)
         async with coordinator:
             try:
                 if not plan.recover:
                     await self._transact(coordinator)
-                has_ended = await self._follow(log)
+                has_ended = await self._follow(coordinator)
             except asyncio.CancelledError:
                 timeline.line("interrupt", "", "stopped", "the transaction may be unfinished", next=timeline.recovery_command)
                 raise
@@ -82,7 +80,7 @@ class Execution:
         try:
             async with transaction:
                 timeline.gid = transaction.gid
-                await transaction.announce()  # Otherwise, an early crash or rollback would leave no record to follow.
+                await transaction.invite()  # Otherwise, an early crash or rollback would leave no record to follow.
                 has_begun = True
                 timeline.line("begin", "", plan.mode.value, f"transaction {transaction.gid}")
                 if self._demo is not None:
@@ -100,70 +98,68 @@ class Execution:
                 self._reason = reason_of(error).removeprefix(f"transaction {transaction.gid} was rolled back: ")
         self._outcome = transaction.outcome
 
-    async def _show_remains(self, log: Administration) -> None:
+    async def _show_remains(self, coordinator: Coordinator) -> None:
         """Prints the state in which an earlier run has left its transaction."""
         gid = self._timeline.gid
-        if (await log.known(gid)).outcome is Outcome.UNKNOWN:
+        if (status := await coordinator.status(gid)) is None:
             raise Refused(f"the coordinator has no record of transaction {gid}; `quorate transactions` lists the unfinished ones")
-        await log.alive()  # A cluster stores labels only once its upgrade is finished.
-        if log.is_upgraded and (await log.status(gid=gid, limit=1)).labels.get(gid) != self._plan.service_name:
+        if status.label not in (None, self._plan.service_name):
             raise UsageError(
                 f"transaction {gid} has another mode or other participants; add --recover to the command that began it. If a statement of "
                 f"that command can never succeed, finish its work by hand, find the branch with `quorate transactions show {gid}`, and "
                 "record the result with `quorate transactions resolve`"
             )
-        record = await log.show(gid)
-        if record is None:
+        if status.is_finished:
             self._timeline.line("recover", "", "finished", "the nodes or another process have already finished every branch")
             return
-        self._learn_branches(record)
-        if record.state == State.ACTIVE:
+        self._learn_branches(status)
+        if status.decision is Outcome.UNDECIDED:
             self._timeline.line("recover", "", "undecided", "the coordinator rolls back once it notices that the caller is gone")
         else:
-            names = dict.fromkeys(self._timeline.names[each.id] for each in record.open_branches)
+            names = dict.fromkeys(self._timeline.names[each.id] for each in status.branches if each.state == "open")
             self._timeline.line("recover", "", "decided", f"waiting for {', '.join(names) or 'an operator'}")
         if self._demo is not None:
             await self._demo.show("found")
 
-    def _learn_branches(self, record: TransactionRecord) -> None:
+    def _learn_branches(self, status: TransactionStatus) -> None:
         timeline = self._timeline
         if self._plan.is_demo:  # The ids of joined branches are random, but the accounts register in order.
-            timeline.names |= {branch.id: name for branch, name in zip(record.branches, DEMO_TRANSFER)}
-        for branch in record.branches:
-            timeline.names.setdefault(branch.id, participant(branch))
-        timeline.pending = [branch.id for branch in record.branches if branch.state != BranchState.REFUSED]
+            timeline.names |= {branch.id: name for branch, name in zip(status.branches, DEMO_TRANSFER)}
+        for branch in status.branches:
+            timeline.names.setdefault(branch.id, branch.participant)
+        timeline.pending = [branch.id for branch in status.branches if branch.state != "refused"]
 
-    async def _follow(self, log: Administration) -> bool:
+    async def _follow(self, coordinator: Coordinator) -> bool:
         """Reports what the log records until the transaction has ended. Returns False after the deadline, or if an operator is needed."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self._plan.deadline_s):
                 while True:
                     try:
-                        if (record := await log.show(self._timeline.gid)) is None:
-                            await self._on_ended(log)
+                        status = await coordinator.status(self._timeline.gid)
+                        if status is None or status.is_finished:
+                            await self._on_ended(status)
                             return True
-                        await self._on_record(log, record)
-                        if record.is_mixed and not record.open_branches:
+                        self._on_progress(status)
+                        if status.outcome is Outcome.MIXED and all(each.state != "open" for each in status.branches):
                             return False
                     except QuorateError as error:
                         self._obstacle = reason_of(error)
                     await asyncio.sleep(POLL_INTERVAL_S)
         return False
 
-    async def _on_record(self, log: Administration, record: TransactionRecord) -> None:
-        self._learn_branches(record)
-        if record.state != State.ACTIVE:
-            self._timeline.on_decision(commit=record.state == State.COMMITTED, reason=record.reason)
-            self._report_finished([branch.id for branch in record.branches if branch.state == AS_DECIDED[record.state]])
-        self._outcome = await log.current_outcome(record.gid)
-        for each in (await log.status(gid=record.gid, limit=1)).shown:
-            self._obstacle = f"waiting for {each.waits_for}" + (each.reason and f" ({each.reason})")
+    def _on_progress(self, status: TransactionStatus) -> None:
+        self._learn_branches(status)
+        if status.decision is not Outcome.UNDECIDED:
+            self._timeline.on_decision(commit=status.decision is Outcome.COMMITTED, reason=status.reason)
+            self._report_finished([branch.id for branch in status.branches if branch.state == status.decision.value])
+        self._outcome = status.outcome
+        if status.waits_for:
+            self._obstacle = f"waiting for {status.waits_for}"
 
-    async def _on_ended(self, log: Administration) -> None:
-        known = await log.known(self._timeline.gid)
-        self._outcome = await log.outcome_after(self._timeline.gid, known.outcome, wait_s=0)
-        if self._outcome in EXITS:
-            self._timeline.on_decision(commit=self._outcome is Outcome.COMMITTED, reason=known.reason)
+    async def _on_ended(self, status: TransactionStatus | None) -> None:
+        self._outcome = status.outcome if status else Outcome.UNKNOWN
+        if status and status.outcome in EXITS:
+            self._timeline.on_decision(commit=status.outcome is Outcome.COMMITTED, reason=status.reason)
             self._report_finished(self._timeline.pending)
         if self._demo is not None:
             await self._demo.show("after")

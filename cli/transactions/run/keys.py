@@ -8,7 +8,6 @@ from quorate.cli.transactions.run.timeline import CHECK, WORK
 from quorate.cluster.client import Client
 from quorate.text import counted, visible
 from quorate.transactions import Coordinator, Refused, Transaction
-from quorate.transactions.resources import name_of_group
 
 
 class GroupParticipant(Participant):
@@ -17,7 +16,7 @@ class GroupParticipant(Participant):
     def declare(self, coordinator: Coordinator, client: Client) -> None:
         self._own = self._plan.keys[self.name]
         self._keys = coordinator.keys(self.name)
-        self._timeline.names[name_of_group(self.name)] = self.name
+        self._timeline.names[self._keys.name] = self.name
 
     async def check(self) -> None:
         await self._timeline.step(CHECK, self.name, self._can_commit())

@@ -7,7 +7,6 @@ from quorate.cli.transactions.run.plan import Plan
 from quorate.cli.transactions.run.timeline import Timeline
 from quorate.cluster.client import Client
 from quorate.transactions import Coordinator, Refused, Transaction
-from quorate.transactions.client.joining import record_vote
 
 Handler = Callable[[str], Awaitable[str]]
 """A phase of a step. It receives the transaction's id, because it may also finish an earlier run, and describes what it did."""
@@ -51,14 +50,11 @@ class Participant(ABC):
         step.cancel(cancel)
         if confirm is not None:
             step.confirm(confirm)
-        self._timeline.names[f"{step.name}.1"] = self.name
+        self._timeline.names[f"{self.name}.1"] = self.name
         return lambda gid: self._timeline.vote(self.name, step(gid))
 
-    def _count_vote(self, transaction: Transaction, header: str | None, status: int) -> None:
-        """Records the vote of a service that has joined the transaction, as the HTTP hooks do. Raises an error unless the vote is yes."""
-        known_count = len(transaction.votes)
-        record_vote(transaction, header, self.name, status)
-        self._timeline.pending += transaction.votes[known_count:]
-        self._timeline.names |= dict.fromkeys(transaction.votes[known_count:], self.name)
-        if transaction.failure is not None:
-            raise Refused(f"{self.name} voted no")
+    def _count_vote(self, transaction: Transaction, header: str | None) -> None:
+        """Records the vote of a service that has joined the transaction. Raises an error unless the vote is yes."""
+        branches = transaction.record_vote(header, service=self.name)
+        self._timeline.pending += branches
+        self._timeline.names |= dict.fromkeys(branches, self.name)

@@ -16,10 +16,9 @@ from quorate.cli.transactions.run.participant import Participant
 from quorate.cli.transactions.run.plan import Mode
 from quorate.cluster.client import Client
 from quorate.errors import Refused, Uncertain
-from quorate.transactions import Coordinator, NotJoined, Transaction
-from quorate.transactions.client.joining import invite
-from quorate.transactions.header import HEADER
+from quorate.transactions import Coordinator, Transaction
 
+HEADER = "Quorate-Transaction"
 RESPONSE_BYTES_MAX = 200
 """How much of a response's body is shown, so that it fits into a line or two."""
 IN_PROGRESS_DELAY_S = 0.2
@@ -51,12 +50,10 @@ class ServiceParticipant(Participant):
 
     async def _invite(self) -> str:
         self._refuse_if_asked()
-        response = await self._post("", await invite(self._transaction))
+        response = await self._post("", await self._transaction.invite())
         if not response.is_success:
             raise Refused(response.description)
-        if response.vote is None:
-            raise NotJoined(f"{self.name} did not join the transaction, so anything that it changed remains; it needs the middleware")
-        self._count_vote(self._transaction, response.vote, response.status)
+        self._count_vote(self._transaction, response.vote)
         return response.description
 
     async def _call(self, suffix: str, gid: str) -> str:
@@ -70,7 +67,7 @@ class ServiceParticipant(Participant):
         if not response.is_success:
             raise (Refused if response.status == HTTPStatus.CONFLICT else Uncertain)(response.description)
         if response.vote is not None and not suffix:
-            self._count_vote(self._transaction, response.vote, response.status)
+            self._count_vote(self._transaction, response.vote)
         return response.description
 
     async def _post(self, suffix: str, transaction_header: str) -> Response:

@@ -18,7 +18,6 @@ from quorate.cli.transactions.run.timeline import CHECK, WORK, Timeline, reason_
 from quorate.cluster.client import Client
 from quorate.text import counted
 from quorate.transactions import Coordinator, Refused, Transaction
-from quorate.transactions.actions.actions import XaAction
 
 
 class DatabaseParticipant(Participant):
@@ -32,9 +31,10 @@ class DatabaseParticipant(Participant):
         own = self._own = self._plan.servers[self.name]
         prepares = self._plan.mode.prepares
         database = coordinator.database(self.name, own.url, mode="xa" if prepares else "local")
-        action = self._action = database.action(self.execute if prepares else self.apply)
+        action: Any = database.action(self.execute if prepares else self.apply)  # Its class depends on the mode.
+        self._action = action
         self._timeline.names[self.name if prepares else f"{action.name}.1"] = self.name
-        if isinstance(action, XaAction):
+        if prepares:
             action.check(self._check)
         else:
             action.confirm(lambda session: _execute_all(session, own.confirm))

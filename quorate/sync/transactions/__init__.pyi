@@ -10,6 +10,8 @@ from quorate.sync.transactions.wsgi import TransactionMiddleware as TransactionM
 
 # Errors, records and the built-in publishers are the same objects in both APIs.
 from quorate.transactions import (
+    BranchStatus as BranchStatus,
+    TransactionStatus as TransactionStatus,
     Closed as Closed,
     DuplicateTransaction as DuplicateTransaction,
     InDoubt as InDoubt,

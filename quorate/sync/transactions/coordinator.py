@@ -23,6 +23,7 @@ from quorate.sync.transactions.transaction import JoinedTransaction, Transaction
 from quorate.transactions.actions.retries import RetryOptions
 from quorate.transactions.api import coordinator_client as aio
 from quorate.transactions.client.events import TransactionEvent
+from quorate.transactions.client.status import TransactionStatus
 from quorate.transactions.client.transaction import TIMEOUT_S
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CALL_TIMEOUT_S
@@ -281,6 +282,10 @@ class Coordinator:
     @documented_like(aio.Coordinator.outcome)
     def outcome(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> Outcome:
         return run(partial(self._lifetime.started().outcome, gid, timeout=timeout))
+
+    @documented_like(aio.Coordinator.status)
+    def status(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> TransactionStatus | None:
+        return run(partial(self._lifetime.started().status, gid, timeout=timeout))
 
     # Messages
 

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.transaction import in_transaction
+from quorate.transactions.client.calls import invite, invite_from_thread
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import owning_transaction
 from quorate.transactions.client.http import read_vote, set_header
-from quorate.transactions.client.joining import invite, invite_from_thread
 
 if TYPE_CHECKING:
     import httpx

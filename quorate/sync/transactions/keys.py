@@ -5,7 +5,7 @@ from functools import partial
 from typing import Concatenate, ParamSpec, TypeVar, cast
 
 from quorate.cluster.kv_api.commands import Text
-from quorate.sync.bridge.wrappers import documented_like, like
+from quorate.sync.bridge.wrappers import Attribute, documented_like, like
 from quorate.sync.client import Lease
 from quorate.sync.transactions.lifetime import Declared
 from quorate.sync.transactions.transaction import in_transaction
@@ -35,6 +35,7 @@ class Keys(Declared[aio.Keys]):
         ```
     """
 
+    name = Attribute[str]("The name of the group's branch in `TransactionEvent` and `BranchStatus`.")
     get = _transactional(aio.Keys.get)
     range = _transactional(aio.Keys.range)
     delete = _transactional(aio.Keys.delete)

@@ -13,8 +13,8 @@ from requests.adapters import BaseAdapter
 from quorate import tracing
 from quorate.errors import BadRequest, QuorateError
 from quorate.sync.transactions.hooks import header_for
+from quorate.transactions.client.calls import record_vote
 from quorate.transactions.client.current import owning_transaction
-from quorate.transactions.client.joining import record_vote
 from quorate.transactions.header import HEADER
 
 

@@ -139,6 +139,14 @@ class _TransactionBlock(Handle[C], GuardedBlock, Generic[C]):
     def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
         in_transaction(partial(self._inner.send, topic, body, key=key, id=id))
 
+    @documented_like(transaction.Transaction.invite)
+    def invite(self) -> str:
+        return in_transaction(self._inner.invite)
+
+    @documented_like(transaction.Transaction.record_vote)
+    def record_vote(self, header: str | None, *, service: str) -> tuple[str, ...]:
+        return self._inner.record_vote(header, service=service)
+
 
 class Transaction(_TransactionBlock[transaction.Transaction]):
     """A global transaction that this process began. Create it with `Coordinator.begin`. See `quorate.transactions.Transaction`.

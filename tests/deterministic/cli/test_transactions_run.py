@@ -1,6 +1,8 @@
 """`quorate transactions run` refuses impossible options before it looks for a cluster, and the demo's phases take effect once."""
 
+import re
 import shlex
+from importlib.resources import files
 
 import pytest
 
@@ -84,3 +86,9 @@ def test_an_sqlite_file_must_exist(quorate: Command, tmp_path, url: str) -> None
     assert (Exit.USAGE, True, False) == (ran.code, f"must be an existing file, got '{path}'" in ran.err, path.exists())
     path.touch()
     assert "no cluster to connect to" in quorate(*words).err
+
+
+def test_the_command_runs_transactions_through_the_public_package() -> None:
+    source = "".join(each.read_text("utf-8") for each in files("quorate.cli.transactions.run").iterdir() if each.name.endswith(".py"))
+
+    assert ["GID_LENGTH, is_gid"] == re.findall(r"from quorate\.transactions\.\S+ import (.*)", source)  # They only check --recover.

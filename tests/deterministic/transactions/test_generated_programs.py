@@ -15,12 +15,13 @@ from tests.support.transactions.programs.simulated.runner import simulated_campa
 from tests.support.transactions.programs.syntax import Api, Kind, Place, is_valid
 
 GATE_SEEDS = range(100)
+REGRESSION_SEEDS = (117970,)
 SEARCHED_SEEDS = range(5000)
 
 
 def test_the_effects_of_each_program_agree_with_its_outcome() -> None:
     with simulated_campaign() as campaign:
-        campaign.require_no_violation(GATE_SEEDS)
+        campaign.require_no_violation([*GATE_SEEDS, *REGRESSION_SEEDS])
 
 
 def test_the_programs_of_the_gate_are_valid_and_use_every_kind_of_statement() -> None:

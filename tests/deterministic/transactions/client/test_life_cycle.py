@@ -11,8 +11,8 @@ import pytest
 from quorate.errors import BadRequest, Unavailable
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions import Closed, Coordinator, InDoubt, Mixed, RolledBack
+from quorate.transactions.client.calls import record_vote, request_header
 from quorate.transactions.client.context import TRANSITIONS, Status, TransactionContext
-from quorate.transactions.client.joining import record_vote, request_header
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.transaction import Transaction
 from tests.support.transactions.memory_database import MemoryDatabase, Server

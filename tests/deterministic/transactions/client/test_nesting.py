@@ -10,7 +10,7 @@ import pytest
 from quorate.errors import BadRequest
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions import Coordinator, Outcome, RolledBack
-from quorate.transactions.client.joining import record_vote, request_header
+from quorate.transactions.client.calls import record_vote, request_header
 from tests.support.transactions.memory_database import MemoryDatabase, Server
 
 Block = Callable[[Coordinator], Awaitable[None]]

@@ -2,75 +2,16 @@
 
 import asyncio
 from contextlib import suppress
-from contextvars import Context
 from functools import wraps
 
 import pytest
 
 from quorate.errors import BadRequest, Unavailable, Uncertain
-from quorate.testkit.node_simulator.cluster import quiet_cluster
-from quorate.transactions import Closed, Coordinator, Outcome, Refused, RolledBack, TransactionMiddleware, arguments
+from quorate.transactions import Closed, Outcome, RolledBack, TransactionMiddleware
 from quorate.transactions.client.current import current
-from quorate.transactions.client.joining import invite, record_vote
+from tests.support.transactions.simulated_shop import has_warned, shop, simulated
 
-
-class Shop:
-    """A service whose step `attempt` runs any body, and whose other steps only record their calls."""
-
-    def __init__(self, client) -> None:
-        self.client, self.calls = client, []
-        self.coordinator = Coordinator(client, service="shop")
-        self.begin, self.keys = self.coordinator.begin, self.coordinator.keys()
-
-        async def attempt():
-            await self.body()
-
-        async def undo():
-            self.calls.append("undo")
-
-        async def email():
-            self.calls.append("email")
-
-        self.attempt, self.email = self.coordinator.action(attempt), self.coordinator.action(email)
-        self.attempt.cancel(undo)
-
-    async def refused_after(self, work) -> None:
-        async def body():
-            await work()
-            raise Refused("sold out")
-
-        self.body = body
-        with pytest.raises(Refused, match="sold out"):
-            await self.attempt()
-
-    async def call(self, tx, work) -> None:
-        async def serve(header):
-            async with self.coordinator.join(header) as joined:
-                await work()
-                return await joined.vote()
-
-        record_vote(tx, await asyncio.create_task(serve(await invite(tx)), context=Context()), "the warehouse", 200)
-
-
-@pytest.fixture
-def shop(monkeypatch):
-    monkeypatch.setattr(arguments, "_warned", set())
-    with quiet_cluster(1) as cluster:
-        client, process = cluster.client("application")
-        shop = Shop(client)
-        shop.run = lambda work: cluster.run(process.spawn(work))
-        yield shop
-
-
-def simulated(test):
-    def run(**fixtures):
-        fixtures["shop"].run(test(**fixtures))
-
-    return wraps(test)(run)
-
-
-def has_warned(text: str) -> bool:
-    return any(text in warning for warning in arguments._warned)
+__all__ = ["shop"]
 
 
 @pytest.mark.parametrize("options, outcome", [({}, Outcome.COMMITTED), ({"timeout": 30.0}, Outcome.ROLLED_BACK)])
@@ -83,7 +24,7 @@ async def test_a_nested_block_has_a_timeout_only_if_it_names_one(shop, options, 
     assert outcome is tx.outcome
 
 
-@pytest.mark.parametrize("options", [{}, {"phases": 2}, {"label": "order 7"}, {"on_event": print}])
+@pytest.mark.parametrize("options", [{}, {"phases": 2}, {"timeout": 5}, {"label": "order 7"}, {"on_event": print}])
 @simulated
 async def test_a_nested_block_warns_of_each_option_that_cannot_apply(shop, options):
     async with shop.coordinator, shop.begin(phases=3), shop.begin(**options):
@@ -166,17 +107,6 @@ async def test_a_key_write_that_another_task_has_built_on_cannot_be_dropped(shop
             await asyncio.gather(shop.refused_after(lambda: write(0)), write(0.5))
 
 
-@pytest.mark.parametrize("writes", [False, True])
-@simulated
-async def test_a_call_to_a_service_matters_to_later_calls_and_to_its_attempt_only_if_it_wrote(shop, writes):
-    with suppress(RolledBack):
-        async with shop.coordinator, shop.begin() as tx:
-            await shop.refused_after(lambda: shop.call(tx, lambda: shop.keys.put("a", "1") if writes else shop.keys.get("a")))
-            await shop.call(tx, lambda: shop.keys.get("b"))
-
-    assert (not writes, writes) == (tx.outcome is Outcome.COMMITTED, has_warned("earlier request"))
-
-
 @simulated
 async def test_the_holder_of_a_discarded_generator_can_begin_another_transaction(shop):
     async def rows():
@@ -230,7 +160,7 @@ async def test_a_task_that_keeps_beginning_transactions_cannot_keep_the_coordina
 async def test_a_transaction_that_the_log_has_refused_is_not_in_doubt(shop):
     async with shop.coordinator, shop.begin(timeout=1e9) as tx:
         with pytest.raises(BadRequest, match="30 days"):
-            await invite(tx)
+            await tx.invite()
 
     assert Outcome.COMMITTED is tx.outcome
 
@@ -241,7 +171,7 @@ async def test_a_timeout_that_is_nearly_used_up_is_not_an_invalid_argument(shop)
         async with shop.coordinator, shop.begin(timeout=1) as tx:
             await asyncio.sleep(0.9901)
             with suppress(Unavailable, Uncertain):
-                await invite(tx)
+                await tx.invite()
             await asyncio.sleep(1)
 
 
@@ -261,24 +191,3 @@ async def test_the_server_never_sees_the_transaction_of_a_request(shop):
         await TransactionMiddleware(application, shop.coordinator)({"type": "http"}, server, server)
 
     assert [None, None] == seen
-
-
-@pytest.mark.parametrize("is_awaited", [False, True])
-@simulated
-async def test_work_after_a_vote_follows_the_decision_unless_the_response_waits_for_it(shop, is_awaited):
-    async def serve(header):
-        async with shop.coordinator.join(header) as joined:
-            await joined.vote()
-            sending = asyncio.create_task(shop.coordinator.send("orders", 7))
-            await (sending if is_awaited else asyncio.sleep(0.01))
-        return sending
-
-    async with shop.coordinator:
-        with suppress(LookupError):
-            async with shop.begin() as tx:
-                sending = await asyncio.create_task(serve(await invite(tx)), context=Context())
-                await asyncio.sleep(2)
-                raise LookupError
-        await asyncio.wait([sending])
-
-    assert (not is_awaited, is_awaited) == (isinstance(sending.exception(), Closed), has_warned("after a joined request's vote"))

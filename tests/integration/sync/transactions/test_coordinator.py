@@ -14,8 +14,6 @@ import quorate
 from quorate import BadRequest, Unavailable, sync
 from quorate.cluster.storage.errors import DirectoryInUse
 from quorate.sync.transactions import Closed, Coordinator, NoTransaction, Outcome, Refused, RolledBack
-from quorate.sync.transactions.transaction import in_transaction
-from quorate.transactions.client.joining import record_vote
 from quorate.transactions.header import TransactionHeader
 from tests.support.sync.bank import Stop, Store, add
 from tests.support.waiting import wait_until
@@ -147,9 +145,10 @@ def test_a_joined_transaction_keeps_its_work_only_if_it_votes_in_time(coordinato
             return joined.vote()
 
     with suppress(Refused), coordinator.begin(timeout=200) as tx, ThreadPoolExecutor() as pool:
-        in_transaction(tx._inner.announce)
-        vote = pool.submit(*((serve_late, tx.gid) if ending == "deadline" else (serve, str(TransactionHeader(tx.gid, 200))))).result()
-        record_vote(tx._inner, vote, "the service", 200)
+        header = tx.invite()
+        vote = pool.submit(*((serve_late, tx.gid) if ending == "deadline" else (serve, header))).result()
+        with suppress(Refused):
+            assert tx.record_vote(vote, service="the service") == tuple(each.id for each in coordinator.status(tx.gid).branches)
 
     assert (ending == "vote") == (tx.outcome is Outcome.COMMITTED)
     wait_until(lambda: store.balances()[0] == 100 + (ending == "vote"), "the joined branch is finished")

@@ -30,6 +30,7 @@ NAME, KEY, BOUND = ("a", None, 7, "", ["a"], "a" * 300), ("a", None, 7, ""), (""
 FLAG, FUNCTION, SESSION = (False, Logged("false")), (print, "print", 7), ("the session", None, "orders")
 BROKER = ("broker.invalid", 7, b"a", Logged(None), Logged(""))
 SEND = {"topic": NAME, "body": (1, {1}), "key": ("", 7, None), "id": ("", 7, "a" * 101, Logged(0))}
+VOTE = {"header": ("the header", 7, GID.encode()), "service": ("stock", None, 7)}
 DECLARING: dict[str, dict[str, tuple]] = {
     "Coordinator": {"endpoints": (None, 7001), "data": ("log", None), "make_id": FUNCTION, "service": (None, "", 7)},
     "Coordinator.action": {
@@ -73,7 +74,10 @@ RUNNING: dict[str, dict[str, tuple]] = {
     "Coordinator.join": {"header": (GID, None, GID.encode(), "", f"{GID}; left=nan")},
     "Coordinator.messages": {"topic": NAME, "group": NAME, "window": (1, nan, "1", Logged(0)), "lease": (60, nan, "1", None, Logged(-1))},
     "Coordinator.outcome": {"gid": (GID, None, "7"), "timeout": (30, nan, -1, "1")},
+    "Coordinator.status": {"gid": (GID, None, "7"), "timeout": (30, nan, -1, "1")},
     "Coordinator.send": SEND,
+    "Transaction.record_vote": VOTE,
+    "JoinedTransaction.record_vote": VOTE,
     "Transaction.send": SEND,
     "TopicMessage.nack": {"delay": (None, nan, inf, "1", Logged(True)), "reason": ("", None, OSError())},
     "Keys.get": {"key": KEY},
@@ -177,6 +181,8 @@ def test_each_wrong_value_is_refused_or_logged(api: Any, tmp_path: Path, monkeyp
         objects["TopicMessage"] = completed(coordinator.messages("b", group="b"))
         for label, given, expected in calls(RUNNING):
             with entered(shop.engine.connect() if "session" in given else coordinator.begin()) as block:
+                if "service" in given:
+                    objects |= {"Header": block.gid, "JoinedTransaction": coordinator.join(block.gid)}
                 check(label, given, expected, Session=block, Transaction=block, **objects)
         check("Outbox.export", {}, "refused" if api is sync else "logged", **objects)
 

@@ -19,8 +19,8 @@ from starlette.routing import Route
 from quorate.cluster.embedded import embedded
 from quorate.errors import QuorateError
 from quorate.transactions import Closed, Coordinator, NotJoined, Outcome, RolledBack, TransactionMiddleware
+from quorate.transactions.client.calls import record_vote, request_header
 from quorate.transactions.client.current import current
-from quorate.transactions.client.joining import record_vote, request_header
 from quorate.transactions.header import HEADER
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 from tests.support.waiting import PATIENCE_S, until

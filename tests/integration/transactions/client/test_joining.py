@@ -10,8 +10,8 @@ import pytest
 from quorate.cluster.embedded import embedded
 from quorate.errors import Unavailable
 from quorate.transactions import Coordinator, Outcome, Refused
+from quorate.transactions.client.calls import invite, record_vote
 from quorate.transactions.client.context import TransactionContext
-from quorate.transactions.client.joining import invite, record_vote
 from tests.support.waiting import until
 
 

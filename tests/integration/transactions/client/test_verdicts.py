@@ -11,7 +11,7 @@ import pytest
 from quorate.errors import BadRequest, Unavailable
 from quorate.transactions import Mixed, Outcome, RollingBack
 from quorate.transactions.client import protocol, transaction
-from quorate.transactions.client.joining import request_header
+from quorate.transactions.client.calls import request_header
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
 from tests.support.waiting import PATIENCE_S
 

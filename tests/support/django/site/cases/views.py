@@ -12,8 +12,8 @@ from cases.actions import ActionCase, fail
 from quorate.django import coordinator
 from quorate.sync.bridge.calls import run
 from quorate.sync.transactions import RolledBack
+from quorate.transactions.client.calls import record_vote, request_header
 from quorate.transactions.client.current import current
-from quorate.transactions.client.joining import record_vote, request_header
 from quorate.transactions.header import HEADER
 from tests.support.waiting import wait_until
 

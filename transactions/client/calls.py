@@ -1,0 +1,112 @@
+"""The caller's side of a request to a service that joins the transaction. joining.py is the service's side.
+
+Invariant: nothing that a call has started survives the failure of a scope around it. If the service has written, the transaction fails.
+Otherwise, the call is revoked before the commit: the log records the call's id as rolled back, where the service's remaining tasks find it.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+
+from quorate import tracing
+from quorate.errors import BadRequest, Unavailable
+from quorate.loops import running_loop
+from quorate.transactions.arguments import advise, require
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.scopes import Child, Effect
+from quorate.transactions.errors import Closed, NotJoined, RolledBack
+from quorate.transactions.header import TransactionHeader, parse_header, voted_branches, votes_of
+from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
+from quorate.transactions.resources import TOPICS
+
+LOOP_PATIENCE_S = 5.0
+"""How long after a transaction's deadline a thread still waits for the transaction's event loop, which may have stopped."""
+
+
+def request_header(transaction: TransactionContext) -> str:
+    """Returns the `Quorate-Transaction` header for an outgoing request."""
+    call_ids = transaction._call_ids
+    if any(transaction._scopes.enclosing()):
+        call_ids += (transaction.log.new_gid(),)
+        transaction._scopes.record(Effect("a call to a service", partial(_revoke, transaction.log, call_ids[-1])))
+    return str(TransactionHeader(transaction.gid, transaction.left, tracing.carried(), call_ids))
+
+
+async def _revoke(log: CoordinatorLog, call_id: str) -> None:
+    await log.decide(call_id, commit=False, timeout=CALL_TIMEOUT_S, opening=await log.opening("", ""))
+
+
+async def invite(transaction: TransactionContext) -> str:
+    """Prepares the transaction for a call to another service, and returns the header for that call. Any event loop can await this."""
+    transaction.check_open()
+    if asyncio.get_running_loop() is not transaction.log.loop:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(invite(transaction), transaction.log.loop))
+    async with Child(transaction._scopes):
+        await transaction.announce()
+    return request_header(transaction)
+
+
+def invite_from_thread(transaction: TransactionContext) -> str:
+    """Works like `invite`, in a thread that has inherited the transaction from a task, for example through `asyncio.to_thread`."""
+    transaction.check_open()
+    if running_loop() is not None:
+        raise BadRequest(
+            f"a synchronous HTTP client would block the event loop inside transaction {transaction.gid}; use httpx.AsyncClient, or make "
+            "this call in another thread with `asyncio.to_thread`"
+        )
+    loop = transaction.log.loop
+    try:
+        return asyncio.run_coroutine_threadsafe(invite(transaction), loop).result(transaction.until - loop.time() + LOOP_PATIENCE_S)
+    except TimeoutError:
+        raise Unavailable(f"the event loop of transaction {transaction.gid} did not respond, so the request was not sent") from None
+
+
+def record_vote(transaction: TransactionContext, header: str | None, service: str, status: int | None = None) -> None:
+    """Records the vote that a service returned in its response header.
+
+    Raises NotJoined if the service did not join the transaction. In that case, the service's changes cannot be rolled back.
+    """
+    try:
+        gid, values = parse_header(header or "")
+    except BadRequest:
+        gid, values = "", {}
+    if gid != transaction.gid:
+        problem = f"did not join transaction {transaction.gid}"
+        if status is None:
+            missing = NotJoined(f"{service} {problem}, so anything that it changed remains; it needs the middleware or `join`")
+        else:
+            cause = "failed, or it " * (status >= 500) + "does not use the transaction middleware"
+            missing = NotJoined(f"{service} responded with status {status} and {problem}: the service {cause}")
+        transaction.fail(missing)
+        raise missing
+    if "failed" in values:
+        transaction.fail(RolledBack(f"{service} failed and voted no"))
+    _record_branches(transaction, service, voted_branches(values), has_written="readonly" not in values)
+    transaction.refused.extend(voted_branches(values, "refused"))
+    if "failed" in values and transaction.is_closed:  # The block can no longer report this failure, and the status might be 200.
+        raise Closed(f"{service} voted no after the block of transaction {transaction.gid} had ended; await the request inside the block")
+
+
+def require_yes_vote(transaction: TransactionContext, header: str | None, service: str) -> tuple[str, ...]:
+    """Implements `Transaction.record_vote`."""
+    require(isinstance(header, str | None), "header", "the text of the service's vote, or None", header)
+    require(isinstance(service, str), "service", "the name of the called service", service)
+    record_vote(transaction, header, service)
+    if (branches := votes_of(transaction.gid, header)) is None:
+        raise Closed(f"{service} voted no, so transaction {transaction.gid} will be rolled back")
+    return branches
+
+
+def _record_branches(transaction: TransactionContext, service: str, ids: Sequence[str], *, has_written: bool) -> None:
+    resources = {(service, id.rpartition(".")[0]) for id in ids}
+    for _, name in resources & transaction._remote_writes:
+        advise(
+            name == TOPICS or name.rpartition(".")[2].isdecimal(),  # Actions and AT sessions are numbered, and their changes are visible.
+            "each request has its own XA branch or key transaction, so this one cannot see what an earlier request of the transaction "
+            'wrote there; if it depends on those writes, combine the requests or use mode="at"',
+            f"{name} at {service}",
+        )
+    if ids and has_written:
+        transaction._remote_writes |= resources
+        transaction._scopes.record(Effect(f"a call to {service}"))
+    transaction.votes.extend(ids)

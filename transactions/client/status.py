@@ -1,0 +1,71 @@
+"""Reads the progress of one transaction from the coordinator, for `Coordinator.status`.
+
+Invariant: the outcome and the branches come from the same read of the log.
+"""
+
+from dataclasses import dataclass
+
+from quorate.transactions.administration import Administration
+from quorate.transactions.commands import RESOLVED_AS_MIXED, AlreadyDecided, ShowResult
+from quorate.transactions.errors import Outcome
+from quorate.transactions.log import OUTCOMES, check_gid
+from quorate.transactions.records import State
+from quorate.transactions.status_report import BRANCH_STATES, participant
+from quorate.transactions.verdicts import verdict_of
+
+
+@dataclass(frozen=True, slots=True)
+class BranchStatus:
+    """One participant's share of an unfinished transaction."""
+
+    id: str
+    """The `name` of an XA database or of `Keys`, or `NAME.N` for the Nth call of an action or the Nth session of an AT database.
+    A service that has joined appends a random suffix.
+    """
+    participant: str
+    """A description such as "database bank" or "action book"."""
+    state: str
+    """`"open"`, `"committed"`, `"rolled back"`, `"refused"` (it had no effect), `"heuristic"` (it needs an operator) or `"resolved"`."""
+
+
+@dataclass(frozen=True, slots=True)
+class TransactionStatus:
+    """What the coordinator's log knows about a transaction."""
+
+    decision: Outcome
+    """`UNDECIDED`, `COMMITTED` or `ROLLED_BACK`."""
+    outcome: Outcome
+    """The decision, or else `ROLLING_BACK` or `MIXED` if the branches have not followed it."""
+    is_finished: bool
+    """True once nothing remains to be done. The log then no longer has the branches or the reason for a rollback."""
+    label: str | None
+    """The transaction's label, which can be empty. It is None while an unfinished upgrade keeps the cluster from storing labels."""
+    reason: str = ""
+    """Why the transaction was rolled back, or how an operator has resolved it."""
+    waits_for: str = ""
+    """A description of what keeps the transaction from finishing, with the last errors."""
+    branches: tuple[BranchStatus, ...] = ()
+    """The branches in the order of their registration."""
+
+
+async def read_status(log: Administration, gid: str, *, has_labels: bool, timeout: float) -> TransactionStatus | None:
+    found = await log.look_up(check_gid(gid), timeout=timeout)
+    if not isinstance(found, AlreadyDecided | ShowResult):
+        return None
+    report = await log.status(gid=gid, limit=1, timeout=timeout)
+    label = report.labels.get(gid, "" if has_labels else None)
+    if isinstance(found, AlreadyDecided):
+        decision = OUTCOMES[found.state]
+        outcome = Outcome.MIXED if found.reason == RESOLVED_AS_MIXED else decision
+        return TransactionStatus(decision, outcome, is_finished=True, label=label, reason=found.reason)
+    record = found.transaction
+    decision = OUTCOMES[record.state]
+    return TransactionStatus(
+        decision,
+        decision if record.state == State.ACTIVE else verdict_of(decision, record.branches).outcome,
+        is_finished=False,
+        label=label,
+        reason=record.reason,
+        waits_for="".join(each.waits_for + (each.reason and f" ({each.reason})") for each in report.shown),
+        branches=tuple(BranchStatus(each.id, participant(each), BRANCH_STATES[each.state]) for each in record.branches),
+    )
