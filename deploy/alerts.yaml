@@ -30,6 +30,16 @@ groups:
           action: "Run `quorate status` to see which node is down or behind, and how to bring it back."
           runbook: docs/operations/runbooks.md#a-node-is-down
 
+      - alert: QuorateLinkBroken
+        # A peer that is down has no `quorate_up`, and is reported by QuorateNodeDown.
+        expr: quorate_peer_reachable == 0 and on (job, peer) label_replace(quorate_up, "peer", "$1", "node", "(.+)")
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} cannot exchange messages with {{ $labels.peer }}, although both are running"
+          action: "Run `quorate status` to see the direction and the address. Do not stop the leader."
+          runbook: docs/operations/runbooks.md#a-link-is-broken
+
       - alert: QuorateManyLeaders
         expr: max by (job, group) (increase(quorate_leader_changes_total[1h])) >= 3
         labels: {severity: ticket}

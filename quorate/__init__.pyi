@@ -16,6 +16,7 @@ from .cluster.client.status import (
     GroupStatus as GroupStatus,
     MemberStatus as MemberStatus,
     NodeAlarm as NodeAlarm,
+    PeerStatus as PeerStatus,
     NodeFact as NodeFact,
     NodeIdentity as NodeIdentity,
     NodeStatus as NodeStatus,

@@ -67,7 +67,7 @@ async def replace_everywhere(client: "Client", only: str, name: str, timeout_s: 
             # An earlier attempt removed the member and was then interrupted.
             known = found[name]
             return await group.add_member(
-                name, peer_address=known.peer_address, client_address=known.client_address, promote=known.voter or known.promote
+                name, peer_address=known.peer_address, client_address=known.client_address, promote=known.voter or known.promote, force=True
             )
         try:
             return await group.replace_member(name)

@@ -1,5 +1,7 @@
 """`quorate member`: shows and changes the members of the cluster."""
 
+from collections.abc import Iterator
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -45,6 +47,12 @@ If the cluster has several groups, a change is applied to each of them, with the
 """
 member_app = typer.Typer(no_args_is_help=True, help=MEMBER_HELP, rich_markup_mode="markdown")
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The name of the node, as set in its configuration.")]
+ForceOption = Annotated[bool, typer.Option("--force", help="Skip the check that the change does not stop writes.")]
+
+
+def _force_by_group(force: bool) -> Iterator[bool]:
+    """Yields the `force` argument for each group. Only the first is checked, so that a refusal never leaves a change half done."""
+    return chain([force], repeat(True))
 
 
 @member_app.command("list")
@@ -130,6 +138,7 @@ def add(
     learner: Annotated[
         bool, typer.Option("--learner", help="Keep the node as a learner, which replicates all data but does not vote.")
     ] = False,
+    force: ForceOption = False,
 ) -> None:
     """Add a running node to the cluster.
 
@@ -145,7 +154,7 @@ def add(
     address = client or invocation.local_address(name)
     if not address:
         raise UsageError(f"the client address of {name} is required: run `quorate member add {name} --client HOST:PORT`")
-    added = join(invocation, name=name, client=address, promote=not learner)
+    added = join(invocation, name=name, client=address, promote=not learner, force=force)
     invocation.record_removed(name, removed=False)
     _show_added(added, json=invocation.json)
 
@@ -156,11 +165,12 @@ def join(
     name: str,
     client: str,
     promote: bool,
+    force: bool = False,
 ) -> "Member":
     """Queries the new node for its identity, and adds the node to the cluster with the next unused numeric member ID."""
 
     async def work(cluster: "Client") -> "Member":
-        identity = await cluster.identity(client)
+        identity, forced = await cluster.identity(client), _force_by_group(force)
         if identity.node != name:
             raise UsageError(f"the node at {client} is named {identity.node!r}, not {name!r}")
 
@@ -171,6 +181,7 @@ def join(
                 peer_address=identity.peer_address,
                 client_address=identity.client_address or client,
                 promote=promote,
+                force=next(forced),
             )
 
         async def is_done(group: "Client") -> bool:
@@ -196,7 +207,7 @@ def _show_added(member: "Member", *, json: bool) -> None:
 
 @member_app.command("promote")
 @common_options(timeout=CHANGE_TIMEOUT_S)
-def promote(invocation: Invocation, name: NameArgument) -> None:
+def promote(invocation: Invocation, name: NameArgument, force: ForceOption = False) -> None:
     """Promote a learner to a voter.
 
     The promotion is refused until the learner has caught up.
@@ -207,7 +218,8 @@ def promote(invocation: Invocation, name: NameArgument) -> None:
     """
 
     async def work(client: "Client") -> None:
-        await in_every_group(client, invocation.group, lambda group: group.promote_member(name), is_done)
+        forced = _force_by_group(force)
+        await in_every_group(client, invocation.group, lambda group: group.promote_member(name, force=next(forced)), is_done)
 
     async def is_done(group: "Client") -> bool:
         return any(member.name == name and member.voter for member in await group.members())
@@ -253,7 +265,7 @@ def promote_by_hand(
 
 @member_app.command("remove")
 @common_options(timeout=CHANGE_TIMEOUT_S)
-def remove(invocation: Invocation, name: NameArgument) -> None:
+def remove(invocation: Invocation, name: NameArgument, force: ForceOption = False) -> None:
     """Remove a node from the cluster.
 
     The node's process keeps running until you stop it.
@@ -264,7 +276,8 @@ def remove(invocation: Invocation, name: NameArgument) -> None:
     """
 
     async def work(client: "Client") -> None:
-        await in_every_group(client, invocation.group, lambda group: group.remove_member(name), is_done)
+        forced = _force_by_group(force)
+        await in_every_group(client, invocation.group, lambda group: group.remove_member(name, force=next(forced)), is_done)
 
     async def is_done(group: "Client") -> bool:
         return all(member.name != name for member in await group.members())

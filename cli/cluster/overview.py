@@ -13,7 +13,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.clock import sleep_blocking, unix_ms
-from quorate.cluster.overview.diagnosis import describe_faults, describe_state, low_disks, other_groups, store_size
+from quorate.cluster.overview.diagnosis import describe_faults, describe_state, link_alarms, low_disks, other_groups, spare, store_size
 from quorate.cluster.overview.polling import view_endpoints, view_local, view_target
 from quorate.cluster.overview.view import View
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -61,6 +61,8 @@ def as_json(view: View) -> dict[str, Json]:
     return {
         "leader": view.leader.name if view.leader else None,
         "answering": view.answering,
+        "spare_voters": spare(view),
+        "broken_links": [{"nodes": list(link), "problems": list(problems)} for link, problems in view.broken_links.items()],
         "engine": view.engine or None,
         "faults": asdict(faults) if (faults := view.faults) else None,
         "nodes": nodes,
@@ -94,6 +96,8 @@ def _lines(view: View) -> Iterator[str]:
         yield "An upgrade is not finished, so the cluster still behaves like the earlier release. See `quorate upgrade status`."
     if view.last_backup_unix_ms:
         yield f"Last backup: {format_duration(max(0, unix_ms() - view.last_backup_unix_ms))} ago."
+    for text in link_alarms(view):
+        yield f"Alarm: {text}"
     for node in view.nodes:
         for alarm in node.reported.alarms if node.reported else ():
             yield f"Alarm on {node.name}: {alarm.text}"

@@ -5,10 +5,12 @@ being promoted and not to the leader. If no response arrives, the request raises
 before retrying.
 """
 
+import asyncio
 from contextlib import suppress
 from dataclasses import replace
 
 from quorate.clock import sleep
+from quorate.cluster.client.change_checks import VoterChange, objection_to, subject_of
 from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.network import Endpoint, parse
 from quorate.cluster.client.requests import Requests
@@ -23,6 +25,8 @@ CONNECT_POLL_MS = 20
 """The interval for checking whether the connection to a specific node has been established."""
 ALIGNMENT_POLL_MS = 100
 """The interval for checking whether a service group has gained a voter, which usually takes about half a second."""
+CHECK_WAIT_MS = 1_000
+"""How long the check of a membership change waits for a node's status, and before it confirms an objection. A reconnection is faster."""
 
 
 class Administration:
@@ -102,7 +106,39 @@ class Administration:
                 f"the outcome of promoting {change.name} to primary is unknown: {reason}; check `quorate status` before retrying"
             ) from None
 
-    async def add(self, member: Member, deadline_ms: int) -> Member:
+    async def check(self, change: VoterChange, deadline_ms: int) -> None:
+        """Raises `ChangeRefused` if the change would stop writes."""
+        if await self._objection_to(change, deadline_ms):
+            await sleep(self._requests.timing, self._check_wait_ms(deadline_ms))
+            if objection := await self._objection_to(change, deadline_ms):
+                action = {AddLearner: "adding", PromoteLearner: "promoting", RemoveMember: "removing"}[type(change)]
+                raise ChangeRefused(
+                    f"{action} {subject_of(change)} would stop writes: {objection} (to proceed anyway, use --force or force=True)"
+                )
+
+    async def _objection_to(self, change: VoterChange, deadline_ms: int) -> str:
+        group = await self._group(deadline_ms)
+        if any(member.name == subject_of(change) and member.active is False for member in group.members):
+            return ""  # Waiting for its status would only delay the repair.
+        until_ms = self._requests.timing.now_ms() + self._check_wait_ms(deadline_ms)
+        statuses: dict[str, NodeStatus] = {}
+
+        async def query(member: Member | MemberStatus) -> None:
+            if (endpoint := self._network.find(member.name, member.client_address)) is not None:
+                with suppress(QuorateError):  # A node that this client cannot reach must not block a repair.
+                    status = await self.status(join_address(endpoint.host, endpoint.port), until_ms)
+                    if (status.node, status.storage) == (member.name, member.storage):
+                        statuses[member.name] = status
+
+        new = [change.member] if isinstance(change, AddLearner) else []
+        await asyncio.gather(*map(query, new), *map(query, group.members))
+        return objection_to(change, group, statuses)
+
+    def _check_wait_ms(self, deadline_ms: int) -> int:
+        """Leaves most of a short timeout to the change itself."""
+        return max(1, min(CHECK_WAIT_MS, (deadline_ms - self._requests.timing.now_ms()) // 5))
+
+    async def add(self, member: Member, deadline_ms: int, *, force: bool) -> Member:
         """Adds a node as a learner and returns the added member. If `member` lacks a storage ID or a member number, this method fills in
         the missing value.
         """
@@ -112,6 +148,8 @@ class Administration:
         if not member.number:
             member = replace(member, number=_free_number(group))
         member = await self._with_storage(member, deadline_ms)
+        if member.promote and not force:
+            await self.check(AddLearner(member), deadline_ms)
         await self.reconfigure(AddLearner(member), deadline_ms)
         return member
 

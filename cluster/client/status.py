@@ -82,6 +82,8 @@ class GroupStatus:
     """The size that the history can reach, if the group is a key-value store."""
     has_diverged: bool = False
     """True if the replica is out of service until `quorate replicas rebuild` has replaced its state. Its role is then `"failed"`."""
+    priority: int = -1
+    """The node's election priority in the group. It is -1 if priorities are disabled, or if the node's release does not report it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +108,16 @@ class NodeAlarm:
     """The kind of fault, such as `"disk_stalled"`. It is also the `kind` label of the metric `quorate_alarm`."""
     text: str = ""
     """A description of the fault and its remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class PeerStatus:
+    """The link between the queried node and another member."""
+
+    name: str = ""
+    """The name of the other member."""
+    problem: str = ""
+    """The reason why messages do not pass in both directions, or an empty string if they do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,6 +190,10 @@ class NodeStatus:
     """True if the node can list injected faults, because it has the setting `faults.admin` or `faults.proxy`."""
     election_timeout_ms: int = 0
     """The node's election timeout in milliseconds, or 0 if its release does not report it."""
+    peers: tuple[PeerStatus, ...] = ()
+    """The node's links to the other members. The tuple is empty if the node's release does not report them."""
+    data_bytes: int | None = None
+    """The part of `store_bytes` that is not history, or `None` if the node's release does not report it."""
 
 
 @dataclass(frozen=True, slots=True)

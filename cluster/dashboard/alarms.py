@@ -27,6 +27,7 @@ class Runbook(Enum):
 
     NO_LEADER = "no-leader"
     NODE_DOWN = "a-node-is-down"
+    LINK_BROKEN = "a-link-is-broken"
     MANY_LEADERS = "leaders-change-often"
     SLOW_DISK = "a-slow-disk"
     BEHIND = "a-node-is-behind"

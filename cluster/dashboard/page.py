@@ -15,7 +15,7 @@ from quorate.cluster.dashboard.alarms import Alarm, GroupSummary
 from quorate.cluster.dashboard.charts import Histories
 from quorate.cluster.node.monitoring.activity import Activity
 from quorate.cluster.node.services import StatusLine
-from quorate.cluster.overview.diagnosis import describe_faults, describe_state, spare
+from quorate.cluster.overview.diagnosis import describe_faults, describe_state, link_alarms, spare
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.units import format_duration, format_size
@@ -63,9 +63,10 @@ def details_of(view: View, activities: Mapping[str, Activity], histories: Histor
     unreachable = {node.client if node.name == "?" else node.name: node.problem for node in view.nodes if node.reported is None}
     histories.update([node.name for node in view.nodes], activities, unix_ms)
     charts = histories.charts(min((status.quota_bytes for status in statuses if status.quota_bytes), default=0))
+    links = [Alarm(alarms.Runbook.LINK_BROKEN, text) for text in link_alarms(view)]
     return ClusterDetails(
         groups,
-        [*alarms.group_alarms(groups), *alarms.node_alarms(statuses, unreachable), *alarms.activity_alarms(activities)],
+        [*alarms.group_alarms(groups), *links, *alarms.node_alarms(statuses, unreachable), *alarms.activity_alarms(activities)],
         [(chart.title, chart.caption, json.dumps(chart.data(), separators=(",", ":"))) for chart in charts],
         [node.name for node in view.nodes if node.name not in activities],
     )

@@ -194,6 +194,7 @@ class Node(WiredNode):
     async def _host(self) -> None:
         """Recovers or bootstraps the cluster, and then hosts the groups."""
         directory, journal, network = self.opened.directory, self.opened.journal, self.opened.network
+        clocks = ClockComparison(network, self.alarms, self.unix_ms)  # It answers the probes of the peers while the groups are loading.
         recovered = journal.group(DEFAULT_GROUP).load()
         initial = await self._initial_configuration(recovered)
         if initial.members and await install_restored(directory, journal, initial):
@@ -215,7 +216,7 @@ class Node(WiredNode):
         self.start(self.quota.watch())
         self.watch_disk()
         if self.environment.has_ports:
-            self.start(ClockComparison(network, self.alarms, self.unix_ms).keep_comparing())
+            self.start(clocks.keep_comparing())
         self.environment.on_hosting()
         self.steps.start()
 

@@ -2,36 +2,48 @@
 
 from collections.abc import Iterator, Sequence
 
+from quorate.cluster.client.tolerance import LOG_SHIPPING, Voters, tolerance
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import OWN_GROUP
 from quorate.units import format_duration
 
 GROUPS_SHOWN = 8
 """The maximum number of groups that `quorate status` lists for each leader. `--json` lists all groups."""
-LOG_SHIPPING = "logship"
 MANUAL_PROMOTION_ADVICE = "This engine has no elections: restart the primary, or see `quorate member promote-by-hand --help`."
 
 
 def spare(view: View) -> int | None:
     """Returns the number of additional voter failures that the cluster can tolerate.
 
-    The result is negative if there are too few voters left for a quorum, and None if there is no leader.
+    This is the only source of that number in `quorate status`, its JSON and the dashboard. The result is negative if the group cannot
+    commit, and None if there is no leader.
     """
     if view.leader is None:
         return None
-    voters = [member.name for member in view.members.values() if member.voter]
-    if _uses_log_shipping(view.leader):
-        return len(voters) - 1
-    counting = _quorum_nodes(view)
-    return sum(name in counting for name in voters) - (len(voters) // 2 + 1)
+    voters = _voters(view, view.leader)
+    return voters.total_count - 1 if _uses_log_shipping(view.leader) else tolerance(voters)
 
 
-def _quorum_nodes(view: View) -> set[str]:
-    """Returns the nodes that count towards a quorum. Such a node responds, reaches the leader, has caught up, and has the storage id
-    that the cluster expects.
-    """
-    left_out = {*(node.name for node in view.nodes if view.lost_disk(node) or node.role == "failed"), *view.behind, *view.cut_off}
-    return {node.name for node in view.nodes if node.reported is not None and node.name not in left_out}
+def _voters(view: View, leader: NodeView) -> Voters:
+    names = frozenset(member.name for member in view.members.values() if member.voter)
+    working = names.intersection(node.name for node in view.participating).difference(view.behind, view.cut_off, view.stalled)
+    unelectable = working.intersection(node.name for node in view.nodes if node.group and node.group.priority == 0)
+    return Voters(len(names), working, leader.name, frozenset(view.broken_links), unelectable)
+
+
+def _describe_tolerance(view: View, voters: Voters) -> str:
+    if (left := tolerance(voters)) < 0:
+        return "writes are waiting for a stalled disk" if view.stalled else "too few to commit anything"
+    if left < tolerance(voters._replace(broken_links=frozenset())):
+        return f"{left} more can fail, because not all voters can reach each other"
+    if left < tolerance(voters._replace(unelectable=frozenset())):
+        return f"{left} more can fail, because voters with priority 0 ({', '.join(sorted(voters.unelectable))}) are not elected"
+    return f"{left} more can fail"
+
+
+def link_alarms(view: View) -> Iterator[str]:
+    for (one, other), problems in view.broken_links.items():
+        yield f"The link between {one} and {other} is broken: {'; '.join(problems)}. Check the firewalls and the peer addresses."
 
 
 def describe_state(view: View) -> str:
@@ -47,20 +59,17 @@ def describe_state(view: View) -> str:
         by_hand = f"{MANUAL_PROMOTION_ADVICE} " if any(_uses_log_shipping(node) for node in view.nodes) else ""
         return f"No leader: {view.answering} of {total} {answer}. {by_hand}{_remedy(view)}"
     members = view.members
-    voters = [member.name for member in members.values() if member.voter]
+    voters = _voters(view, leader)
     lost = [node.name for node in view.nodes if view.lost_disk(node)]
     stopped = [node.name for node in view.nodes if node.role == "failed" and not (node.group and node.group.has_diverged)]
     behind = view.behind
-    counting = _quorum_nodes(view)
-    alive = sum(name in counting for name in voters)
-    left = alive - (len(voters) // 2 + 1)
-    text = f"{leader.name} is the leader; {alive} of {len(voters)} voters are up"
+    text = f"{leader.name} is the leader; {len(voters.working)} of {voters.total_count} voters are up"
     if learners := [member.name for member in members.values() if not member.voter]:
         text += f", learners: {', '.join(learners)}"
     if _uses_log_shipping(leader):
         text += f"; it commits without a quorum, and acknowledged writes may be lost if it fails ({LOG_SHIPPING})."
     else:
-        text += f"; {left} more can fail." if left >= 0 else "; too few to commit anything."
+        text += f"; {_describe_tolerance(view, voters)}."
     if lost:
         text += f" {lost[0]} came back with a different disk: run `quorate member replace {lost[0]}`."
     for name in stopped:
@@ -69,9 +78,17 @@ def describe_state(view: View) -> str:
         )
     for name, lag in behind.items():
         text += f" {name} is responding, but is {lag:,} entries behind, and does not count until it has caught up."
+    for name in view.stalled:
+        text += f" {name} is responding, but its disk is stalled."
+    for node in view.nodes:
+        if node.reported and node.group is None and node.name in members and node.name not in lost:
+            text += f" {node.name} is responding, but is not serving this group."
     for name in view.cut_off:
-        if name not in behind:
+        if name not in behind and name not in view.stalled:
             text += f" {name} is responding, but has no contact with the leader."
+    older = [node.name for node in view.participating if node.reported and node.reported.protocol and not node.reported.peers]
+    if len(unchecked := sorted(voters.working.intersection(older) - {leader.name})) > 1:
+        text += f" This assumes working links between {', '.join(unchecked)}, whose older release does not report them."
     if outside := [node.name for node in view.nodes if members and node.name not in members and node.reported]:
         text += f" Not a member: {', '.join(outside)} (`quorate member add {outside[0]}{_client_option(view, outside[0])}`)."
     return f"{text} {_remedy(view)}" if any(node.reported is None for node in view.nodes) else text
@@ -174,6 +191,8 @@ def _remedy(view: View) -> str:
     unreachable = [f"{node.name} {node.client}" if node.name != "?" else node.client for node in view.nodes if node.reported is None]
     if unreachable:
         return f"Start or check {', '.join(unreachable)}."
+    if view.broken_links:
+        return "Repair the broken links between them."
     where = "see `quorate logs`" if view.is_local else "check the nodes' logs"
     waiting = next((node for node in view.nodes if node.reported is not None and node.reported.ready_detail), None)
     reason = f"{waiting.name} reports: {waiting.reported.ready_detail}. " if waiting is not None and waiting.reported is not None else ""

@@ -129,9 +129,9 @@ def _view_processes(addresses: Mapping[str, str], process: Callable[[str], Proce
 def view_started(record: ClusterRecord) -> View:
     """Returns a `View` of a local cluster that has just become ready.
 
-    It waits briefly for the leader's first entries to reach the followers, so that the followers are not shown as lagging.
+    It waits briefly for the followers to connect to each other and to receive the leader's first entries.
     """
     deadline = monotonic() + SETTLED_WITHIN_S
-    while (view := view_local(record)).behind and monotonic() < deadline:
+    while ((view := view_local(record)).behind or view.broken_links) and monotonic() < deadline:
         sleep_blocking(SETTLING_POLL_S)
     return view

@@ -7,6 +7,7 @@ reports itself as leader in the highest term.
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from quorate.cluster.client.tolerance import Link, broken_links, is_stalled
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import QuorateError
 
@@ -133,13 +134,29 @@ class View:
         return {name: lag for name, lag in behind.items() if lag > 0}
 
     @property
+    def participating(self) -> list[NodeView]:
+        """The members that respond, and run a replica of the group on the disk that the cluster expects."""
+        members = self.members
+        running = [node for node in self.nodes if node.group and node.role != "failed" and not self.lost_disk(node)]
+        return [node for node in running if node.name in members or not members]
+
+    @property
+    def stalled(self) -> list[str]:
+        return [node.name for node in self.participating if node.reported and is_stalled(node.reported)]
+
+    @property
+    def broken_links(self) -> dict[Link, list[str]]:
+        """The links that do not work although both nodes do. One node alone cannot tell such a link from a peer that is down."""
+        return broken_links(node.reported for node in self.participating if node.reported)
+
+    @property
     def cut_off(self) -> list[str]:
-        """The voters that respond, but neither follow the leader nor have been heard by it recently."""
+        """The voters that respond, but have a broken link to the leader, or neither follow it nor have been heard by it recently."""
         if (leader := self.leader) is None:
             return []
-        unheard = {name for name, member in self.members.items() if member.voter and member.active is False}
-        working = [node for node in self.nodes if node.name in unheard and node.role != "failed" and not self.lost_disk(node)]
-        return [node.name for node in working if node.group and node.group.leader != leader.name]
+        members, unlinked = self.members, {name for link in self.broken_links if leader.name in link for name in link} - {leader.name}
+        voters = {node.name: node.group for node in self.participating if node.group and members and members[node.name].voter}
+        return [name for name, own in voters.items() if name in unlinked or (members[name].active is False and own.leader != leader.name)]
 
     def _copies(self, group: str) -> "list[GroupStatus]":
         return [node.reported.groups[group] for node in self.nodes if node.reported and group in node.reported.groups]

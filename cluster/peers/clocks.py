@@ -3,6 +3,8 @@
 A node sends ["clock", [its time]], and the peer answers with ["clock", [that time, its own time]]. The peer has read its clock between the
 question and the arrival of the answer, which bounds the offset from both sides (Cristian's algorithm). A delay or a pause only widens the
 bounds, so the alarm changes only when both bounds agree.
+
+The exchange also probes the link in both directions. Two followers have no other requests that would reveal a silent fault between them.
 """
 
 import asyncio
@@ -46,6 +48,8 @@ class ClockComparison:
                     self._alarms.clear(AlarmKind.CLOCK_SKEW, subject=peer)
             self._compared = peers
             for peer in peers:
+                if link := self._network.links.get(peer):
+                    link.unanswered_count += 1
                 self._send(peer, self._unix_ms())
 
     def _send(self, peer: NodeId, *times: int) -> None:
@@ -57,6 +61,8 @@ class ClockComparison:
             case [int(asked_ms)]:
                 self._send(peer, asked_ms, self._unix_ms())
             case [int(asked_ms), int(peer_ms)]:
+                if link := self._network.links.get(peer):
+                    link.unanswered_count = 0
                 if peer in self._compared:
                     self._judge(peer, *offset_bounds(asked_ms, peer_ms, self._unix_ms()))
             case _:

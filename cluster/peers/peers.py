@@ -45,6 +45,8 @@ REFUSED_BACKOFF_S = 2.0
 """The delay before reconnecting after a rejected handshake. Rejections usually persist until an operator intervenes."""
 SLOW_DISK_PROTOCOL = 8
 """The first peer protocol with the notification "slow_disk". An older peer would close the connection."""
+UNANSWERED_MAX = 2
+"""The number of unanswered probes above which an open link counts as broken. Unlike a time, a count ignores pauses of this process."""
 NONMEMBERS_MAX = 64
 """The maximum number of links to non-members. A non-member is a node that has connected but is not listed in any known configuration."""
 _LOOPBACK_HOSTS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
@@ -65,6 +67,8 @@ class PeerLink:
         self.heartbeats = HeartbeatBatch(network.outbox, self.send)
         self._dial_now = asyncio.Event()
         self.dropped_count = 0
+        self.unanswered_count = 0
+        """The number of probes that were sent on this connection since the peer last answered one (clocks.py)."""
         self.protocol = 0
         """The protocol version of the latest connection."""
         self.announced_mark = b""
@@ -140,7 +144,7 @@ class PeerLink:
             raise
         try:
             self._network.identity.check_welcome(self.peer, welcome)
-            self.refusal = ""
+            self.refusal, self.unanswered_count = "", 0
             self._stream, self.protocol, self.announced_mark = stream, welcome.protocol, b""
             self._network.on_link(self.peer, True)
             self._network.on_reported_addresses(welcome.connected)
@@ -398,6 +402,18 @@ class PeerNetwork:
         """Returns whether the link to this peer is open."""
         link = self.links.get(peer)
         return link is not None and link.is_up
+
+    def link_problems(self) -> dict[NodeId, str]:
+        """Returns for each other member why messages do not pass in both directions, or an empty string if they do."""
+        return {peer: self._problem_of(link) for peer, link in self.links.items() if peer in self._wanted}
+
+    def _problem_of(self, link: PeerLink) -> str:
+        node, peer = self.identity.node, link.peer
+        if not link.is_up:
+            return f"{node} cannot connect to {peer} at {link.addresses[0]}{f' ({link.refusal})' if link.refusal else ''}"
+        if peer not in self.hellos():
+            return f"{node} has no connection from {peer}"
+        return f"{node} gets no response from {peer} at {link.address}" if link.unanswered_count > UNANSWERED_MAX else ""
 
     def send(self, group: str, to: NodeId, message: Message) -> None:
         """Sends a message on a best-effort basis. A message object that is sent to several peers in a row is encoded only once."""

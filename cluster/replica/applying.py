@@ -131,7 +131,7 @@ class Applier:
         while queue:
             entry = queue[0]
             if entry.kind == 0:  # Kind.COMMAND, inlined because this line runs for every write.
-                result = self._steps or start(entry)
+                result: bytes | Steps[bytes] | None = self._steps or start(entry)
                 if type(result) is GeneratorType and (result := self._continue(result, until)) is None:
                     return
                 if waiting and (waiter := waiting.pop(entry.origin, None)) is not None:

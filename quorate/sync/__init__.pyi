@@ -93,6 +93,7 @@ from quorate import (
     MoveMember as MoveMember,
     NameTaken as NameTaken,
     NodeAlarm as NodeAlarm,
+    PeerStatus as PeerStatus,
     NodeFact as NodeFact,
     NodeIdentity as NodeIdentity,
     NodeStatus as NodeStatus,

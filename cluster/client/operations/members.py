@@ -5,7 +5,7 @@ from abc import abstractmethod
 from quorate.cluster.client.operations.base import Operations
 from quorate.cluster.client.status import MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo
 from quorate.cluster.replicated_log import BUILT_IN_GROUPS, DEFAULT_GROUP, OWN_GROUP
-from quorate.protocols.core import Member, MembershipChange, MoveMember, PromoteLearner
+from quorate.protocols.core import Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 
 
 class MemberOperations(Operations):
@@ -50,6 +50,7 @@ class MemberOperations(Operations):
         number: int = 0,
         storage: str = "",
         promote: bool = True,
+        force: bool = False,
         timeout: float | None = None,
     ) -> Member:
         """Adds a running node to the group as a learner.
@@ -61,32 +62,38 @@ class MemberOperations(Operations):
             number: The member number. With 0, the next unused number is assigned.
             storage: The storage ID of the node's data directory. By default, it is requested from the node.
             promote: Whether the learner is automatically promoted to a voter once it has caught up.
+            force: Whether to skip the check that the change does not stop writes. The leader's own checks still apply.
             timeout: The timeout in seconds. Defaults to the client's timeout.
 
         Returns:
             The member that was added.
 
         Raises:
-            ChangeRefused: The node is already a member, it has data from another cluster, or the leader rejected the change.
+            ChangeRefused: The node is already a member, it has data from another cluster, it has too little room for the data, or the
+                leader rejected the change.
             Uncertain: No response arrived. Check the member list before retrying.
         """
         member = Member(name, number, storage, voter=False, promote=promote, peer_address=peer_address, client_address=client_address)
-        return await self._administration.add(member, self._deadline_ms(timeout))
+        return await self._administration.add(member, self._deadline_ms(timeout), force=force)
 
-    async def promote_member(self, name: str, *, timeout: float | None = None) -> None:
+    async def promote_member(self, name: str, *, force: bool = False, timeout: float | None = None) -> None:
         """Promotes a learner to a voter.
 
         Args:
             name: The name of the learner.
+            force: Whether to skip the check that the change does not stop writes. The leader's own checks still apply.
             timeout: The timeout in seconds. Defaults to the client's timeout.
 
         Raises:
-            ChangeRefused: The learner has not caught up, or the leader rejected the change for another reason.
+            ChangeRefused: The learner has not caught up, the change would stop writes, or the leader rejected it for another reason.
             Uncertain: No response arrived. Check the member list before retrying.
         """
-        await self._administration.reconfigure(PromoteLearner(name), self._deadline_ms(timeout))
+        deadline_ms = self._deadline_ms(timeout)
+        if not force:
+            await self._administration.check(PromoteLearner(name), deadline_ms)
+        await self._administration.reconfigure(PromoteLearner(name), deadline_ms)
 
-    async def remove_member(self, name: str, *, timeout: float | None = None) -> None:
+    async def remove_member(self, name: str, *, force: bool = False, timeout: float | None = None) -> None:
         """Removes a member from the group.
 
         A member that leaves the default group first loses its vote in the service groups. Call this method for each configured group
@@ -94,13 +101,16 @@ class MemberOperations(Operations):
 
         Args:
             name: The name of the member.
+            force: Whether to skip the check that the change does not stop writes. The leader's own checks still apply.
             timeout: The timeout in seconds. Defaults to the client's timeout.
 
         Raises:
-            ChangeRefused: The leader rejected the change.
+            ChangeRefused: The change would stop writes, or the leader rejected it.
             Uncertain: No response arrived. Check the member list before retrying.
         """
         administration, deadline_ms = self._administration, self._deadline_ms(timeout)
+        if not force:
+            await administration.check(RemoveMember(name), deadline_ms)
         if self.group_name == DEFAULT_GROUP:
             groups = (await administration.status(None, deadline_ms)).groups
             for group, status in groups.items():

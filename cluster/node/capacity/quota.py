@@ -194,7 +194,7 @@ class Quota(AdmissionControl):
 
     def status(self) -> dict[str, object]:
         limit = {"quota_bytes": self.limit_bytes, "quota_node": self.limiting_node}
-        return limit | {"store_bytes": self.used_bytes, "is_over_quota": self.is_exceeded}
+        return limit | {"store_bytes": self.used_bytes, "data_bytes": self._data_bytes, "is_over_quota": self.is_exceeded}
 
     def readings(self) -> Iterable[Reading]:
         yield "store_bytes", {}, self.used_bytes

@@ -49,6 +49,7 @@ METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     "disk_low": ("gauge", "1 while less than disk.reserve_mib is free"),
     "disk_refusing_writes": ("gauge", "1 while a majority of the group's voters is low on disk"),
     "last_backup_timestamp_seconds": ("gauge", "completion time of the cluster's last backup; 0 if this node knows of none"),
+    "peer_reachable": ("gauge", "1 if messages pass in both directions between this node and the member"),
     "peer_up": ("gauge", "1 if this node's link to the peer is open"),
     "peer_messages_sent": ("counter", "messages passed to peer links"),
     "peer_messages_dropped": ("counter", "messages dropped because the link was closed or full"),
@@ -76,7 +77,7 @@ METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     "is_leader": ("gauge", "1 if this node is the leader of the group"),
     "spare_voters": (
         "gauge",
-        "number of additional voters that can fail; negative if the leader cannot commit; reported only by the leader",
+        "number of additional followers that can fail; negative if the leader cannot commit; reported only by the leader",
     ),
     "leader_changes": ("counter", "changes of leader or term seen by this node"),
     "term": ("gauge", "the engine's term, epoch or ballot"),
@@ -169,6 +170,8 @@ def peer_readings(network: PeerNetwork) -> Iterator[Reading]:
     for peer, link in network.links.items():
         yield "peer_up", {"peer": peer}, link.is_up
         yield "peer_messages_dropped", {"peer": peer}, link.dropped_count
+    for peer, problem in network.link_problems().items():
+        yield "peer_reachable", {"peer": peer}, not problem
 
 
 def log_readings(counters: Counters) -> Iterator[Reading]:

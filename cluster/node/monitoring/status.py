@@ -45,6 +45,7 @@ def status(node: WiredNode) -> dict[str, object]:
         "disk_size_bytes": node.space.size_bytes,
         "facts": [{"what": fact.label, "how": fact.value, "is_alarming": fact.is_alarming} for fact in node.security.facts()],
         "alarms": [{"kind": kind.label, "text": text} for kind, text in node.alarms],
+        "peers": [{"name": peer, "problem": problem} for peer, problem in node.opened.network.link_problems().items()],
         "data_directory": node.opened.directory.path,
         "is_low_on_disk": node.reserve.is_low,
         "last_backup_unix_ms": node.opened.directory.last_backup_unix_ms,
@@ -74,7 +75,8 @@ def status_of(node: WiredNode, group: str) -> dict[str, object]:
 
 
 def _group_status(node: WiredNode, replica: Replica) -> dict[str, object]:
-    fields = group_status(replica)
+    fields, own = group_status(replica), node.config.groups.get(replica.group)
+    fields["priority"] = node.config.priority if own is None or own.priority is None else own.priority
     if not is_ignored(node, replica):
         fields["caught_up"] = node.readiness.is_caught_up(replica.group)
     for service in node.services:

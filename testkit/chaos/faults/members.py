@@ -84,7 +84,7 @@ class MemberInjector(Injector):
                 injection.restore.append(name)
                 for group in await every_group(client):
                     if name in {member.name for member in await group.members()}:
-                        await group.remove_member(name)
+                        await group.remove_member(name, force=True)
                     if is_learner:
                         await self._add(group, name, promote=False)
                 injection.add("members changed", 1)
@@ -227,7 +227,7 @@ class MemberInjector(Injector):
 
     async def _promote(self, group: Client, name: str) -> None:
         if any(member.name == name and not member.voter for member in await group.members()):
-            await group.promote_member(name)
+            await group.promote_member(name, force=True)
 
     async def _in_every_group(self, change: Callable[[Client], Awaitable[None]]) -> None:
         """Applies a change to every replication group. Failures are retried, because a learner might need time to catch up or an election
@@ -255,6 +255,7 @@ class MemberInjector(Injector):
             peer_address=identity.peer_address,
             client_address=identity.client_address or address,
             promote=promote,
+            force=True,
         )
 
     async def _check_quorum_without(self, names: tuple[str, ...], others: list[claims.Claim], action: str) -> None:

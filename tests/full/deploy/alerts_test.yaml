@@ -56,6 +56,9 @@ tests:
       - {series: 'quorate_alarm{job="q", instance="n1", kind="node_cloned"}', values: "1x400"}
       - {series: 'quorate_alarm{job="q", instance="n1", kind="replica_diverged"}', values: "1x400"}
       - {series: 'quorate_alarm{job="q", instance="n1", kind="clock_skew"}', values: "1x400"}
+      - {series: 'quorate_peer_reachable{job="q", instance="n1", peer="n2"}', values: "0x400"}
+      - {series: 'quorate_up{job="q", instance="n2", node="n2"}', values: "1x400"}
+      - {series: 'quorate_peer_reachable{job="peer is down", instance="n1", peer="n2"}', values: "0x400"}
       - {series: 'quorate_alarm{job="q", instance="n1", kind="loop_blocked"}', values: "1x400"}
       - {series: 'quorate_store_bytes{job="q", instance="n1"}', values: "100x400"}
       - {series: 'quorate_store_quota_bytes{job="q", instance="n1"}', values: "100x400"}
@@ -82,6 +85,7 @@ tests:
           - {labels: '{alertname="QuorateNodeCloned", job="q"}', value: 60}
           - {labels: '{alertname="QuorateReplicaDiverged", job="q"}', value: 60}
           - {labels: '{alertname="QuorateClockSkew", job="q"}', value: 600}
+          - {labels: '{alertname="QuorateLinkBroken", job="q"}', value: 300}
           - {labels: '{alertname="QuorateLoopBlocked", job="q"}', value: 0}
           - {labels: '{alertname="QuorateBehind", job="q"}', value: 120}  # the offset of 1m, then 1m
           - {labels: '{alertname="QuorateBranchesHaveNoOwner", job="q"}', value: 300}

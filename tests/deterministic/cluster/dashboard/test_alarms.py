@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from quorate.cluster.alarms import AlarmKind
-from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeAlarm, NodeFact, NodeStatus
+from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeAlarm, NodeFact, NodeStatus, PeerStatus
 from quorate.cluster.dashboard import page, runbooks
 from quorate.cluster.dashboard.alarms import Runbook, node_alarms
 from quorate.cluster.dashboard.charts import Histories
@@ -50,6 +50,7 @@ CASES = {
     "QuorateNoLeader": (cluster(groups=("default", "orders"), leader={"role": "candidate"}), {}, "No leader with a quorum in group orders"),
     "QuorateNodeDown": (cluster(down=["n3"]), {}, "n3 is not responding"),
     "QuorateNoneMayFail": (cluster(down=["n3"]), {}, "The next voter failure will stop group default"),
+    "QuorateLinkBroken": (cluster(peers=(PeerStatus("n3", "no route"),)), {}, "The link between n2 and n3 is broken: no route"),
     "QuorateManyLeaders": (cluster(), {"n2": Activity(NOW_MS, [], ["orders"])}, "The leader of group orders changed"),
     "QuorateSlowDisk": (cluster(sync_p99_us=250_000), {}, "The disk of n2 is slow"),
     "QuorateBehind": (cluster(groups=("default", "orders"), follower={"applied": 1}), {}, "n2 is 4,999 entries behind in group orders"),

@@ -21,7 +21,7 @@ from tests.support.cluster.node.world import World
 from tests.support.paths import ROOT
 
 PAGE = ROOT / "docs/reference/metrics.md"
-OF_PEERS = {"peer_up", "peer_messages_dropped", "match_index", "certificate_expiry_timestamp_seconds"}
+OF_PEERS = {"peer_up", "peer_reachable", "peer_messages_dropped", "match_index", "certificate_expiry_timestamp_seconds"}
 """Metrics that exist only with peers or with TLS."""
 
 
