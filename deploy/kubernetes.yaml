@@ -87,7 +87,7 @@ spec:
             - {name: client, containerPort: 7001}
             - {name: peer, containerPort: 7101}
             - {name: http, containerPort: 7201}
-          # /health does not depend on the other nodes, so losing the quorum does not restart any pod.
+          # /health keeps passing if the quorum is lost or all disks stall, so neither restarts any pod.
           startupProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 2

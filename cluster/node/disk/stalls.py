@@ -31,7 +31,7 @@ REPORTED_CHECKS = 2
 STALLED_CHECKS = 8
 """The delay at which a disk counts as stalled. It is also how long a peer's report is valid."""
 HUNG_CHECKS = 20
-"""The delay at which a node fails its probes although no group can continue without it. Until then, slow service is better than none."""
+"""The delay at which a node becomes unready although no group can continue without it. Until then, slow service is better than none."""
 FASTER_FACTOR = 5
 """How many times shorter the delay of a peer must be for this node to leave the work to that peer."""
 
@@ -43,7 +43,9 @@ class StallDetector:
         self, node: HostingNode, config: NodeConfig, alarms: Alarms, directory: DataDirectory, journal: Journal, network: PeerNetwork
     ) -> None:
         self.problem = ""
-        """The reason why the node fails its health and readiness probes, or an empty string."""
+        """The reason why the node fails its readiness probe, or an empty string."""
+        self.has_withdrawn = False
+        """True while other nodes continue without this one. Only then can the cluster afford to have this node restarted."""
         self._node = node
         self._alarms = alarms
         self._directory = directory
@@ -122,6 +124,7 @@ class StallDetector:
             withdraws = len(voters & faster) > len(voters) // 2
             replica.driver.withdraw(withdraws)
             has_withdrawn |= withdraws
+        self.has_withdrawn = has_withdrawn
         stall = f"disk of {self._directory.path} is stalled: a write takes {self._delay * self._check_ms / 1000:.0f} s or more"
         self.problem = f"the {stall}" if has_withdrawn or self._delay >= HUNG_CHECKS else ""
         if self._is_stalled:

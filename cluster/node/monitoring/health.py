@@ -12,12 +12,13 @@ STOPPED_GROUPS_SHOWN = 10
 def health(node: WiredNode) -> tuple[bool, str]:
     """Returns a pair: True if the node is healthy, and a message that describes any failure and lists the stopped groups.
 
-    A node is unhealthy if its log has failed, if its disk is stalled, or if all groups other than service groups have stopped.
+    A node is unhealthy if its log has failed, if the others continue without its stalled disk, or if all groups other than service groups
+    have stopped. A stall of all disks leaves all nodes healthy, because restarting them would only prolong the outage.
     """
     if node.opened.journal.failed is not None:
         return False, f"the log failed: {node.opened.journal.failed}"
-    if stall := node.opened.stalls.problem:
-        return False, stall
+    if node.opened.stalls.has_withdrawn:
+        return False, node.opened.stalls.problem
     stopped = [f"{name}: stopped: {replica.failure}" for name, replica in node.groups.items() if replica.failure]
     # A restart does not repair a diverged replica, and would interrupt its rebuild.
     running = [name for name, replica in node.groups.items() if replica.state is not ReplicaState.FAILED]

@@ -134,7 +134,7 @@ def test_a_sole_voter_reports_a_stall_and_keeps_leading() -> None:
         host.disk.is_stalled = True
         with pytest.raises(QuorateError):
             do(cluster, client.put("key", "new"))
-        assert cluster.run_until(lambda: probes(host) == (False, False, [AlarmKind.DISK_STALLED]), SECOND)
+        assert cluster.run_until(lambda: probes(host) == (True, False, [AlarmKind.DISK_STALLED]), SECOND)
         assert "n1" == cluster.leader()
 
         host.disk.end_stall()
