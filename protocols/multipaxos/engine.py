@@ -92,7 +92,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
         self.reads.tick()
         self.handover.tick()
         if isinstance(state.role, Leader):
-            if self.leading.has_lost_quorum(state.role):
+            if self.leading.has_lost_quorum(state.role) and state.timer >= self.elections.grace_until:
                 state.note("quorum_lost")
                 self._become_follower(state.ballot, None)
         elif timed_out:
@@ -280,8 +280,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
     def _yield(self) -> None:
         """Abandons this election attempt in favour of a higher-ranked pre-candidate."""
         self._become_follower(self.state.ballot, None)
-        self.elections.yielded = True
-        self.elections.restart_timer_quickly()
+        self.elections.give_way()
 
     def _on_ask_reply(self, sender: NodeId, message: AskReply) -> None:
         state, me = self.state, self.state.role
@@ -357,6 +356,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
         if self.handover.running is not None:
             self.handover.leader_known(state.node)
         me = state.role = Leader(phase=before.phase, opened=state.commit, heartbeat_at=state.now, governs_from=state.present.index)
+        self.elections.won()
         phase = me.phase
         phase.reported = {slot: entry for slot, entry in phase.reported.items() if slot > state.commit}
         self.leading.track_peers(me)

@@ -133,7 +133,7 @@ class PaxosState(ElectedState[Leader]):
 
     def synced(self, serial: int) -> list[Entry]:
         """Records that all write batches up to the given serial number are durable, and returns the votes that have become durable."""
-        self.synced_serial = max(self.synced_serial, serial)
+        self.mark_synced(serial)
         while self.known_pending and self.known_pending[0][0] <= serial:
             self.known_durable = self.known_pending.popleft()[1]
         return self.log.synced(serial)

@@ -128,6 +128,7 @@ class Turn:
             state.promise_serial = out.serial
         if out.writes:
             state.log.mark_written(out.serial, out.entries)
+            state.time_write()
         elif not out.acts:
             return None
         state.out = Effects(out.serial + 1)

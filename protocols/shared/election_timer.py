@@ -6,6 +6,9 @@ Two separate timeouts protect a leader:
   the leader is lost, and ending it early is safe.
 - The promise to respect the leader's lease (`LeasePromise`) keeps reads correct. The node votes for no candidate until the promise expires.
 
+A cluster that can commit must be able to elect, so an election that is under way gets more time on slow disks and links
+(`ElectionBackoff`). The detection of a failed leader, the lease and the promise never depend on that backoff.
+
 See Ongaro's thesis, sections 3.4, 4.2.3 and 6.4.1. Each engine defines the requests that a candidate sends and when voters grant them.
 """
 
@@ -17,6 +20,47 @@ from quorate.protocols.shared.rules import ElectionRules
 # After a fast election retry, a node waits for the result for this many times the maximum retry delay. That covers two disk syncs and a
 # round trip.
 QUICK_ATTEMPT_DELAYS = 4
+# An election waits for the candidate's sync and then for a voter's, which may be queued behind another one.
+SYNCS_PER_ELECTION = 3
+# The limit of each part of the backoff, in election timeouts. It bounds the delay that a candidate's crash can cause.
+BACKOFF_TIMEOUTS_MAX = 30
+
+
+def disk_allowance_ticks(state: ElectedState[Leadership]) -> int:
+    """Returns the time that the syncs of an election take if all disks are like this node's, or 0 if its disk is fast.
+
+    During a sync the result grows faster than time passes, so a node's own sync does not count against its timeout.
+    """
+    if state.sync_ticks < state.options.heartbeat_ticks:
+        return 0
+    return min(SYNCS_PER_ELECTION * state.sync_ticks, BACKOFF_TIMEOUTS_MAX * state.options.election_ticks)
+
+
+class ElectionBackoff:
+    """The extra time that a node gives an election, because its disk is slow or because earlier elections have timed out.
+
+    Only an election that a quorum was willing to hold counts. A node therefore does not back off during a partition, however long.
+    """
+
+    def __init__(self, state: ElectedState[Leadership]) -> None:
+        self.state = state
+        self.delay_ticks = 0
+        self.has_timed_out = False
+
+    @property
+    def ticks(self) -> int:
+        return self.delay_ticks + disk_allowance_ticks(self.state)
+
+    def increase(self) -> None:
+        """Doubles the delay after a timeout, with jitter. The first timeout adds nothing, because its usual cause is a split vote."""
+        election_ticks = self.state.options.election_ticks
+        if self.has_timed_out:
+            doubled = min(2 * self.delay_ticks + election_ticks, BACKOFF_TIMEOUTS_MAX * election_ticks * 2 // 3)
+            self.delay_ticks = doubled + self.state.rng.randrange(doubled // 2)
+        self.has_timed_out = True
+
+    def reset(self) -> None:
+        self.delay_ticks, self.has_timed_out = 0, False
 
 
 class LeasePromise:
@@ -75,6 +119,11 @@ class ElectionTimer(ABC):
         self.quick_tries_max = quick_tries
         self.quick_ticks_max = quick_ticks_max
         self.promises = LeasePromise(state)
+        self.backoff = ElectionBackoff(state)
+        self.awaited_since: int | None = None
+        """The timer tick since which this node has awaited the outcome of an election, or None if it awaits none."""
+        self.grace_until = 0
+        """The timer tick until which a new leader does not step down for lack of responses."""
         self.since = 0
         """The timer tick at which the timeout started."""
         self.timeout = 0
@@ -106,6 +155,7 @@ class ElectionTimer(ABC):
 
         This is used after a split vote, or when the connection to the leader is lost.
         """
+        self.awaited_since = None
         if self.quick_tries == 0:
             self.restart_timer()
             return
@@ -113,11 +163,19 @@ class ElectionTimer(ABC):
         self.since = self.state.timer
         self.timeout = self.promises.remaining_ticks + self.quick_delay()
 
+    def give_way(self) -> None:
+        """Postpones this node's next attempt until a higher-ranked pre-candidate has had time to ask for votes."""
+        self.yielded = True
+        self.restart_timer_quickly()
+        self.timeout += self.backoff.delay_ticks
+
     def await_outcome(self) -> None:
         """Gives an election in progress time to finish, whether this node is the candidate or a voter. The voters may still be writing
         their votes to disk.
         """
         self.restart_timer()
+        if self.awaited_since is None:
+            self.awaited_since = self.since
         if self.quick_tries:
             self.timeout = self.promises.remaining_ticks + QUICK_ATTEMPT_DELAYS * self.quick_ticks_max + self.quick_delay()
 
@@ -125,13 +183,31 @@ class ElectionTimer(ABC):
         """Handles a tick, and returns whether the timeout has expired."""
         if self.promises.fresh:
             self.promises.tick()
-        return self.state.timer - self.since >= self.timeout
+        if self.awaited_since is None:
+            return self.state.timer - self.since >= self.timeout
+        if self.state.timer - self.since < self.timeout + self.backoff.ticks:
+            return False
+        self.awaited_since = None
+        self.backoff.increase()
+        self.yielded = self.yielded and not self.backoff.delay_ticks
+        return True
+
+    def won(self) -> None:
+        """Records that this node has been elected. The first responses to its heartbeats may take as long as the votes did."""
+        assert self.awaited_since is not None, self.state
+        self.grace_until = self.state.timer + 2 * (self.state.timer - self.awaited_since)
+        self._end_election()
+
+    def _end_election(self) -> None:
+        self.awaited_since = None
+        self.backoff.reset()
 
     def leader_heard(self) -> None:
         """Records a message from the current leader, which restarts the election timeout and renews the promise to respect the leader's
         lease.
         """
-        if self.heard is None:
+        if self.heard is None or self.awaited_since is not None:
+            self._end_election()
             self.quick_tries = 0
             self.restart_timer()
             self.yielded = False

@@ -1,12 +1,14 @@
 """Leadership transfer (Ongaro's thesis, section 3.10).
 
-Only one transfer runs at a time, and it is aborted after an election timeout. Its outcome is reported once a new leader is known. Each
-engine defines how the target is brought up to date and which message makes it take over.
+Only one transfer runs at a time, and it is aborted after an election timeout, or later if the leader's disk is slow. Its outcome is
+reported once a new leader is known. Each engine defines how the target is brought up to date and which message makes it take
+over.
 """
 
 from dataclasses import dataclass
 
 from quorate.protocols.core import Configuration, NodeId, Reason, Token
+from quorate.protocols.shared.election_timer import disk_allowance_ticks
 from quorate.protocols.shared.leadership import ElectedState, Leadership
 
 
@@ -16,7 +18,7 @@ class PendingTransfer:
     token: Token | None
     """The request that awaits the outcome, or None if the engine started the transfer itself."""
     deadline: int
-    """The timer tick at which the transfer is aborted."""
+    """The timer tick at which the transfer is aborted if the disk is fast."""
     notified: int | None = None
     """Records when the target was last told to take over, or None if it has not been told. ZAB stores the number of the connection that
     carried the message, and the other engines store the tick.
@@ -49,7 +51,8 @@ class LeadershipTransfer:
             state.note("transfer_started", to=to)
 
     def tick(self) -> None:
-        if self.running is not None and self.state.timer >= self.running.deadline:
+        # The target first syncs the rest of the log, and ZAB's election needs two rounds of syncs.
+        if self.running is not None and self.state.timer >= self.running.deadline + 2 * disk_allowance_ticks(self.state):
             self._fail(self.running, f"{self.running.to} did not take over within an election timeout")
 
     def leader_known(self, leader: NodeId) -> None:

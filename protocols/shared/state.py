@@ -104,6 +104,10 @@ class NodeState(ABC, Generic[Role]):
         self.promise_serial = 0
         """The serial number of the write batch that contains the current hard state."""
         self.synced_serial = 0
+        self.timed_serial = 0
+        """The serial number of the write batch whose sync is being timed, or 0. One batch is timed at a time."""
+        self.timed_since = 0
+        self.last_sync_ticks = 0
         self.now = 0
         """The total number of elapsed ticks. Leases use this clock."""
         self.timer = 0
@@ -140,6 +144,22 @@ class NodeState(ABC, Generic[Role]):
     def promise_durable(self) -> bool:
         """True if the current hard state would survive a crash."""
         return not self.unsaved and self.promise_serial <= self.synced_serial
+
+    def time_write(self) -> None:
+        """Starts timing the sync of the current batch, unless an earlier batch is being timed."""
+        if not self.timed_serial:
+            self.timed_serial, self.timed_since = self.out.serial, self.timer
+
+    def mark_synced(self, serial: int) -> None:
+        """Records that all write batches up to the given serial number are durable."""
+        self.synced_serial = max(self.synced_serial, serial)
+        if self.timed_serial and self.timed_serial <= serial:
+            self.timed_serial, self.last_sync_ticks = 0, self.timer - self.timed_since
+
+    @property
+    def sync_ticks(self) -> int:
+        """The duration of the last sync, or the age of the running sync if that is longer."""
+        return max(self.last_sync_ticks, self.timer - self.timed_since if self.timed_serial else 0)
 
     def pass_time(self, elapsed: int, turns: int = 1) -> None:
         self.now += elapsed
@@ -248,6 +268,7 @@ class LogState(NodeState[Role]):
             self.promise_serial = out.serial
         if out.writes:
             self.log.mark_written(out.serial)
+            self.time_write()
         elif not out.acts:
             return None
         self.out = Effects(out.serial + 1)

@@ -11,10 +11,13 @@ Three additional rules handle one-way and partial partitions:
 - A node that sees no quorum for a full timeout stops voting for itself and follows any node that says it is the leader. A node can
   therefore become the leader even if it is the only one that sees a quorum.
 
+On slow links, these timeouts grow with the round-trip times that the echoed timestamps reveal.
+
 Safety does not depend on these rules, because the discovery phase guarantees it. A wrong election only costs time.
 """
 
 from quorate.protocols.core import COUNTER_BITS, COUNTER_MAX, NodeId
+from quorate.protocols.shared.election_timer import BACKOFF_TIMEOUTS_MAX, ElectionBackoff
 from quorate.protocols.zab.messages import FOLLOWING, LEADING, LOOKING, Notification
 from quorate.protocols.zab.roles import Ballot, Follower, Leader, Looking
 from quorate.protocols.zab.state import ZabState
@@ -40,6 +43,9 @@ class Elections:
         """Maps each member to the storage ID of its disk, as of the time when the member's timestamp and link number were recorded."""
         self.echoed_at: dict[NodeId, int] = {}
         """Maps each peer to the newest of this node's timestamps that the peer has echoed back. The timestamps are timer ticks."""
+        self.round_trips: dict[NodeId, int] = {}
+        """The latest round-trip time to each peer, in ticks."""
+        self.backoff = ElectionBackoff(state)
         self.replied_at: dict[NodeId, int] = {}
         """The timer tick at which this node last asked each peer to echo its timestamp."""
         self.abandoned: dict[NodeId, int] = {}
@@ -48,6 +54,22 @@ class Elections:
         """The nodes that appeared to have won an election but never acted as the leader. Each maps to the timer tick until which this node
         will not follow it.
         """
+
+    # Timeouts
+
+    def timeout_ticks(self, peer: NodeId | None = None) -> int:
+        """Returns the election timeout, extended to two round trips to `peer`, or to the slowest peer if that is None."""
+        round_trip = max(self.round_trips.values(), default=0) if peer is None else self.round_trips.get(peer, 0)
+        election_ticks = self.state.options.election_ticks
+        return min(max(election_ticks, 2 * round_trip), BACKOFF_TIMEOUTS_MAX * election_ticks)
+
+    def joining_ticks(self, peer: NodeId | None = None) -> int:
+        """Returns how long a peer may be silent before the broadcast phase, when every reply waits for a sync."""
+        return self.timeout_ticks(peer) + self.backoff.ticks
+
+    def reset_timeouts(self) -> None:
+        self.round_trips.clear()
+        self.backoff.reset()
 
     # Candidates
 
@@ -77,7 +99,7 @@ class Elections:
         Such a node can neither win the election nor determine the winner.
         """
         state = self.state
-        if state.timer - me.since < state.options.election_ticks:
+        if state.timer - me.since < self.timeout_ticks():
             return False
         seen = [name for name in state.configuration.voters if name == state.node or self.is_reachable(name)]
         return not state.rules.quorum_of(seen, state.configuration)
@@ -86,7 +108,7 @@ class Elections:
         """Returns True if messages have recently passed in both directions between this node and `peer`."""
         state = self.state
         at = self.echoed_at.get(peer)
-        return state.rules.is_two_way(None if at is None else state.timer - at, state.options.election_ticks)
+        return state.rules.is_two_way(None if at is None else state.timer - at, self.timeout_ticks(peer))
 
     def incarnation_of(self, peer: NodeId) -> int:
         """Returns the incarnation in the peer's latest notification, or 0 if there has been none."""
@@ -181,7 +203,11 @@ class Elections:
         self.check_disk(sender)
         self._note_stamp(sender, message.stamp)
         if message.echo >> COUNTER_BITS == state.incarnation:
-            self.echoed_at[sender] = max(message.echo & COUNTER_MAX, self.echoed_at.get(sender, 0))
+            sent = message.echo & COUNTER_MAX
+            # A repeated echo, or one from an earlier role, is old because nothing newer was delivered, and not because the link is slow.
+            if sent > self.echoed_at.get(sender, 0) and not isinstance(state.role, Follower) and sent >= state.role.since:
+                self.round_trips[sender] = state.timer - sent
+            self.echoed_at[sender] = max(sent, self.echoed_at.get(sender, 0))
         return self.is_reachable(sender)
 
     def _note_stamp(self, peer: NodeId, stamp: int) -> None:
@@ -250,7 +276,7 @@ class Elections:
         changed, me.ballot = best != me.ballot, best
         if changed:
             me.decide_at = None
-            me.give_up_at = state.timer + state.options.election_ticks + state.rng.randrange(state.options.election_ticks)
+            me.give_up_at = state.timer + self.timeout_ticks() + state.rng.randrange(state.options.election_ticks)
         return changed
 
     def _may_lead(self, me: Looking, ballot: Ballot) -> bool:
@@ -271,7 +297,7 @@ class Elections:
 
     def mark_absent(self, leader: NodeId) -> None:
         """Temporarily excludes a node that appeared to have won the election but never acted as the leader."""
-        self.absent[leader] = self.state.timer + EXCLUSION_TIMEOUTS * self.state.options.election_ticks
+        self.absent[leader] = self.state.timer + EXCLUSION_TIMEOUTS * self.timeout_ticks()
 
     def tick(self, me: Looking) -> None:
         """Repeats the vote with exponential backoff, because notifications can be lost.
@@ -280,7 +306,7 @@ class Elections:
         """
         state = self.state
         if me.ballot.leader not in ("", state.node) and state.timer >= me.give_up_at:
-            self.abandoned[me.ballot.leader] = state.timer + EXCLUSION_TIMEOUTS * state.options.election_ticks
+            self.abandoned[me.ballot.leader] = state.timer + EXCLUSION_TIMEOUTS * self.timeout_ticks()
         if self._choose(me):
             self.notify_all(me)
         elif state.timer >= me.notify_at:

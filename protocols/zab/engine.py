@@ -113,10 +113,11 @@ class Zab(LeaderBasedCore[Leader]):
                 self.elections.tick(me)
                 self._decide(me)
             case Follower() as me:
-                self.following.tick(me)
+                self.following.tick(me, state.options.election_ticks if me.epoch else self.elections.joining_ticks(me.leader))
                 self._recover_channel(me)
             case Leader() as me:
                 if self.leading.has_lost_quorum(me):
+                    self.elections.backoff.increase()
                     self._become_looking("quorum_lost")
 
     def receive(self, sender: NodeId, message: Message) -> None:
@@ -258,7 +259,7 @@ class Zab(LeaderBasedCore[Leader]):
 
     def synced(self, serial: int) -> None:
         state = self.state
-        state.synced_serial = max(state.synced_serial, serial)
+        state.mark_synced(serial)
         more = state.log.synced(serial)
         if isinstance(state.role, Leader):
             state.role.counting_due = state.role.counting_due or more
@@ -292,6 +293,8 @@ class Zab(LeaderBasedCore[Leader]):
     def _leave(self) -> None:
         """Leaves the current role. A leader closes the connections to its followers and refuses its pending reads."""
         state = self.state
+        if state.leader is not None:
+            self.elections.reset_timeouts()
         if isinstance(state.role, Leader):
             if not state.role.lease_forfeited:  # Otherwise the followers have already been told which node to follow.
                 self.leading.close_links(state.role)
@@ -322,7 +325,7 @@ class Zab(LeaderBasedCore[Leader]):
         state.note("elected", round=state.election_round)
         early_followers, state.early_followers = state.early_followers, {}
         for name, (at, message) in early_followers.items():
-            if state.timer - at < state.options.election_ticks:
+            if state.timer - at < self.elections.timeout_ticks(name):
                 self.discovery.on_follower_info(me, name, message)
 
     def take(self) -> Effects | None:

@@ -204,9 +204,9 @@ class ZabFollowerHandler:
         reply = Pong(me.channel.link, me.channel.received, round_, state.log.durable if me.aligned else 0)
         state.send_after_promise(me.leader, reply)
 
-    def tick(self, me: Follower) -> None:
+    def tick(self, me: Follower, silence_ticks: int) -> None:
         state = self.state
-        if state.timer - me.heard >= state.options.election_ticks:
+        if state.timer - me.heard >= silence_ticks:
             self._break(me, "silence")
         elif me.held_epoch and not self.promises.is_binding:
             self._on_leader_info(me, me.held_epoch)

@@ -149,14 +149,15 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
         means that no quorum has responded within an election timeout.
         """
         state, options = self.state, self.state.options
+        silence_ticks = options.election_ticks if me.phase == BROADCAST else self.elections.joining_ticks()
         if me.phase == DISCOVERY:
-            return state.timer - me.since >= options.discovery_ticks
+            return state.timer - me.since >= options.discovery_ticks - options.election_ticks + silence_ticks
         voters = state.configuration.voters
         if not voters:
             return False
         heards = [state.timer if name == state.node else me.peers[name].heard for name in voters]
         heard = reached([me.since if at is None else at for at in heards])
-        return state.rules.leaves_without_quorum(state.timer - heard, options.election_ticks)
+        return state.rules.leaves_without_quorum(state.timer - heard, silence_ticks)
 
     # Sending
 
@@ -169,7 +170,8 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
         me.commit_sent_at = state.now - options.commit_ticks  # A ping has no commit index, which the reads at a follower wait for.
         for name, peer in me.peers.items():
             channel = peer.channel
-            if channel is not None and peer.heard is not None and state.timer - peer.heard >= options.election_ticks:
+            silence_ticks = options.election_ticks if peer.sent_up_to_date else self.elections.joining_ticks(name)
+            if channel is not None and peer.heard is not None and state.timer - peer.heard >= silence_ticks:
                 state.note("follower_silent", peer=name)
                 peer.channel = channel = None
             if channel is None:

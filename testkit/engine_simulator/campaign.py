@@ -3,7 +3,8 @@
 Liveness is checked only where consensus guarantees it. Once a quorum of voters is running, is fully connected and has working disks, a
 proposal must commit within `LIVENESS_TIMEOUTS` election timeouts, regardless of the other nodes and links. The limit restarts whenever an
 entry from before the faults were healed commits, because new proposals queue behind those entries. If the other nodes can only send to the
-quorum, or only receive from it, the quorum must also keep its leader.
+quorum, or only receive from it, the quorum must also keep its leader. Some seeds instead make all disks and links slow and restart the
+leader, after which the quorum must commit again.
 
 Finally, all faults are healed and the clients stop. Until all members have applied the same entries, they must then apply at least one more
 entry every `CONVERGENCE_TIMEOUTS` election timeouts.
@@ -14,19 +15,20 @@ from dataclasses import dataclass, field, replace
 from random import Random
 
 from quorate.protocols.core import NodeId, StateMachine
+from quorate.protocols.shared.options import LeaseOptions
 from quorate.protocols.shared.sessions import Sessions
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.faults.nemesis import InjectedFault, Nemesis
 from quorate.testkit.engine_simulator.faults.shapes import Pair, halves, one_way, ring
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
 from quorate.testkit.engine_simulator.invariants.consensus import InvariantChecker
-from quorate.testkit.engine_simulator.swarm import Settings, swarm
+from quorate.testkit.engine_simulator.swarm import Settings, Slowness, swarm
 from quorate.testkit.engine_simulator.workload import Observer, Operation, Workload
 from quorate.testkit.engine_simulator.world.application import Application, Registers
 from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.machine import with_sessions
 from quorate.testkit.engine_simulator.world.node import Node
-from quorate.testkit.engine_simulator.world.policy import Jitter
+from quorate.testkit.engine_simulator.world.policy import Jitter, Rule
 from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION, World
 
 # A split vote costs up to two timeouts and can repeat, with decreasing probability. A snapshot catch-up may also be needed.
@@ -39,6 +41,7 @@ STABLE_TIMEOUTS = 5
 CONVERGENCE_TIMEOUTS = 30
 
 PROGRESS = "a quorum commits within the time limit once its faults are healed"
+SLOW_PROGRESS = "a quorum with uniformly slow disks and links elects a leader and commits"
 STABILITY = "a healthy quorum keeps its leader even if the other nodes can only send or only receive"
 CONVERGENCE = "all members converge once the faults are healed"
 
@@ -194,8 +197,36 @@ class Campaign:
                     "election timeouts",
                 )
             world.step()
-        if isolated:
+        if self.settings.slowness is not None and isinstance(options := world.options_of(quorum[0]), LeaseOptions):
+            self._slow_election(quorum, self.settings.slowness, options.election_ticks * self.settings.tick_ns)
+        elif isolated:
             self._stability(quorum)
+
+    def _slow_election(self, quorum: list[NodeId], slowness: Slowness, timeout_ns: int) -> None:
+        """Restarts the leader, and checks that an entry commits that no node had before. Clients might give up before it does."""
+        world = self.world
+        world.trace.record("--", str(slowness))
+        world.fsync_delay_ns = round(slowness.disks * timeout_ns)
+        rule = Rule(self.settings.rule.delay_ns + round(slowness.links * timeout_ns), self.settings.rule.jitter_ns, stream=True)
+        links = [(one, other) for one in world.nodes for other in world.nodes if one != other]
+        world.network.set([link for link in links if not world.network.is_cut(*link)], rule)
+        if (leader := world.leader()) is not None:
+            world.crash(leader)
+            if world.start(leader):
+                world.run_clock(leader)
+        backlog_end = max(world.checker.committed_log.end, *(world.nodes[name].written.last for name in quorum))
+        committed = limit = -1
+        while committed <= backlog_end:
+            if committed < world.checker.committed_log.end:
+                committed = world.checker.committed_log.end
+                limit = (
+                    world.schedule.now + slowness.limit_timeouts * timeout_ns + self.workload.next_timeout_ns() + self.workload.idle_ns()
+                )
+            if world.schedule.now > limit:
+                nodes = [world.nodes[name] for name in quorum]
+                raise Violation(SLOW_PROGRESS, f"{slowness}, and {nodes} committed nothing for {slowness.limit_timeouts} election timeouts")
+            world.step()
+        world.fsync_delay_ns = 0
 
     def _isolate_rest(self, quorum: list[NodeId]) -> bool:
         """Applies a randomly chosen permanent partition to the nodes outside the quorum, or leaves their links as they are.

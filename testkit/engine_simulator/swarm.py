@@ -31,6 +31,36 @@ PROFILES: dict[str, frozenset[str]] = {
 QUIET = Rule(delay_ns=200 * MICROSECOND)
 
 
+@dataclass(frozen=True, slots=True)
+class Slowness:
+    """The time that every sync takes and the one-way delay of every link, in election timeouts."""
+
+    disks: float = 0
+    links: float = 0
+
+    def __str__(self) -> str:
+        return f"every sync takes {self.disks:g} and every message {self.links:g} election timeouts"
+
+    @property
+    def limit_timeouts(self) -> int:
+        """The time within which a cluster must elect a leader and commit. Each step of the backoff costs a few syncs and round trips."""
+        return round(40 + 30 * self.disks + 80 * self.links)
+
+
+SLOWNESSES = (
+    Slowness(disks=1.2),
+    Slowness(disks=2.5),
+    Slowness(disks=5),
+    Slowness(links=0.6),
+    Slowness(links=2.5),
+    Slowness(links=5),
+    Slowness(1.2, 1.2),
+    Slowness(5, 5),
+)
+SLOW_SHARE = 0.05
+"""The fraction of seeds that have a slow phase. It is small because that phase takes longer than the rest of a run."""
+
+
 @dataclass(slots=True)
 class Settings:
     """The configuration of one simulator run. The defaults describe a run without faults."""
@@ -84,6 +114,8 @@ class Settings:
     """The mean time until a cut link is healed."""
     variant: int = 0
     """Random bits from which an engine chooses its own options."""
+    slowness: Slowness | None = None
+    """If this is set, the healed quorum must also replace its leader while all disks and links are this slow."""
 
     @property
     def clocks_jump(self) -> bool:
@@ -138,6 +170,7 @@ def swarm(seed: int, nodes: int | None = None) -> Settings:
     elif settings.profile == "leases":
         settings.read_ppm, settings.lease_ppm, settings.read_back_ppm = 500_000, 800_000, pick((200_000, 1_000_000))
     settings.variant = rng.getrandbits(32)
+    settings.slowness = pick(SLOWNESSES) if rng.random() < SLOW_SHARE else None
     return settings
 
 

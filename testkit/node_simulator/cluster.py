@@ -23,6 +23,7 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.protocols.core import NodeId
 from quorate.protocols.shared.session_table import NONCE_BYTES
 from quorate.testkit.engine_simulator.faults.shapes import Pair
+from quorate.testkit.engine_simulator.swarm import Slowness
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND, Schedule
 from quorate.testkit.node_simulator.host import Host
@@ -102,13 +103,19 @@ class SimulatedCluster:
         """
         self.streams.network.set(self.links() if pairs is None else pairs, self.settings.rule)
 
+    def slow_down(self, slowness: Slowness) -> None:
+        """Makes all disks and all links between nodes equally slow. `Slowness()` restores their speed."""
+        timeout_ns, rule = self.settings.timing.election_timeout_ms * MILLISECOND, self.settings.rule
+        self.set(self.links(), Rule(rule.delay_ns + round(slowness.links * timeout_ns), rule.jitter_ns))
+        for host in self.hosts.values():
+            host.sync_delay_ns = round(slowness.disks * timeout_ns)
+
     def links(self) -> list[Pair]:
         return [(one, other) for one in self.hosts for other in self.hosts if one != other]
 
     def heal(self) -> None:
         """Heals all network and disk faults, resumes paused nodes, and restarts failed nodes."""
-        sound = Rule(self.settings.rule.delay_ns, self.settings.rule.jitter_ns)
-        self.streams.network.set(self.links(), sound)
+        self.slow_down(Slowness())
         for host in self.hosts.values():
             host.has_slow_disk = False
             host.disk.end_stall()

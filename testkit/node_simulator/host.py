@@ -3,6 +3,7 @@
 Only the disk's contents and the clock survive a crash.
 """
 
+from collections.abc import Callable
 from errno import EIO
 from pathlib import Path
 from random import Random
@@ -74,6 +75,8 @@ class Host:
         self.may_start_again = True
         """True if a node that has lost writes starts again to be rebuilt, as it does in a real process."""
         self.has_slow_disk = False
+        self.sync_delay_ns = 0
+        """The time that is added to every sync."""
         self.free_bytes = 1 << 40
         self.memory_limits: list[MemoryLimit] = []
         """The memory limits that the node reads on startup. If the list is empty, the node has no storage quota."""
@@ -116,7 +119,10 @@ class Host:
 
     @property
     def address(self) -> str:
-        return f"{self.name}:{CLIENT_PORT}"
+        return self.config.client.listen
+
+    def unix_ms(self) -> int:
+        return EPOCH_MS + self._loop.now_ns // MILLISECOND + self.wall_clock_offset_ms
 
     def start(self) -> None:
         """Powers the machine on and starts the node with the disk's current contents."""
@@ -135,14 +141,14 @@ class Host:
     async def _run_node(self, process: Process) -> None:
         environment = Environment(
             clock=self.clock,
-            unix_ms=lambda: EPOCH_MS + self._loop.now_ns // MILLISECOND + self.wall_clock_offset_ms,
+            unix_ms=self.unix_ms,
             work_s=WorkClock(),
             files=self.disk,
             free_bytes=lambda directory: self.free_bytes,
             memory_limits=lambda: self.memory_limits,
             rng=Random(self.rng.getrandbits(64)),
             resolve=resolve,
-            in_background=self.disk.when_responsive,
+            in_background=self._in_background,
             steps_journal=self._steps.put,
             make_core=self._make_core,
             records_activity=False,
@@ -165,6 +171,12 @@ class Host:
                 self.failure = f"{self.name} exited in run {self.life}: {error!r}"
                 self._trace.record(self.name, self.failure)
                 self._down(power_loss=False)
+
+    def _in_background(self, work: Callable[[], None]) -> None:
+        if self.sync_delay_ns:
+            self._loop.after(self.sync_delay_ns, self.disk.when_responsive, work)
+        else:
+            self.disk.when_responsive(work)
 
     def stop(self) -> None:
         """Stops the node gracefully, as SIGTERM does. The host is down once the node has exited."""
@@ -212,5 +224,5 @@ class Host:
     def _latency(self) -> int:
         settings, rng = self._settings, self.rng
         if self.has_slow_disk or (settings.slow_fsync_ppm and rng.randrange(PPM) < settings.slow_fsync_ppm):
-            return rng.randrange(settings.slow_fsync_ns + 1)
-        return rng.randrange(settings.fsync_ns + 1)
+            return self.sync_delay_ns + rng.randrange(settings.slow_fsync_ns + 1)
+        return self.sync_delay_ns + rng.randrange(settings.fsync_ns + 1)

@@ -51,7 +51,7 @@ class RoleTransitions(Generic[Peer]):
         self.handover.tick()
         role = self.state.role
         if isinstance(role, Leader):
-            return self.commits.has_lost_quorum(role)
+            return self.commits.has_lost_quorum(role) and self.state.timer >= self.elections.grace_until
         if timed_out:
             self.on_timeout()
         return False
@@ -78,7 +78,7 @@ class RoleTransitions(Generic[Peer]):
     def on_synced(self, serial: int) -> None:
         """Records that all write batches up to the given serial number are durable. They may include this node's own vote."""
         state = self.state
-        state.synced_serial = max(state.synced_serial, serial)
+        state.mark_synced(serial)
         more = state.log.synced(serial)
         role = state.role
         if isinstance(role, Leader):
@@ -100,8 +100,7 @@ class RoleTransitions(Generic[Peer]):
     def yield_attempt(self) -> None:
         """Abandons this election attempt in favour of a higher-ranked pre-candidate."""
         self.become_follower(self.state.term, None)
-        self.elections.yielded = True
-        self.elections.restart_timer_quickly()
+        self.elections.give_way()
 
     def on_pre_vote_reply(self, me: PreCandidate, sender: NodeId, message: PreVoteReply) -> None:
         if message.term > self.state.term and not message.granted:
@@ -177,6 +176,7 @@ class RoleTransitions(Generic[Peer]):
             self.handover.leader_known(state.node)
         me: Leader[Peer] = Leader(first_index=log.last + 1, heartbeat_at=state.now)
         state.role = me
+        self.elections.won()
         self.commits.track_peers(me)
         self.led_terms = {term for term in self.led_terms if term > (log.term_at(state.commit) or 0)} | {state.term}
         if state.rules.opens_term_with_noop():

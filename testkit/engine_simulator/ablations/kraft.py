@@ -71,7 +71,7 @@ ROWS: tuple[Row, ...] = (
     # Fetching
     _row(AcknowledgesBeforeSync, 0, "KIP-595", "a fetch acknowledges only durable records", *WRONG_LOG),
     _row(CountsDivergingOffsets, 4, "KIP-595", "the leader does not count a fetch offset that diverges from its log", *WRONG_LOG),
-    _row(FetchesAnywhere, 5, "KIP-595", "records are sent only from a position at which both logs match", *WRONG_LOG),
+    _row(FetchesAnywhere, 14, "KIP-595", "records are sent only from a position at which both logs match", *WRONG_LOG),
     _row(TakesLateRecords, 0, "KIP-595", "records are accepted only at the end of the log", *WRONG_LOG),
     _row(ActsOnLateDivergence, 657, "KIP-595", "a stale divergence response does not truncate the log", *WRONG_LOG),
     _row(TruncatesToTheEpochThere, 4, "KIP-595", "matching records are never truncated", *WRONG_LOG),
@@ -117,7 +117,7 @@ ROWS: tuple[Row, ...] = (
     _row(shared.CommitsOldTermsByCounting, 0, "KIP-595", "the high watermark advances only to offsets in the current epoch", OWN_TERM),
     # Reads
     _row(
-        shared.ReadsBeforeItsTermCommits, 16, "thesis 6.4", "a leader serves reads only after committing a record in its own epoch", *STALE
+        shared.ReadsBeforeItsTermCommits, 32, "thesis 6.4", "a leader serves reads only after committing a record in its own epoch", *STALE
     ),
     _row(shared.LeaseForEver, 10, "thesis 6.4.1", "a lease expires", *STALE_LEASE),
     _row(shared.BreaksLeasePromises, 12, "thesis 6.4.1", "a node does not vote while a lease that it granted may be in use", *STALE_LEASE),

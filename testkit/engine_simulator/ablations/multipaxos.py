@@ -173,16 +173,16 @@ ROWS: tuple[Row, ...] = (
     # Phase 1
     _row(
         PromisesBelowAPromise,
-        0,
+        5,
         "Paxos Made Simple, P1a",
         "an acceptor never promises a ballot below an earlier promise",
         consensus.TERM_GROWS,
         *WRONG,
     ),
-    _row(HidesItsVotes, 5, "Paxos Made Simple 2.2, phase 1b", "a promise reports every vote", *WRONG),
+    _row(HidesItsVotes, 6, "Paxos Made Simple 2.2, phase 1b", "a promise reports every vote", *WRONG),
     _row(
         ReportsWhatItDropped,
-        5,
+        17,
         "Paxos Made Simple 3",
         "an acceptor makes no promise to a proposer that lacks slots which the acceptor has compacted",
         *WRONG,
@@ -202,7 +202,7 @@ ROWS: tuple[Row, ...] = (
     _row(CountsVotesOfAnyone, 8, "Paxos Made Simple 2.2", "only votes from acceptors are counted", *WRONG),
     _row(
         BelievesEveryCommit,
-        6,
+        36,
         "Paxos Made Simple 2.3",
         "a learner applies a commit index only to its votes in the same ballot",
         consensus.COMMIT_GROWS,

@@ -252,14 +252,14 @@ ROWS: tuple[Row, ...] = (
     _row(driver.TearsBatches, 10, "protocols/core", "a batch survives a crash entirely or not at all", *WRONG_LOG),
     _row(
         NoClip,
-        17,
+        95,
         "interface: Truncation (ABA)",
         "the sync of an overwritten batch does not mark newer entries as durable",
         consensus.DURABLE_TRUE,
     ),
     # Elections
     _row(StaleTermsAccepted, 5, "thesis, figure 3.1", "messages from older terms are ignored", *WRONG_LOG),
-    _row(VotesTwice, 4, "thesis 3.4", "a node grants one vote per term, to the first candidate", consensus.ONE_VOTE, consensus.ONE_LEADER),
+    _row(VotesTwice, 5, "thesis 3.4", "a node grants one vote per term, to the first candidate", consensus.ONE_VOTE, consensus.ONE_LEADER),
     _row(
         VotesForShortLogs, 2, "thesis 3.6.1", "a node votes only for a candidate whose log is at least as up to date as its own", *WRONG_LOG
     ),
@@ -314,7 +314,7 @@ ROWS: tuple[Row, ...] = (
     # Snapshots
     _row(
         InstallsOldSnapshots,
-        17,
+        19,
         "thesis 5.1",
         "a snapshot older than the commit index is rejected",
         consensus.SNAPSHOT_STATE,

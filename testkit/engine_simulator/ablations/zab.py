@@ -185,7 +185,7 @@ ROWS: tuple[Row, ...] = (
     _row(TwoChangesAtOnce, 6, "thesis 4.1", "only one membership change is in progress at a time", consensus.ONE_CHANGE, *WRONG_LOG),
     _row(
         GovernedByTheCommitted,
-        6,
+        7,
         "thesis 4.1",
         "a configuration takes effect as soon as it is appended",
         consensus.ONE_CHANGE,

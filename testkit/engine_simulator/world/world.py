@@ -90,6 +90,8 @@ class World:
         self._numbers = 0
         self.healthy = False
         """While this is True, no fsync is slow and no snapshot transfer fails, regardless of the settings."""
+        self.fsync_delay_ns = 0
+        """The time that is added to every fsync of a healthy cluster."""
         self.streaming = 0
         """The number of snapshot transfers in progress."""
         self.events = 0
@@ -304,7 +306,7 @@ class World:
     def _fsync_ns(self, name: NodeId) -> int:
         settings, rng = self.settings, self.rng
         if self.healthy:
-            return rng.randrange(settings.fsync_ns + 1)
+            return self.fsync_delay_ns + rng.randrange(settings.fsync_ns + 1)
         if name in self.slow_disks or (settings.slow_fsync_ppm and rng.randrange(PPM) < settings.slow_fsync_ppm):
             return rng.randrange(settings.slow_fsync_ns + 1)
         return rng.randrange(settings.fsync_ns + 1)

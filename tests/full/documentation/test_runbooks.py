@@ -59,7 +59,8 @@ class Operator(Tour):
 
 async def while_all_nodes_run(operator: Operator) -> None:
     assert "n2 is now the leader" in operator.follow("Leaders change often")
-    assert "is now the leader" in operator.follow("A slow disk")
+    assert "seconds_count" in operator.follow("A slow disk")
+    assert "is now the leader" in operator.follow("A slow disk", 1)
     assert "PEER" in operator.follow("A link is broken")  # test_broken_link.py breaks one.
     assert "MATCH" in operator.follow("A node is behind")
     for title in ("A disk is stalled", "A file is damaged", "A node has lost writes", "A node is cloned", "Clocks disagree"):

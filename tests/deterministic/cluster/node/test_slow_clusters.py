@@ -1,0 +1,50 @@
+"""Whole nodes whose disks and links are all slow or stalled, in virtual time."""
+
+import pytest
+
+from quorate.testkit.engine_simulator.swarm import Slowness
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import quiet_cluster
+from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
+from tests.deterministic.cluster.node.steps import do, is_quiet
+from tests.support.seeds import first_in_gate
+
+
+@pytest.mark.parametrize("disks", first_in_gate((1.2, 5)))
+@pytest.mark.parametrize("engine", CONSENSUS)
+def test_a_transfer_succeeds_although_all_disks_are_slow(engine: str, disks: float) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine, timeout_ms=50_000)) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        do(cluster, client.put("key", "fast"))
+        cluster.slow_down(Slowness(disks=disks))
+        do(cluster, client.put("key", "slow"))
+        successor = min(cluster.hosts.keys() - {cluster.leader()})
+        do(cluster, client.transfer_leadership(to=successor))
+        do(cluster, client.put("key", "transferred"))
+        assert successor == cluster.leader()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("slowness", [Slowness(disks=5), Slowness(links=2.5), Slowness(5, 5)], ids=repr)
+@pytest.mark.parametrize("engine", CONSENSUS)
+def test_a_slow_cluster_accepts_writes_after_its_leader_has_crashed(engine: str, slowness: Slowness) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine, timeout_ms=50_000)) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        do(cluster, client.put("key", "fast"))
+        cluster.slow_down(slowness)
+        cluster.hosts[cluster.leader()].crash(power_loss=False)
+        assert cluster.run_until(lambda: cluster.leader() is not None, 100 * SECOND)
+        do(cluster, client.put("key", "slow"))
+
+
+@pytest.mark.parametrize("nodes", first_in_gate((3, 2, 5)))
+def test_a_stall_of_all_disks_fails_the_readiness_probes_but_no_liveness_probe(nodes: int) -> None:
+    with quiet_cluster(1, RunSettings(nodes=nodes)) as cluster:
+        hosts = cluster.hosts.values()
+        assert cluster.run_until(lambda: is_quiet(cluster), 30 * SECOND)
+        for host in hosts:
+            host.disk.is_stalled = True
+        assert not cluster.run_until(lambda: not all(host.node.health()[0] for host in hosts), 5 * SECOND)
+        assert not any(host.node.ready()[0] for host in hosts)
+        cluster.heal()
+        assert cluster.run_until(lambda: all(host.node.ready()[0] for host in hosts), 30 * SECOND)
