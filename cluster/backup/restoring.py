@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
+from random import Random
 from zlib import crc32
 
 from quorate.cluster.backup.contents import BackupContents
@@ -37,7 +38,13 @@ class RestoredBackup:
 
 
 def restore(
-    read: Callable[[int], bytes], name: str, config: NodeConfig, *, with_users: bool = True, files: Files | None = None
+    read: Callable[[int], bytes],
+    name: str,
+    config: NodeConfig,
+    *,
+    with_users: bool = True,
+    files: Files | None = None,
+    rng: Random | None = None,
 ) -> RestoredBackup:
     """Prepares this node's data directory, which must be empty. The restore completes when all nodes start for the first time."""
     backup = BackupReader(read, name)
@@ -46,7 +53,9 @@ def restore(
             "cannot restore a backup with join = true, because a restore creates a new cluster; remove the setting and list the same "
             "`members` on every node, or start this node empty and add it afterwards"
         )
-    return _prepare(backup, config.data, Identity(config.cluster, config.engine, config.node), config, files, with_users=with_users)
+    return _prepare(
+        backup, config.data, Identity(config.cluster, config.engine, config.node), config, files, with_users=with_users, rng=rng
+    )
 
 
 def restore_as_source(read: Callable[[int], bytes], name: str, data: Path, *, with_users: bool = True) -> RestoredBackup:
@@ -59,12 +68,19 @@ def restore_as_source(read: Callable[[int], bytes], name: str, data: Path, *, wi
 
 
 def _prepare(
-    backup: BackupReader, data: Path, identity: Identity, config: NodeConfig | None, files: Files | None, *, with_users: bool
+    backup: BackupReader,
+    data: Path,
+    identity: Identity,
+    config: NodeConfig | None,
+    files: Files | None,
+    *,
+    with_users: bool,
+    rng: Random | None = None,
 ) -> RestoredBackup:
     if identity.engine in UNSAFE:
         raise ConfigError(f"cannot restore a backup with engine = {identity.engine!r}; choose another engine. {UNSAFE[identity.engine]}")
     contents = BackupContents()
-    with DataDirectory.prepare(data, files) as directory:
+    with DataDirectory.prepare(data, files, rng) as directory:
         partial = f"{directory.restored_path}.partial"
         try:
             with closing(directory.files.create(partial)) as file:

@@ -205,7 +205,7 @@ class DataDirectory:
         return os.path.exists(os.path.join(path, "state.json"))
 
     @staticmethod
-    def prepare(path: str | os.PathLike[str], files: Files | None = None) -> "DataDirectory":
+    def prepare(path: str | os.PathLike[str], files: Files | None = None, rng: Random | None = None) -> "DataDirectory":
         """Opens an empty directory so that `record_restored` can be called on it. Raises `WrongDirectory` if the directory is not empty."""
         files, where = files or RealFiles(), os.path.abspath(path)
         make_directory(files, where)
@@ -213,7 +213,7 @@ class DataDirectory:
             raise WrongDirectory(
                 f"{where} is not empty (it contains {found[0]}); a backup can be restored only into an empty directory", path=where
             )
-        return DataDirectory(where, files, SystemRandom(), lock_directory(files, where))
+        return DataDirectory(where, files, rng or SystemRandom(), lock_directory(files, where))
 
     def __enter__(self) -> "DataDirectory":
         return self

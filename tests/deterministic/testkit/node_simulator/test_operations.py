@@ -1,0 +1,73 @@
+"""Generated operator actions pass, and each of their checks finds a fault that is put into the product."""
+
+from dataclasses import replace
+
+import pytest
+
+from quorate.cluster.backup.rescue import rescue
+from quorate.protocols.shared import election_timer
+from quorate.testkit.engine_simulator.swarm import Slowness
+from quorate.testkit.node_simulator.host import Host
+from quorate.testkit.node_simulator.operations import actions, checks
+from quorate.testkit.node_simulator.operations.__main__ import main
+from quorate.testkit.node_simulator.operations.deployment import LAST_COPY, RECOVERY, SERVICE, TOLERANCE
+from quorate.testkit.node_simulator.operations.files import LOG
+from quorate.testkit.node_simulator.operations.run import Plan, generate, run, shrink
+
+PLANS = {
+    "copied in two passes": Plan(0, "raft", 3, ("copy-twice",)),
+    "a single node is damaged": Plan(0, "zab", 1, ("damage",)),
+    "members change": Plan(0, "kraft", 2, ("add", "move", "transfer", "remove", "restore")),
+}
+
+
+@pytest.mark.parametrize("name", PLANS)
+def test_a_known_sequence_passes(name: str) -> None:
+    result = run(PLANS[name])
+    assert not result.violation, str(result)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(20))
+def test_a_generated_sequence_passes(seed: int) -> None:
+    result = run(generate(seed))
+    assert not result.violation, str(result)
+
+
+@pytest.mark.full
+def test_a_plan_repeats_exactly() -> None:
+    plan = Plan(0, "raft", 2, ("restore", "damage"))
+    assert run(plan) == run(plan)
+
+
+def test_a_node_that_deletes_its_damaged_log_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    start = Host.start
+
+    def start_without_log(host: Host) -> None:
+        host.disk.durable.remove_tree(LOG)
+        start(host)
+
+    monkeypatch.setattr(Host, "start", start_without_log)
+    assert LAST_COPY == run(Plan(0, "raft", 1, ("damage",))).rule
+
+
+def test_a_loss_that_recover_conceals_is_found_and_shrunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checks, "rescue", lambda *arguments, **options: replace(rescue(*arguments, **options), losses=[]))
+    result = shrink(run(Plan(0, "raft", 1, ("damage", "copy"))))
+    assert (RECOVERY, ("damage",)) == (result.rule, result.plan.actions)
+
+
+@pytest.mark.full
+def test_elections_that_never_finish_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(election_timer.ElectionBackoff, "ticks", 0)
+    monkeypatch.setattr(actions, "SLOWNESSES", [Slowness(disks=2.5)] * len(actions.SLOWNESSES))
+    assert SERVICE == run(Plan(0, "raft", 3, ("slow",))).rule
+
+
+def test_the_command_describes_an_overstated_tolerance(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    command = Plan(0, "raft", 1, ("trust-status",)).command
+    monkeypatch.setattr(checks, "spare", lambda _: 1)
+    monkeypatch.setattr("sys.argv", command.split()[2:])
+    assert 1 == main()
+    output = capsys.readouterr().out
+    assert [] == [part for part in (TOLERANCE, "kill n1", "n1 (intact): down", command, "1 failed: [0]") if part not in output]
