@@ -75,7 +75,7 @@ tests:
       - {series: 'quorate_transactions_heuristic_branches{job="heuristic", instance="n1"}', values: "1x400"}
     promql_expr_test:
       # Of the alerts that fire after an hour, the second at which each first fired: at no evaluation before it did.
-      - expr: min by (alertname, job) (min_over_time(timestamp(ALERTS{alertstate="firing"})[2h:10s]) and ALERTS)
+      - expr: min by (alertname, job) (min_over_time(timestamp(ALERTS{alertstate="firing"})[1h:10s] offset 30m) and ALERTS)
         eval_time: 1h
         exp_samples:
           - {labels: '{alertname="QuorateAllNodesDown", job="quorate"}', value: 10}

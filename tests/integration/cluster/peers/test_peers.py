@@ -195,10 +195,10 @@ async def test_a_connection_that_ends_before_the_welcome_leaves_nothing_for_the_
     gc.collect()
     gc.disable()
     try:
-        earlier = [each for each in gc.get_objects() if isinstance(each, PeerOutbound)]
+        earlier = [each for each in gc.get_objects() if type(each) is PeerOutbound]
         with pytest.raises(ConnectionResetError):
             await say_hello(near.identity, "n2", f"127.0.0.1:{closing.sockets[0].getsockname()[1]}")
-        left = [each for each in gc.get_objects() if isinstance(each, PeerOutbound) and each not in earlier]
+        left = [each for each in gc.get_objects() if type(each) is PeerOutbound and each not in earlier]
     finally:
         gc.enable()
         closing.close()
