@@ -5,6 +5,7 @@ logging. The client and the node communicate over a socket pair, so the client h
 """
 
 import asyncio
+import shlex
 import sys
 from collections.abc import Callable, Sequence
 from contextvars import Context
@@ -37,6 +38,7 @@ from quorate.cluster.node.ports import resolve_in_process
 from quorate.cluster.node.upgrade import wait_for_marker
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.storage.directory import EMBEDDED
+from quorate.cluster.storage.errors import DirectoryInUse
 from quorate.cluster.wire.tcp import Address
 from quorate.errors import BadRequest
 from quorate.platforms import require_node_support
@@ -198,6 +200,9 @@ class EmbeddedClient(Client):
             await wait_until_done(running)
         try:
             running.result()
+        except DirectoryInUse as error:
+            remedy = f"To share the data, stop it, run `quorate up --from {shlex.quote(str(self._data))}`, and use connect()"
+            raise DirectoryInUse(f"{error.message}. {remedy}", **error.details) from None
         except ExceptionGroup as group:
             # The node's task group wraps the error. Report the first cause.
             raise group.exceptions[0] from None

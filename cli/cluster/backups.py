@@ -1,11 +1,13 @@
 """`quorate backup` and `quorate restore`: back up a whole cluster to one file, and create a new cluster from that file."""
 
 import os
+import shlex
 import stat
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
+from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, BinaryIO
 
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from typer._click import Context
 
     from quorate.cluster.backup.contents import BackupContents
+    from quorate.cluster.backup.disk import DiskBackupResult
     from quorate.cluster.backup.merging import MergeChoice
     from quorate.cluster.backup.verification import VerifiedBackup
     from quorate.cluster.client import Client
@@ -80,7 +83,13 @@ def create(
         ),
     ] = None,
     data: Annotated[
-        Path | None, typer.Option("--data", metavar="DIR", help="Back up from the data directory of a stopped node.", show_default=False)
+        Path | None,
+        typer.Option(
+            "--data",
+            metavar="DIR",
+            help="Back up from a data directory. Only an embedded or single node may be running.",
+            show_default=False,
+        ),
     ] = None,
     config: Annotated[
         Path | None,
@@ -93,6 +102,7 @@ def create(
     ] = None,
     with_users: Annotated[bool, typer.Option("--with-users", help="Fail if the caller is not permitted to read users and roles.")] = False,
     without_users: Annotated[bool, typer.Option("--without-users", help="Exclude users and roles.")] = False,
+    accept_loss: Annotated[bool, typer.Option("--accept-loss", help="With --data, save the readable part of a damaged directory.")] = False,
     timeout: Annotated[
         float, typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="Fail if no data arrives for this long.")
     ] = CHUNK_TIMEOUT_S,
@@ -106,9 +116,9 @@ def create(
     The backup includes users and roles with the hashes of their tokens and passwords, so keep it secret. Only an administrator may read
     users and roles. For any other caller, they are omitted with a warning.
 
-    If a majority of the nodes is permanently lost, `--data` reads the disk of a stopped survivor without changing it. Some of the last
-    writes may be missing, and unacknowledged writes may be included. If there are several survivors, back up each of them and then run
-    `quorate backup merge`.
+    `--data` reads a node's files without changing them. For an embedded or single node, this is a complete backup, even while the node
+    runs. A stopped member of a larger cluster may lack the last writes, and unacknowledged writes may be included. `quorate recover`
+    combines the directories of several members.
 
     Examples:
 
@@ -118,6 +128,8 @@ def create(
     """
     if data is None and config is not None:
         raise UsageError("--config can be used only with --data; omit --config to back up a running cluster")
+    if data is None and accept_loss:
+        raise UsageError("--accept-loss can be used only with --data")
     if data is not None and (node or invocation.endpoints):
         raise UsageError("--data cannot be combined with --node or --endpoints, because it backs up the disk of a stopped node")
     if data is not None:
@@ -129,7 +141,9 @@ def create(
 
     def write_to(opened: BinaryIO, before_secrets: Callable[[], None] = lambda: None) -> "BackupContents":
         if data is not None:
-            return _take_from_disk(data, config, opened, with_users=not without_users, before_secrets=before_secrets)
+            return _take_from_disk(
+                data, config, opened, accept_loss=accept_loss, with_users=not without_users, before_secrets=before_secrets
+            )
         wanted = with_users if with_users or without_users else None
         return _take(invocation, opened, node, with_users=wanted, before_secrets=before_secrets)
 
@@ -223,23 +237,46 @@ def _report_done(invocation: Invocation, node: str | None) -> None:
 
 
 def _take_from_disk(
-    data: Path, config: Path | None, file: BinaryIO, *, with_users: bool, before_secrets: Callable[[], None]
+    data: Path, config: Path | None, file: BinaryIO, *, accept_loss: bool, with_users: bool, before_secrets: Callable[[], None]
 ) -> "BackupContents":
     from quorate.clock import unix_ms
     from quorate.cluster.backup.disk import take_from_disk
+    from quorate.cluster.backup.rescue import Source, rescue, take_from_single
     from quorate.cluster.config.loading import load
     from quorate.cluster.node.services import settings_of_services
+    from quorate.cluster.storage import errors
 
     settings = None if config is None else load(config, {}, settings_of_services())
-    taken = take_from_disk(data, file.write, settings, taken_unix_ms=unix_ms(), with_users=with_users, before_secrets=before_secrets)
-    # Write to standard error, because the backup itself may be going to standard output.
-    for reached in taken.groups:
-        output.error_line(f"{taken.node} had reached term {reached.term}, index {reached.index} in group {reached.group}.")
-    output.error_line(
-        "Another survivor may be further ahead in any of these groups. Back up the disk of every survivor, run "
-        "`quorate backup merge OUT FILE...`, and restore OUT.\n"
-        "Acknowledged writes that only the lost nodes had are missing, and writes that were never acknowledged may be included."
-    )
+    try:
+        if not accept_loss:
+            return _report(
+                take_from_disk(data, file.write, settings, taken_unix_ms=unix_ms(), with_users=with_users, before_secrets=before_secrets)
+            )
+        found = rescue([Source(str(data))], (rescued := BytesIO()).write, settings, taken_unix_ms=unix_ms(), with_users=with_users)
+        backup = rescued.getvalue()
+    except errors.DirectoryInUse:
+        backup, found = take_from_single(Source(str(data)), settings, taken_unix_ms=unix_ms(), with_users=with_users)
+    except (errors.DamagedLog, errors.DamagedSnapshot, errors.DamagedDirectory) as error:
+        remedy = f"`quorate recover {shlex.quote(str(data))}` shows what is readable, and --accept-loss saves it"
+        raise errors.StorageError(f"{errors.without_advice(error)}. {remedy}") from None
+    if ACCESS_GROUP in found.contents.groups:
+        before_secrets()
+    file.write(backup)
+    for loss in found.losses:
+        output.error_line(f"warning: {loss}")
+    return found.contents
+
+
+def _report(taken: "DiskBackupResult") -> "BackupContents":
+    """Describes a backup of a disk on standard error, because the backup itself may be going to standard output."""
+    if not taken.is_alone:
+        for reached in taken.groups:
+            output.error_line(f"{taken.node} had reached term {reached.term}, index {reached.index} in group {reached.group}.")
+        output.error_line(
+            "Another survivor may be further ahead in any of these groups. Back up the disk of every survivor, run "
+            "`quorate backup merge OUT FILE...`, and restore OUT.\n"
+            "Acknowledged writes that only the lost nodes had are missing, and writes that were never acknowledged may be included."
+        )
     if taken.is_incomplete:
         output.error_line(f"The end of the log of {taken.node} is missing, so this backup lacks its last writes.")
     for group, left in taken.left_out.items():
@@ -380,7 +417,11 @@ def _source(choice: "MergeChoice") -> dict[str, Json]:
 
 def restore(
     file: FileArgument,
-    config: Annotated[Path, typer.Option("--config", metavar="FILE", help="The configuration file of this node in the new cluster.")],
+    config: Annotated[
+        Path | None,
+        typer.Option("--config", metavar="FILE", help="The configuration file of this node in the new cluster.", show_default=False),
+    ] = None,
+    data: Annotated[Path | None, typer.Option("--data", metavar="DIR", help="The data directory to create.", show_default=False)] = None,
     without_users: Annotated[
         bool,
         typer.Option(
@@ -397,43 +438,59 @@ def restore(
     Check the clocks of the nodes first. The initial revision, lease ID and fencing token are derived from the time at which the new cluster
     first starts. These numbers are therefore higher than in any earlier cluster, even one that was restored from the same file.
 
-    Do not use a backup to recover a single lost node. Use `quorate member replace` instead.
+    Without --config, a node's QUORATE_* environment variables are used if QUORATE_NODE is set. Otherwise --data is enough for an embedded
+    or single node, which keeps its names and its engine.
 
-    Example:
+    Do not use a backup to recover one member of a working cluster. Use `quorate member replace` instead.
+
+    Examples:
 
     - `quorate restore cluster.backup --config /etc/quorate/n1.toml`
+    - `quorate restore app.backup --data ./.quorate`
     """
     from quorate.cluster.backup import restoring
-    from quorate.cluster.config.loading import load_with_origin
-    from quorate.cluster.node.services import settings_of_services
 
-    settings, location, _ = load_with_origin(config, {}, settings_of_services())
-    location.check()
-    location.record()
-    if warning := location.warning():
-        output.error_line(f"warning: {warning}")
-    if file == STDIO:
-        restored = restoring.restore(sys.stdin.buffer.read, "standard input", settings, with_users=not without_users)
-    else:
-        with open(file, "rb") as opened:
-            restored = restoring.restore(opened.read, file, settings, with_users=not without_users)
+    settings = _node_settings(config, data) if config or os.environ.get("QUORATE_NODE") else None
+    with nullcontext(sys.stdin.buffer) if file == STDIO else open(file, "rb") as opened:
+        name = "standard input" if file == STDIO else file
+        if settings is not None:
+            restored = restoring.restore(opened.read, name, settings, with_users=not without_users)
+            cluster, node, data = settings.cluster, settings.node, settings.data
+        elif data is not None:
+            restored = restoring.restore_as_source(opened.read, name, data, with_users=not without_users)
+            cluster, node = restored.header.cluster, restored.header.node
+        else:
+            raise UsageError("specify the node's configuration with --config FILE, or --data DIR for an embedded or single node")
     header, contents = restored.header, restored.contents
     has_users = ACCESS_GROUP in contents.groups and not without_users
     _warn_of_missing(contents)
-    _warn_of_access_mode(settings, contents, has_users=has_users)
+    if settings is not None:
+        _warn_of_access_mode(settings, contents, has_users=has_users)
     if json:
-        about: dict[str, Json] = {"node": settings.node, "cluster": settings.cluster, "data": str(settings.data)}
+        about: dict[str, Json] = {"node": node, "cluster": cluster, "data": str(data)}
         output.document({**about, "backup_of": header.cluster, **_contents_json(contents), "users_restored": has_users})
         return
-    others = [name for name in settings.members if name != settings.node]
-    if settings.discover.is_on:
+    others = [name for name in settings.members if name != node] if settings else []
+    if settings and settings.discover.is_on:
         others = ["the other members"]
-    output.line(f"Restored the backup of cluster {header.cluster} on {settings.node}, a node of the new cluster {settings.cluster}.")
+    output.line(f"Restored the backup of cluster {header.cluster} on {node}, a node of the new cluster {cluster}.")
     if has_users:
         output.line(f"Restored {_accounts(contents)}. Their tokens and passwords, as of the backup, are valid in the new cluster.")
     elif ACCESS_GROUP in contents.groups:
         output.line(f"Skipped {_accounts(contents)}. Pass --without-users on every node.")
     output.line(f"Restore it on {', '.join(others)} too, then start all nodes." if others else "Start the node.")
+
+
+def _node_settings(config: Path | None, data: Path | None) -> "NodeConfig":
+    from quorate.cluster.config.loading import load_with_origin
+    from quorate.cluster.node.services import settings_of_services
+
+    settings, location, _ = load_with_origin(config, {"data": str(data)} if data else {}, settings_of_services())
+    location.check()
+    location.record()
+    if warning := location.warning():
+        output.error_line(f"warning: {warning}")
+    return settings
 
 
 def _warn_of_access_mode(settings: "NodeConfig", contents: "BackupContents", *, has_users: bool) -> None:

@@ -11,6 +11,7 @@ import shlex
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Annotated
@@ -86,6 +87,15 @@ def up(
     ] = False,
     faults: Annotated[bool, typer.Option("--faults", help="Allow `quorate chaos` to inject disk and clock faults.")] = False,
     etcd: Annotated[bool, typer.Option("--etcd", help="Serve etcd's v3 API on a port of each node. Requires the `etcd` extra.")] = False,
+    source: Annotated[
+        Path | None,
+        typer.Option(
+            "--from",
+            metavar="PATH",
+            help="Create the cluster from a backup, or move an embedded node's data directory into it. --nodes then defaults to 1.",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Start a cluster on this machine and show its live status.
 
@@ -99,6 +109,7 @@ def up(
     - `quorate up --detach && quorate put greeting hello`
     - `quorate up --tls`
     - `quorate up --etcd`
+    - `quorate up --from ./.quorate`
     - `quorate up --groups orders,users`
     - `quorate up --proxy --faults`, and then `quorate chaos --help`
     """
@@ -110,7 +121,14 @@ def up(
     chosen = _converted(parse_settings([*(FAULT_SETTINGS if faults else ()), *(settings or [])]))
     if groups is not None:
         chosen["groups"] = {**_groups(groups), **_mapping(chosen.get("groups"))}
-    cluster = _open_or_create(path, nodes, engine, chosen, attached=not detach, proxied=proxy, tls=tls, etcd=etcd)
+    count = nodes or (1 if source else None)
+    create = partial(_open_or_create, path, count, engine, chosen, attached=not detach, proxied=proxy, tls=tls, etcd=etcd)
+    if source is None:
+        cluster = create()
+    else:
+        from quorate.cli.cluster.seeding import create_from
+
+        cluster = create_from(source, path, create)
     if detach and cluster.directory.is_up_lock_held():
         cluster.directory.acquire_up_lock()  # This raises an error that names the process holding the lock.
     if not detach:

@@ -41,6 +41,8 @@ class DiskBackupResult:
     contents: BackupContents
     is_incomplete: bool = False
     """True if the node is known to have acknowledged writes that its log no longer has."""
+    is_alone: bool = False
+    """True if no other node has any of the cluster's data."""
 
 
 class NullLoop:
@@ -74,7 +76,7 @@ def take_from_disk(
         journal = directory.open_journal(NullLoop(), JournalOptions(threads=False))
         if DEFAULT_GROUP not in journal.names or directory.files.exists(directory.restored_path):
             journal.close()
-            reason = "the node has not joined a cluster, or has not finished a restore"
+            reason = "the node has not joined, or has not finished a restore or a rebuild; `quorate recover` also reads old files"
             raise WrongDirectory(f"{directory.path} contains no data to back up: {reason}", path=directory.path)
         for group in journal.names:
             if files.exists(marker := os.path.join(directory.snapshots_path(group), MARKER)):
@@ -107,7 +109,7 @@ def take_from_disk(
             backup.write_group(groups[-1], machine.freeze()())
         backup.finish()
         journal.close()
-    return DiskBackupResult(identity.node, groups, left_out, contents, directory.missing_end(journal) is not None)
+    return DiskBackupResult(identity.node, groups, left_out, contents, directory.missing_end(journal) is not None, directory.is_alone)
 
 
 def machine_name(group: str, config: NodeConfig | None) -> str:

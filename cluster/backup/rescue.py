@@ -78,7 +78,7 @@ def rescue(
         return _write(list(copies.values()), write, config, taken_unix_ms, with_users)
 
 
-def take_from_running(source: Source, config: NodeConfig | None, *, taken_unix_ms: int, with_users: bool = True) -> tuple[bytes, Rescue]:
+def take_from_single(source: Source, config: NodeConfig | None, *, taken_unix_ms: int, with_users: bool = True) -> tuple[bytes, Rescue]:
     """Returns a backup of an embedded or single node, with every write that was acknowledged before the call. The node may be running.
 
     The log only grows, so files that pass all checks show the state at one moment, as after a crash.
@@ -97,9 +97,7 @@ def take_from_running(source: Source, config: NodeConfig | None, *, taken_unix_m
                     "the cluster's endpoints, or stop the node"
                 )
             return backup.getvalue(), found
-    raise DirectoryInUse(
-        f"{source} cannot be read while its node runs: {problem}. Try again, or stop it and run `quorate recover {source}`"
-    )
+    raise WrongDirectory(f"{source} cannot be used as it is: {problem}. With its node stopped, `quorate recover {source}` rescues the data")
 
 
 def _absolute(source: Source) -> Source:

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 
 from quorate.cluster.config.settings import UNSAFE, NodeConfig
 from quorate.cluster.http.samples import Sample
-from quorate.cluster.node import engines, repair
+from quorate.cluster.node import engines, repair, suspension
 from quorate.cluster.node.alignment import FormerMemberRemoval, MemberAlignment
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.leader_tasks import LeaderTask
@@ -48,7 +48,7 @@ class Node(WiredNode):
     def __init__(self, config: NodeConfig, environment: Environment | None = None) -> None:
         super().__init__(config, environment or Environment())
         self.starts_again = False
-        """True if `run` has returned because the node has lost writes. The caller then runs a new `Node`, which is rebuilt (repair.py)."""
+        """True if `run` has returned in order to suspend or rebuild the node (suspension.py). The caller then runs a new `Node`."""
         self.faulty_files: Files | None = None
         self._fault_methods: Mapping[str, Method] = {}
         if config.faults.files or config.faults.admin or self.fault_proxy:
@@ -97,9 +97,9 @@ class Node(WiredNode):
             unix_ms=self.environment.unix_ms(),
         ) as directory:
             try:
-                await self.tasks.run(self._serve(directory))
+                await self.tasks.run(self._serve(directory.stand_in() if directory.suspension else directory))
             except ExceptionGroup as group:
-                self.starts_again = repair.quarantine(directory, group.exceptions[0])
+                self.starts_again = suspension.record_stop(directory, group.exceptions[0], config.engine)
                 if not self.starts_again:
                     raise
         return 0
@@ -122,11 +122,14 @@ class Node(WiredNode):
         options = JournalOptions(segment_bytes=self.config.log.segment_mib << 20, threads=on_put is None, on_put=on_put)
         journal = directory.open_journal(asyncio.get_running_loop(), options)
         try:
-            directory.begin_run(journal)
+            warning = directory.begin_run(journal)
         except Exception:
             journal.close()
             raise
-        self._log.info("log opened", batches=journal.recovery.batch_count, syncs_with=directory.sync_method)
+        if warning:
+            self._log.warning("check the data directory", what=warning)
+        if not directory.suspension:
+            self._log.info("log opened", batches=journal.recovery.batch_count, syncs_with=directory.sync_method)
         if (torn := journal.recovery.torn) is not None:
             self._log.warning(
                 "torn tail truncated: the last write was incomplete and had not been acknowledged", file=torn.path, offset=torn.offset
@@ -163,7 +166,8 @@ class Node(WiredNode):
         try:
             if self.environment.has_ports:
                 await self._listen()  # A peer can disqualify the node as soon as the peer port is open.
-            serving, stopping = asyncio.create_task(self._host()), asyncio.create_task(self.stopping.wait())
+            work = self._stay_suspended if self.opened.directory.suspension else self._host
+            serving, stopping = asyncio.create_task(work()), asyncio.create_task(self.stopping.wait())
             tasks += serving, stopping
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if serving.done():
@@ -191,12 +195,26 @@ class Node(WiredNode):
             # The node may have won an election in the meantime.
             await asyncio.gather(hosting.hand_over(DRAIN_CLIENTS_S), self.ports.drain_clients(DRAIN_CLIENTS_S))
 
+    async def _stay_suspended(self) -> None:
+        def on_detail(detail: str) -> None:
+            self._detail = detail
+
+        self._keep_discovering()
+        await suspension.Suspension(self.opened.directory, self.opened.network, self.opened.witness, self.alarms, on_detail).run()
+
+    def _keep_discovering(self) -> None:
+        if self.config.discover.is_on:
+            network = self.opened.network
+            self.start(MemberDiscovery(self.config.discover, network.identity, self.environment.resolve).keep_discovering(network))
+
     async def _host(self) -> None:
         """Recovers or bootstraps the cluster, and then hosts the groups."""
         directory, journal, network = self.opened.directory, self.opened.journal, self.opened.network
         clocks = ClockComparison(network, self.alarms, self.unix_ms)  # It answers the probes of the peers while the groups are loading.
         recovered = journal.group(DEFAULT_GROUP).load()
         initial = await self._initial_configuration(recovered)
+        if directory.files.exists(directory.restored_path) and (recovered.promise is not None or recovered.entries):
+            directory.remove_restored()  # The node has taken part since the restore, so an earlier copy has left the file behind.
         if initial.members and await install_restored(directory, journal, initial):
             recovered = journal.group(DEFAULT_GROUP).load()
         await self.opened.hosting.host(initial, recovered)
@@ -205,9 +223,8 @@ class Node(WiredNode):
         self.start(self.opened.witness.run(self.environment.in_background, network.exchange_marks))
         if directory.repair_reason:
             self._detail = "this node has lost writes, and is waiting for a majority of the other nodes to rebuild it"
-            self.start(repair.await_repair(directory, self.alarms, lambda: self.is_serving))
-        if self.config.discover.is_on:
-            self.start(MemberDiscovery(self.config.discover, network.identity, self.environment.resolve).keep_discovering(network))
+            self.start(suspension.await_repair(directory, self.opened.witness, self.alarms, lambda: self.is_serving))
+        self._keep_discovering()
         if self.config.replicas.check_interval_s and self.environment.has_ports:
             self.start(self.opened.checks.keep_checking())
         if self.config.disk.reserve_mib:

@@ -1,8 +1,9 @@
 """Rebuilds a node that has lost writes, without an operator.
 
-Such a node may also have forgotten votes and promises, so it is not enough to send it the missing entries. The node instead gives up its
-storage id and starts empty with a successor id (storage/storage_ids.py). Its messages count for nothing until a majority of the other
-members has made two membership changes, which work alike on every engine:
+Such a node may also have forgotten votes and promises, so it is not enough to send it the missing entries. The node suspends itself
+(suspension.py) until the leader confirms that it can be rebuilt. It then gives up its storage id and starts empty with a successor id
+(storage/storage_ids.py). Its messages count for nothing until a majority of the other members has made two membership changes, which work
+alike on every engine:
 
 1. The old storage id is retired, which takes away the member's vote.
 2. The member gets the new id as a learner, and is promoted once it has caught up.
@@ -12,39 +13,98 @@ removed cannot return in this way. The default group decides which successor is 
 """
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from quorate.cluster.alarms import AlarmKind, Alarms
 from quorate.cluster.node.addresses import CHANGE_TIMEOUT_S, SCAN_DELAY_S
 from quorate.cluster.node.services import HostingNode
-from quorate.cluster.peers.hello import Hello
+from quorate.cluster.peers.dialing import say_hello
+from quorate.cluster.peers.hello import ANY_NODE, Hello
 from quorate.cluster.peers.peers import PeerNetwork
-from quorate.cluster.peers.witness import NOTICED_LATE
+from quorate.cluster.peers.witness import Witness
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.storage.directory import DataDirectory
-from quorate.cluster.storage.errors import REPLACE_ADVICE, ClonedDirectory, DamagedLog, DamagedSnapshot, OutdatedDirectory
+from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP
 from quorate.cluster.storage.storage_ids import descent_of, supersedes
-from quorate.errors import QuorateError
+from quorate.errors import BadRequest, QuorateError
 from quorate.logs import logger
-from quorate.protocols.core import AddLearner, Configuration, MembershipChange, NodeId
+from quorate.protocols.core import AddLearner, Configuration, Member, MembershipChange, NodeId
 from quorate.protocols.core.values import RetireStorage
 
-READY_POLL_S = 0.5
+CONFIRM_TIMEOUT_S = 10.0
+"""How long the leader may take to reach a suspended node at its recorded address, and then a majority."""
 
 
 class MemberRepair:
     """Replaces members with their successors in the groups that this node leads."""
 
-    def __init__(self, node: HostingNode, network: PeerNetwork) -> None:
+    def __init__(self, node: HostingNode, network: PeerNetwork, witness: Witness) -> None:
+        self._witness = witness
         self._node = node
         self._network = network
         self._offers: dict[NodeId, str] = {}
         """The storage ids with which members were refused since the last scan. A refused node tries again, so each is used only once."""
         self._wanted = asyncio.Event()
         network.on_other_storage = self._on_offer
+        network.confirm_rebuild = self._confirm
+
+    async def _confirm(self, hello: Hello) -> str:
+        """Returns the storage id that a suspended node may replace, or an empty string if this node is not a live leader.
+
+        Raises `BadRequest` with the remedy if the node cannot be rebuilt.
+        """
+        name, default = hello.source, next((replica for replica in self._node.replicas if replica.group == DEFAULT_GROUP), None)
+        if default is None:
+            return ""
+        member = default.core.configuration.get(name)
+        is_replaced = member is not None and member.storage == hello.storage  # An operator has added this very process.
+        try:
+            async with asyncio.timeout(CONFIRM_TIMEOUT_S):
+                # Followers check the address too, because a clone of the leader does not dial the leader.
+                is_in_place = member is not None and (is_replaced or await self._is_at_recorded_address(member, hello))
+                if not default.is_leader:
+                    return ""
+                client = f"--client {hello.client_address or 'HOST:PORT'}"
+                if member is None:
+                    raise BadRequest(f"{name} is not a member. To discard its data and add it, run `quorate member add {name} {client}`")
+                if not is_in_place:
+                    raise BadRequest(
+                        f"The leader does not reach this process at {member.peer_address}, the recorded address of {name}. If {name} has "
+                        f"moved, run `quorate member move {name} --peer {hello.address} {client}`"
+                    )
+                if not is_replaced:
+                    self._check_groups(name)
+                await default.barrier(timeout=CONFIRM_TIMEOUT_S)
+        except BadRequest:
+            raise
+        except (QuorateError, TimeoutError):
+            return ""
+        return member.storage
+
+    async def _is_at_recorded_address(self, member: Member, hello: Hello) -> bool:
+        """Dials the address, because a clone can advertise one that it does not have. Raises `BadRequest` if the member itself responds."""
+        network, address = self._network, self._network.route_to(member.name, member.peer_address)
+        try:
+            stream, found = await say_hello(network.identity, ANY_NODE, address, resolve=network.resolve)
+        except (OSError, ValueError, QuorateError):
+            return False
+        stream.close("query complete")
+        if found.storage == member.storage:
+            raise self._witness.refuse_clone(member.name, member.peer_address, hello.address)
+        return found.storage == hello.storage
+
+    def _check_groups(self, name: NodeId) -> None:
+        if self._network.identity.commands_version < COMMANDS_VERSION:
+            raise BadRequest(
+                f"The cluster's upgrade is not finished, so nothing is rebuilt automatically. Run `quorate member replace {name}`"
+            )
+        for replica in self._node.replicas:
+            members = replica.core.configuration
+            is_possible = is_replaceable(name, members) and replica.core.leader not in (None, name) and members.free_number is not None
+            if members.get(name) is not None and replica.core.status.last and not is_possible:
+                raise BadRequest(
+                    f"Group {replica.group} needs a leader, a majority without {name} and a free member number. Start its other members, "
+                    "or stop all nodes and run `quorate recover DIR...` on their data directories"
+                )
 
     def _on_offer(self, hello: Hello) -> None:
         self._offers[hello.source] = hello.storage
@@ -97,38 +157,6 @@ def next_repair(members: Configuration, successors: dict[NodeId, str]) -> Member
     return None
 
 
-def quarantine(directory: DataDirectory, error: Exception) -> bool:
-    """Takes the directory out of use if the error that stopped its node calls for it. Returns True if the node should start again."""
-    if (
-        isinstance(error, DamagedLog | DamagedSnapshot | OutdatedDirectory)
-        and directory.high_water.is_replaceable
-        and directory.is_upgraded
-    ):
-        directory.quarantine(error.message.removesuffix(f". {REPLACE_ADVICE}"), starts_again=True)
-        return True
-    if isinstance(error, OutdatedDirectory | ClonedDirectory):
-        # Only a peer has the evidence, and that peer might be down at the next start.
-        directory.quarantine(error.message, starts_again=False)
-    return False
-
-
 def is_replaceable(node: NodeId, members: Configuration) -> bool:
     """Returns True if the voters other than the node are a majority."""
     return 2 * len(members.voters - {node}) > len(members.voters)
-
-
-async def await_repair(directory: DataDirectory, alarms: Alarms, is_ready: Callable[[], bool]) -> None:
-    """Keeps the alarm of a node that has lost writes raised until the node is ready, and then deletes its old files."""
-    alarms.set(
-        AlarmKind.LOG_INCOMPLETE,
-        f"This node has lost writes, and does not vote until a majority of the other nodes has rebuilt it. Its old files are in "
-        f"{directory.damaged_path} until then. Cause: {directory.repair_reason}.",
-    )
-    while not is_ready():  # noqa: ASYNC110  # Readiness depends on time, so there is no event to wait for.
-        await asyncio.sleep(READY_POLL_S)
-    if NOTICED_LATE in directory.repair_reason:
-        remedy = f"To clear this alarm, delete {directory.damaged_path} and restart the node."
-        alarms.set(AlarmKind.LOG_INCOMPLETE, f"This node has been rebuilt. Cause: {directory.repair_reason}. {remedy}")
-    else:
-        await asyncio.to_thread(directory.remove_damaged)
-        alarms.clear(AlarmKind.LOG_INCOMPLETE)

@@ -166,7 +166,7 @@ class WiredNode(ServingNode):
             addresses=AddressRecorder(self, network),
             upgrade=upgrade,
             witness=witness,
-            repair=MemberRepair(self, network),
+            repair=MemberRepair(self, network, witness),
             stalls=StallDetector(self, config, self.alarms, directory, journal, network),
             scrubber=Scrubber(self, self.alarms, directory, journal, self._disk_queue()),
             checks=checks,
@@ -191,6 +191,7 @@ class WiredNode(ServingNode):
             tls=self.security.tls,
         )
         describe_cluster(identity, directory)
+        identity.member = bool(directory.suspension)  # Empty peers must not form a new cluster with a suspended node.
         return identity
 
     def _disk_queue(self) -> DiskQueue:

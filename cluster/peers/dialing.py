@@ -106,15 +106,16 @@ async def say_hello(
     resolve: Resolve = resolve,
     history: Callable[[], bytes] = bytes,
     method: str = "hello",
+    wait_s: float = 0.0,
 ) -> tuple[PeerOutbound, Welcome]:
     """Connects to a peer and performs the handshake. Returns a pair: the open connection and the peer's `Welcome` message.
 
     Raises `OSError`, `TimeoutError`, or the error with which the peer rejected the handshake. The timeout does not cover name resolution,
-    for which the caller can set a separate limit.
+    for which the caller can set a separate limit. `wait_s` extends the timeout for a method that the peer does not answer at once.
     """
     addresses = await resolve(*split_address(address))
     dial: Connect[PeerOutbound] = connect if identity.tls is None else partial(identity.tls.connect, destination)
-    async with asyncio.timeout(HELLO_S_MAX + NEXT_ADDRESS_S * (len(addresses) - 1)):
+    async with asyncio.timeout(HELLO_S_MAX + wait_s + NEXT_ADDRESS_S * (len(addresses) - 1)):
         _, stream = await dial(lambda: PeerOutbound(identity, destination, outbox, history, method), addresses)
         try:
             return stream, await stream.welcomed

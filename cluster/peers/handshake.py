@@ -2,11 +2,12 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from quorate.cluster.peers.hello import ANY_NODE, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Hello, Welcome
 from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
 from quorate.cluster.security.tls.node import NodeTls
-from quorate.cluster.storage.storage_ids import supersedes
+from quorate.cluster.storage.storage_ids import descent_of
 from quorate.errors import BadRequest
 from quorate.protocols.core import Configuration, NodeId
 
@@ -146,6 +147,11 @@ class PeerIdentity:
                 f"is not a member of this cluster. {_leftover_advice(hello.source)}"
             )
 
+    def welcome_suspended(self, hello: Hello) -> Welcome:
+        """Works like `welcome` for a suspended node, whose storage id is not expected to be known."""
+        self._check_cluster_id(hello.source, hello.storage, hello.cluster_id)
+        return self.welcome(replace(hello, destination=ANY_NODE))
+
     def check_welcome(self, peer: NodeId, welcome: Welcome) -> None:
         """Validates a peer's `Welcome` message before anything else is sent to that peer."""
         self._check_cluster_id(peer, welcome.storage, welcome.cluster_id)
@@ -223,7 +229,7 @@ class PeerIdentity:
         known = configuration.get(peer)
         if known is None or known.storage == storage or newest > configuration.place:
             return
-        if supersedes(storage, known.storage):
+        if descent_of(storage).original == descent_of(known.storage).original:
             raise BadRequest(f"{peer} has lost writes, and is waiting for the leader to rebuild it", replaced=peer)
         raise BadRequest(
             f"{peer} presents storage id {storage}, but the cluster expects {known.storage}, so the node's disk was wiped or "

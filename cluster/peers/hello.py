@@ -109,6 +109,8 @@ class Welcome:
 
     Two nodes that changed their addresses at the same time use this field to find each other.
     """
+    replaces: str = ""
+    """In the leader's response to a suspended node, the storage id that the node may replace (node/suspension.py)."""
 
 
 T = TypeVar("T", Hello, Welcome)

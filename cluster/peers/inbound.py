@@ -2,7 +2,7 @@
 
 import asyncio
 import zlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Protocol
 
@@ -13,7 +13,7 @@ from quorate.cluster.peers.hello import ANY_NODE, Hello, from_row, to_row
 from quorate.cluster.peers.rivals import Pings, are_rivals
 from quorate.cluster.peers.witness import Witness
 from quorate.cluster.storage.high_water import Mark, decode_marks
-from quorate.cluster.storage.storage_ids import supersedes
+from quorate.cluster.storage.storage_ids import is_former
 from quorate.cluster.wire.codec import decode
 from quorate.cluster.wire.rpc import PEER_FRAME_MAX, RESPONSE, Stream, pack
 from quorate.cluster.wire.tcp import descriptor, set_keepalive
@@ -41,6 +41,7 @@ class Receiver(Protocol):
     on_low_disk: Callable[[NodeId], None]
     on_slow_disk: Callable[[NodeId, int], None]
     on_other_storage: Callable[[Hello], None]
+    confirm_rebuild: Callable[[Hello], Awaitable[str]] | None
 
     def hellos(self) -> dict[NodeId, Hello]: ...
     def announced(self) -> dict[NodeId, str]: ...
@@ -152,6 +153,8 @@ class PeerInbound(Stream):
                     (self._admit if method == "hello" else self._admit_tunnel)(request_id, self._read_hello(version, list(row)))
                 except BadRequest as refusal:
                     self._refuse(request_id, refusal)
+            case [0, int(request_id), "rebuild", list(row)] if self._contest is None and self.is_open:
+                self._contest = asyncio.create_task(self._answer_suspended(request_id, from_row(Hello, row)))
             case [2, "pong", [int(number)]]:
                 self._pings.on_pong(number)
             case _:
@@ -195,6 +198,25 @@ class PeerInbound(Stream):
     def place(self, hello: Hello) -> str:
         return f"{hello.address} (connected from {self.peer_name})"
 
+    async def _answer_suspended(self, request_id: int, hello: Hello) -> None:
+        identity, confirm = self._network.identity, self._network.confirm_rebuild
+        if self._hello_timer is not None:
+            self._hello_timer.cancel()  # The confirmation has its own timeout.
+        try:
+            if identity.tls is not None:
+                identity.tls.check_peer(hello.source, self.transport)
+            welcome = replace(identity.welcome_suspended(hello), replaces=await confirm(hello) if confirm else "")
+        except BadRequest as refusal:
+            self._refuse(request_id, refusal)
+        else:
+            self.send(pack((RESPONSE, request_id, None, to_row(welcome))))
+            self.close("query complete")
+
+    def _has_majority_without(self, peer: NodeId) -> bool:
+        identity = self._network.identity
+        voters = identity.configuration().voters
+        return 2 * len(voters & {identity.node, *self._network.hellos()} - {peer}) > len(voters)
+
     def _admit_tunnel(self, request_id: int, hello: Hello) -> None:
         identity, serve = self._network.identity, self._network.serve_tunnel
         if identity.tls is not None:
@@ -214,16 +236,13 @@ class PeerInbound(Stream):
                 return
             welcome = identity.welcome(hello)
             if witness:
-                voters = identity.configuration().voters
-                admitted = voters & {identity.node, *self._network.hellos()} - {hello.source}
-                self._mark = witness.admit(hello, has_majority=2 * len(admitted) > len(voters))
+                self._mark = witness.admit(hello, has_majority=self._has_majority_without(hello.source))
         except BadRequest as refusal:
-            if witness and "replaced" in refusal.details:
-                self._network.on_other_storage(hello)
-                if (member := identity.configuration().get(hello.source)) and supersedes(member.storage, hello.storage):
-                    text = f"The process at {self.place(hello)} runs on a copy of {hello.source} from before its repair, and is refused."
-                    witness.raise_clone_alarm(hello.source, text)
             self._network.on_refused(hello.source, refusal.message)
+            if witness and "replaced" in refusal.details:
+                if (member := identity.configuration().get(hello.source)) and is_former(hello.storage, member.storage):
+                    raise witness.refuse_former(hello, has_majority=self._has_majority_without(hello.source)) from None
+                self._network.on_other_storage(hello)
             raise
         self.send(pack((RESPONSE, request_id, None, to_row(replace(welcome, connected=self._network.announced())))))
         if hello.destination == ANY_NODE:

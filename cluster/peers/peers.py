@@ -135,7 +135,7 @@ class PeerLink:
 
     async def _connect_once(self) -> None:
         network = self._network
-        history = network.witness.history if network.witness else bytes
+        history = network.witness.introduction if network.witness else bytes
         try:
             stream, welcome = await say_hello(network.identity, self.peer, self.address, network.outbox, network.resolve, history)
         except BadRequest as refusal:
@@ -199,6 +199,8 @@ class PeerNetwork:
         """Called when a peer has evidence that this node is a clone or has gone back in time."""
         self.on_other_storage: Callable[[Hello], None] = lambda hello: None
         """Called when a member is refused because of its storage id."""
+        self.confirm_rebuild: Callable[[Hello], Awaitable[str]] | None = None
+        """Returns `Welcome.replaces` for a suspended node."""
         self.on_slow_disk: Callable[[NodeId, int], None] = lambda peer, delay_ms: None
         self.on_clock: Callable[[NodeId, list[object]], None] = lambda peer, times: None
         self.serve_tunnel: Callable[[NodeId], asyncio.Protocol] | None = None
@@ -304,6 +306,10 @@ class PeerNetwork:
             if peer in self.links and isinstance(address, str):
                 self._reported[peer] = address
                 self._update_link(peer)
+
+    def route_to(self, peer: NodeId, address: str) -> str:
+        """Returns the address to dial in order to reach a peer that is recorded at `address`."""
+        return self._routes.get(peer, address)
 
     def _addresses_of(self, peer: NodeId) -> list[str]:
         if peer in self._routes:

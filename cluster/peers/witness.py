@@ -18,7 +18,7 @@ from quorate.cluster.alarms import AlarmKind, Alarms
 from quorate.cluster.peers.hello import Hello
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import ClonedDirectory, OutdatedDirectory, StorageError
-from quorate.cluster.storage.high_water import Mark, decode_marks, encode_marks, includes
+from quorate.cluster.storage.high_water import Mark, decode_marks, encode_marks, has_forked, includes
 from quorate.cluster.storage.journal import Journal
 from quorate.errors import BadRequest
 from quorate.logs import logger
@@ -47,6 +47,8 @@ class Witness:
         self._log = logger().bind(node=node)
         self.is_in_quorum = is_in_quorum
         """Returns True if this node has caught up with a leader."""
+        self.late_refusal = ""
+        """The latest evidence that a peer has taken part with an older copy of its directory."""
         self.changed = asyncio.Event()
         """Set when the marks need to be saved."""
 
@@ -54,8 +56,11 @@ class Witness:
         return self._directory.runs[-1]._replace(sequence=self._journal.sequence)
 
     def history(self) -> bytes:
-        """Returns the value of `Hello.history`."""
         return encode_marks([*self._directory.runs, self._own_mark()], self._directory.storage)
+
+    def introduction(self) -> bytes:
+        """Returns the value of `Hello.history`. A suspended node only queries its peers, and does not offer them its stand-in."""
+        return b"" if self._directory.suspension else self.history()
 
     def admit(self, hello: Hello, *, has_majority: bool) -> Mark:
         """Records and returns the peer's position. Raises BadRequest if the peer has gone back in time.
@@ -64,17 +69,25 @@ class Witness:
         """
         history, seen = decode_marks(hello.history, hello.storage), self._file.marks.get(hello.storage)
         if seen is not None and not includes(history, seen):
-            fork = next((start for start in history if start.incarnation >= seen.incarnation and start.run != seen.run), history[-2:][0])
-            raise BadRequest(
+            what = (
                 f"{self._node} saw the log of {hello.source} reach batch {seen.sequence} in incarnation {seen.incarnation}, which that log "
                 "no longer includes, so the data directory is an older copy or its disk has dropped synced writes"
-                + (f". {NOTICED_LATE}" if history[-1].sequence > fork.sequence else ""),
-                witness=self._directory.storage,
-                history=self.history().hex(),
-                has_majority=has_majority,
             )
+            raise self._accuse(hello, what, has_majority)
         self.observe(hello.storage, history[-1])
         return history[-1]
+
+    def refuse_former(self, hello: Hello, *, has_majority: bool) -> BadRequest:
+        """Returns the refusal for a peer whose storage id has been replaced by a rebuild."""
+        return self._accuse(
+            hello, f"{self._node} knows of a later rebuild of {hello.source}, so its directory is an older copy", has_majority
+        )
+
+    def _accuse(self, hello: Hello, what: str, has_majority: bool) -> BadRequest:
+        history, seen = decode_marks(hello.history, hello.storage), self._file.marks.get(hello.storage)
+        if seen is not None and (has_forked(history, seen) or history[-1].sequence > history[-2:][0].sequence):
+            what = self.late_refusal = f"{what}. {NOTICED_LATE}"
+        return BadRequest(what, witness=self._directory.storage, history=self.history().hex(), has_majority=has_majority)
 
     def observe(self, storage: str, mark: Mark) -> None:
         self._file.raise_to(storage, mark)

@@ -4,7 +4,7 @@
     identity.json     the format, cluster, engine, node and storage id, which is durable before it is sent to any peer; also the
                       original addresses and, on a node that joined later, the cluster id
     state.json        the incarnation, which is incremented durably at each start, whether the log and bootstrap.json exist,
-                      and where in the log the recent runs began
+                      where in the log the recent runs began, and the inode of bootstrap.json, by which a copy is recognized
     bootstrap.json    the cluster's initial configuration; absent if the node has not bootstrapped a cluster
     groups.json       the groups that were created through the default group's log, and the initial members of each
     restored.backup   the state from a backup, kept until the restored cluster first starts. Until the node is started, identity.json
@@ -12,7 +12,7 @@
     last-backup.json  the time at which the last backup of the cluster completed
     clean.json        the end of the log at a clean shutdown; removed before anything is appended to the log
     high-water        how far this node's log and those of its peers are known to have been durable (high_water.py)
-    quarantine.json   why the directory must not be used as it is, and the storage id with which it starts again, if it can
+    quarantine.json   why the directory must not be used as it is, and whether the node is suspended or starts again with another id
     damaged/N/        the files of a node that has lost writes, as a data directory of their own, until the node has been rebuilt
     probe             written by an idle node to detect a stalled disk; never read
     wal/              the write-ahead log
@@ -30,6 +30,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from errno import EACCES, EINVAL, EPERM
 from hashlib import blake2b
+from itertools import count
 from random import Random, SystemRandom
 from threading import RLock
 from typing import NamedTuple
@@ -40,7 +41,8 @@ from quorate.cluster.storage.errors import DamagedDirectory, DamagedLog, Directo
 from quorate.cluster.storage.files import Files, RealFiles, make_directory, read_file, replace_file
 from quorate.cluster.storage.high_water import RUNS_MAX, HighWaterFile, Mark, decode_marks, encode_marks, includes
 from quorate.cluster.storage.journal import Journal, JournalOptions, Loop
-from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR, START_TIME_SEPARATOR, descent_of, new_storage_id, successor_of
+from quorate.cluster.storage.memory_files import MemoryFiles
+from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR, START_TIME_SEPARATOR, descent_of, new_storage_id, successor_of, supersedes
 from quorate.cluster.storage.verification import Steps
 from quorate.cluster.storage.wal import LogPosition
 from quorate.protocols.core import INCARNATION_MAX, Configuration
@@ -94,6 +96,10 @@ class DataDirectory:
         self.high_water = HighWaterFile(files, self._path("high-water"))
         self.repair_reason = ""
         """The reason why the files in `damaged_path` were given up, or an empty string if there were none at the start."""
+        self.suspension = ""
+        """The reason why the node must not use the log in this run (node/suspension.py), or an empty string."""
+        self._place = ""
+        """The value of `_current_place` when the log was last found complete, or an empty string."""
         self.bootstrap: Configuration | None = None
         self.created_groups: dict[str, Configuration] = {}
         """The initial members of each service group that this node knows of."""
@@ -188,7 +194,7 @@ class DataDirectory:
             directory._identity, directory.storage = fields, str(fields.get("storage", ""))
 
         def read_quarantine() -> None:
-            if order := directory._read("quarantine.json"):
+            if (order := directory._read("quarantine.json")) and order.get("storage", directory.storage) == directory.storage:
                 errors.append(WrongDirectory(str(order.get("reason"))))
 
         for read in (read_identity, directory._read_state, directory._read_bootstrap, directory._read_groups, read_quarantine):
@@ -248,7 +254,7 @@ class DataDirectory:
         if self.bootstrap is not None and self.bootstrap != configuration:
             raise WrongDirectory(f"{self.path} was already bootstrapped with a different configuration: {self.bootstrap}")
         self._write("bootstrap.json", {"members": configuration.encode().decode(), "index": configuration.index})
-        self.bootstrap = configuration
+        self.bootstrap, self._place = configuration, self._current_place()
         self._write_state(self.incarnation)
 
     def record_cluster_id(self, cluster_id: str) -> None:
@@ -358,39 +364,93 @@ class DataDirectory:
         if not self.high_water.is_stored and self.runs and not self.files.exists(self._path("clean.json")):
             raise DamagedDirectory(self._path("high-water"), "the file is missing or corrupt, so the log might be incomplete")
 
-    def begin_run(self, journal: Journal) -> None:
-        """Durably records where this run begins in the log. Raises StorageError unless the log is known to be complete."""
-        self.check_complete(journal)
+    def begin_run(self, journal: Journal) -> str:
+        """Durably records where this run begins in the log. Raises StorageError unless the log is complete. Returns a warning, if any."""
+        warning, place, recovery = "", self._current_place(), journal.recovery
+        is_copy = "" not in (place, self._place) and place != self._place
+        if is_copy and self.is_alone and not (recovery.torn or recovery.cut_off) and self.missing_end(journal):
+            # An archiver can read the log of a running node before the marks. That equals an earlier copy, and no peer relies on it.
+            warning = (
+                f"{self.path} is a copy of a running node. Writes during and after the copy are missing, and their revisions are reused"
+            )
+            self.high_water.marks = {self.storage: self.runs[-1]._replace(sequence=journal.sequence)}
+            self.high_water.save(self.high_water.marks)
+        try:
+            self.check_complete(journal)
+        except StorageError:
+            self._place = ""  # Copying a directory that has been refused must not make it acceptable.
+            self._write_state(self.incarnation)
+            raise
         if not self.high_water.is_stored:
             self.high_water.save({})
         self.runs = [*self.runs, Mark(self.incarnation, self._rng.getrandbits(64), journal.sequence)][-RUNS_MAX:]
+        self._place = place
         self._write_state(self.incarnation)
+        return warning
 
-    def quarantine(self, reason: str, *, starts_again: bool) -> None:
-        """Durably ends the use of this storage id. The next `open` starts empty with a successor id, or raises WrongDirectory."""
-        successor = successor_of(self.storage, self._rng) if starts_again else ""
-        self._write("quarantine.json", {"reason": reason, "successor": successor, "cluster_id": self.cluster_id})
+    def _current_place(self) -> str:
+        """Returns a value that changes when the directory's files are copied, or an empty string if it is unknown."""
+        path = self._path("bootstrap.json")
+        stamp = self.files.stamp(path) if self.files.exists(path) else None
+        return f"{stamp.identity[1]} {stamp.modified_ns}" if stamp else ""
+
+    def forbid(self, reason: str) -> None:
+        """Makes every later `open` raise WrongDirectory."""
+        self._quarantine(reason)
+
+    def suspend(self, reason: str, *, is_lasting: bool) -> None:
+        """Makes the next `open` set `suspension`, or every later one if `is_lasting` is True."""
+        self._quarantine(reason, suspension="lasting" if is_lasting else "once")
+
+    def give_up(self, reason: str, *, recorded: str, offered: str) -> None:
+        """Makes the next `open` set the files aside, and start empty with an id that the cluster accepts in the place of `recorded`."""
+        successor = offered if offered == recorded or supersedes(offered, recorded) else successor_of(recorded, self._rng)
+        aside = next(number for number in count(1) if not self.files.exists(os.path.join(self.damaged_path, str(number))))
+        self._quarantine(reason, successor=successor, aside=aside)
+
+    def _quarantine(self, reason: str, **order: str | int) -> None:
+        self._write("quarantine.json", {"reason": reason, "successor": "", "cluster_id": self.cluster_id, "storage": self.storage, **order})
+
+    def stand_in(self) -> "DataDirectory":
+        """Returns the empty directory in memory on which a suspended node runs. It has an unused successor id, and the peers' marks."""
+        other = DataDirectory(self.path, MemoryFiles(), self._rng, lambda: None)
+        other.storage, other.suspension, other.repair_reason = successor_of(self.storage, self._rng), self.suspension, self.repair_reason
+        other._identity = {**self._identity, "storage": other.storage, "cluster_id": self.cluster_id}
+        other.high_water.marks = dict(self.high_water.marks)
+        other.next_incarnation()
+        return other
 
     def _leave_quarantine(self) -> None:
-        """Sets the files of a quarantined directory aside. After a crash, the next start repeats the remaining steps."""
+        """Carries out quarantine.json. After a crash, the next start repeats the remaining steps."""
         if (order := self._read("quarantine.json")) is None:
             return
         path = self._path("quarantine.json")
         reason, successor, cluster_id = (_text(order, name, path) for name in ("reason", "successor", "cluster_id"))
-        if not successor:
-            raise WrongDirectory(f"{self.path}: {reason}", path=self.path)
-        if successor != self.storage:
-            aside = os.path.join(self.damaged_path, str(descent_of(successor).generation))
-            make_directory(self.files, aside)
-            for name in ("identity.json", "high-water"):
-                if self.files.exists(self._path(name)):
-                    replace_file(self.files, os.path.join(aside, name), read_file(self.files, self._path(name)))
-            for name in DISCARDED_ENTRIES:
-                if self.files.exists(self._path(name)):
-                    self.files.move(self._path(name), os.path.join(aside, name))
+        if successor == self.storage or order.get("storage", self.storage) != self.storage:
+            pass  # The order has been carried out, or an earlier copy has left it behind.
+        elif successor:
+            self._set_aside(os.path.join(self.damaged_path, str(order.get("aside", descent_of(successor).generation))))
             self._amend_identity(storage=successor, cluster_id=cluster_id, repair=reason)
             self.storage = successor
+        elif "suspension" in order:
+            self.suspension = reason
+            if order["suspension"] == "lasting":
+                return
+        else:
+            raise WrongDirectory(f"{self.path}: {reason}", path=self.path)
         self.files.remove(path)
+
+    def _set_aside(self, aside: str) -> None:
+        make_directory(self.files, aside)
+        for name in ("identity.json", "high-water"):
+            if self.files.exists(self._path(name)):
+                replace_file(self.files, os.path.join(aside, name), read_file(self.files, self._path(name)))
+        for name in DISCARDED_ENTRIES:
+            if self.files.exists(self._path(name)):
+                self.files.move(self._path(name), os.path.join(aside, name))
+
+    def record_repair_reason(self, reason: str) -> None:
+        self._amend_identity(repair=reason)
 
     @property
     def damaged_path(self) -> str:
@@ -475,6 +535,7 @@ class DataDirectory:
         if state is not None:
             self.incarnation = _integer(state, "incarnation", path)
             self._has_journal = bool(_integer(state, "journal", path))
+            self._place = str(state.get("place", ""))
             if "runs" in state:
                 self.runs = decode_marks(bytes.fromhex(_text(state, "runs", path)), "")
         elif self.files.exists(self._path("wal")):
@@ -506,7 +567,7 @@ class DataDirectory:
             self.bootstrap = _configuration(bootstrap, "members", where, _integer(bootstrap, "index", where))
 
     def _write_state(self, incarnation: int) -> None:
-        runs = {"runs": encode_marks(self.runs, "").hex()} if self.runs else {}
+        runs = {"runs": encode_marks(self.runs, "").hex(), "place": self._place} if self.runs else {}
         self._write(
             "state.json", {"incarnation": incarnation, "journal": int(self._has_journal), "bootstrap": bool(self.bootstrap), **runs}
         )
@@ -536,6 +597,9 @@ class DataDirectory:
         """Replaces a metadata file with what this process stored."""
         with self._writing:
             self._write(name, self._stored[name])
+            if name == "bootstrap.json":
+                self._place = self._current_place()
+                self._write_state(self.incarnation)
 
     def _read(self, name: str) -> Fields | None:
         """Returns the verified fields of a JSON file, or None if the file does not exist."""

@@ -92,6 +92,7 @@ class MemoryFiles(Files):
             return new + path.removeprefix(old) if is_within(path, old) else path
 
         self._files = {moved(path): data for path, data in self._files.items()}
+        self._inodes = {moved(path): inode for path, inode in self._inodes.items()}
         self._directories = dict.fromkeys(map(moved, self._directories))
 
     def remove_tree(self, directory: str) -> None:

@@ -50,6 +50,11 @@ def supersedes(storage: str, other: str) -> bool:
     return later.original == earlier.original and later > earlier
 
 
+def is_former(storage: str, recorded: str) -> bool:
+    """Returns True if the directory has been rebuilt under the id `recorded`, so that `storage` can never be accepted."""
+    return storage != recorded and descent_of(storage).original == descent_of(recorded).original and not supersedes(storage, recorded)
+
+
 def first_start_unix_ms(storage: str) -> int | None:
     """Returns the time at which a restored node was first started, or None if its storage id contains no time."""
     unix_ms = storage.partition(BACKUP_SEPARATOR)[0].partition(START_TIME_SEPARATOR)[2]

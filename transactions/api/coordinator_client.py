@@ -6,6 +6,7 @@ The class starts the background tasks and delegates all other work to the `clien
 import asyncio
 import inspect
 import os
+import shlex
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
@@ -520,7 +521,8 @@ async def _open_client(running: AsyncExitStack, endpoints: str | Iterable[str] |
         # The node's error suggests using another directory. That advice is wrong here, because a database accepts only one coordinator.
         raise DirectoryInUse(
             f"{error.details['path']!s} is in use by process {error.details['pid']!s}, and an embedded coordinator serves only "
-            "one process. Several worker processes need a cluster: start one with `quorate up`, and pass its endpoints to Coordinator",
+            "one process. Several worker processes need a cluster: stop that process, move its data into one with "
+            f"`quorate up --from {shlex.quote(str(error.details['path']))}`, and pass the printed endpoints to Coordinator",
             **error.details,
         ) from None
 

@@ -120,8 +120,8 @@ class SqlDatabase(DecidingResource, LocalResource):
             raise self.connections.bad(
                 f"the database is used by coordinator {known}, but this process is connected to coordinator {coordinator}. Two "
                 "coordinators cannot share a database, because neither sees the other's transactions. Use the cluster or data "
-                f"directory of coordinator {known}. If that coordinator's data is permanently lost, run: DELETE FROM "
-                f"{tables.coordinator};"
+                f"directory of coordinator {known}. If it is embedded, `quorate up --from DIR` moves its directory (./.quorate by default) "
+                f"into a new cluster. If that coordinator's data is permanently lost, run: DELETE FROM {tables.coordinator};"
             )
         self._isolation = await self.connections.isolation()
         self._tables = tables

@@ -2,14 +2,17 @@
 
 import asyncio
 from contextlib import contextmanager, suppress
+from copy import deepcopy
 
 import pytest
 
+from quorate.cli.cluster.every_group import replace_everywhere
 from quorate.cluster.alarms import AlarmKind
 from quorate.cluster.node.repair import MemberRepair
 from quorate.cluster.peers import witness
 from quorate.cluster.peers.inbound import PeerInbound
 from quorate.cluster.storage import directory, recovery
+from quorate.cluster.storage.memory_files import MemoryFiles
 from quorate.errors import QuorateError
 from quorate.protocols.core import AddLearner
 from quorate.testkit.engine_simulator.faults.shapes import isolate
@@ -17,7 +20,7 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.lost_writes import clone, shorten_log
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
-from tests.deterministic.cluster.node.steps import LIMIT, do, is_quiet, removed, restart
+from tests.deterministic.cluster.node.steps import LIMIT, do, is_quiet, listen_at, removed, restart
 
 PAYMENT_COUNT = 3
 SAVED_NS = SECOND // 2
@@ -177,7 +180,7 @@ def test_a_node_keeps_its_old_files_and_its_alarm_until_it_is_rebuilt():
         cluster.run_for(2 * SECOND)
 
         assert "the file was shortened" in alarms(n2)[AlarmKind.LOG_INCOMPLETE]
-        assert n2.disk.list("/data/damaged/1/wal")
+        assert n2.disk.list("/data/wal") and not n2.disk.exists("/data/damaged")
         assert (None, False) == (cluster.leader(), n2.node.is_serving)
 
 
@@ -357,8 +360,6 @@ def test_a_majority_that_started_without_its_logs_returns_when_the_files_are_put
         cluster.run_for(SAVED_NS)
         cut_power(*cluster.hosts.values())
         for disk in disks:
-            disk.move("/data", "/empty")
-            disk.move("/empty/damaged/1", "/data")
             disk.move("/wal", "/data/wal")
         cluster.start()
 
@@ -376,4 +377,149 @@ def test_a_copy_from_before_a_repair_raises_the_clone_alarm():
         assert not alarms(n1)
         copy.start()
 
-        assert cluster.run_until(lambda: "from before its repair" in alarms(n1).get(AlarmKind.NODE_CLONED, ""), LIMIT)
+        assert cluster.run_until(lambda: "n99:7000" in alarms(n1).get(AlarmKind.NODE_CLONED, "") and not copy.is_up, LIMIT)
+
+
+ENGINES = [pytest.param(engine, marks=() if engine == "raft" else pytest.mark.full) for engine in CONSENSUS]
+
+
+def log_of(host):
+    return {path: bytes(data) for path, data in host.disk.durable._files.items() if "/wal/" in path}
+
+
+def stays_suspended(cluster, host, words):
+    before = log_of(host)
+    host.start()
+    assert cluster.run_until(lambda: host.node is not None and words in alarms(host).get(AlarmKind.LOG_INCOMPLETE, ""), LIMIT)
+    cluster.run_for(2 * SECOND)
+    assert (before, {}, True, False) == (log_of(host), host.node.groups, host.node.health()[0], host.node.ready()[0])
+
+
+def revert(cluster, host, image):
+    pay(cluster)
+    host.crash(power_loss=False)
+    host.disk.restore(deepcopy(image))
+    host.start()
+    cluster.run_for(SAVED_NS)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_node_that_is_reverted_to_one_snapshot_twice_is_rebuilt_twice(engine):
+    with running(engine=engine) as cluster:
+        n2 = cluster.hosts["n2"]
+        image = n2.disk.image()
+        for generation in (1, 2):
+            revert(cluster, n2, image)
+            assert cluster.run_until(lambda: is_whole(cluster) and not any(map(alarms, cluster.hosts.values())), LIMIT)
+            assert f"~{generation}~" in storage(n2)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_leader_that_has_just_lost_its_majority_confirms_no_rebuild(engine):
+    with running(engine=engine) as cluster:
+        one, other = (host for host in cluster.hosts.values() if host.name != cluster.leader())
+        damage(cluster, one)
+        cut_power(other)
+        stays_suspended(cluster, one, "quorate recover")
+        other.start()
+
+        assert cluster.run_until(lambda: is_whole(cluster), LIMIT)
+
+
+def test_a_node_at_another_address_is_rebuilt_only_after_the_move_is_recorded():
+    with running() as cluster:
+        n2 = cluster.hosts["n2"]
+        damage(cluster, n2)
+        pay(cluster)
+        listen_at(n2, 8000)
+        stays_suspended(cluster, n2, "`quorate member move n2 --peer n2:8000 --client n2:8001`")
+        do(cluster, cluster.clients["c1"].move_member("n2", peer_address="n2:8000", client_address="n2:8001"))
+
+        assert cluster.run_until(lambda: is_whole(cluster), LIMIT)
+
+
+@pytest.mark.full
+def test_a_clone_that_only_advertises_the_recorded_address_is_not_rebuilt():
+    with running() as cluster:
+        n2 = cluster.hosts["n2"]
+        damage(cluster, n2)
+        copy = clone(cluster, n2, n2.disk.image())
+        copy.config = copy.config.model_copy(update={"peer": copy.config.peer.model_copy(update={"advertise": "n2:7000"})})
+
+        stays_suspended(cluster, copy, "does not reach this process")
+
+
+@pytest.mark.full
+def test_a_node_stays_suspended_if_one_group_cannot_do_without_it():
+    with running(groups=1) as cluster:
+        spare, victim = (host for host in cluster.hosts.values() if host.name != cluster.leader())
+        do(cluster, removed(cluster.clients["c1"].group("g1"), spare.name))
+        damage(cluster, victim)
+
+        stays_suspended(cluster, victim, "Group g1 needs")
+
+
+@pytest.mark.full
+def test_a_suspended_node_that_was_removed_is_rebuilt_when_it_is_added():
+    with running() as cluster:
+        n2, client = cluster.hosts["n2"], cluster.clients["c1"]
+        damage(cluster, n2)
+        pay(cluster)
+        do(cluster, removed(client, "n2"))
+        stays_suspended(cluster, n2, "quorate member add n2")
+        do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001"))
+
+        assert cluster.run_until(lambda: is_whole(cluster), LIMIT)
+
+
+@pytest.mark.full
+def test_a_copy_from_before_a_replaced_disk_returns_after_another_replacement():
+    with running() as cluster:
+        n2 = cluster.hosts["n2"]
+        for image in (MemoryFiles(), n2.disk.image()):
+            revert(cluster, n2, image)
+            cluster.run_for(3 * SECOND)
+            do(cluster, replace_everywhere(cluster.clients["c1"], "", "n2", 20))
+            assert cluster.run_until(lambda: is_whole(cluster), LIMIT)
+
+
+def test_empty_nodes_form_no_cluster_with_a_suspended_node():
+    with running() as cluster:
+        n1, n2, n3 = cluster.hosts.values()
+        damage(cluster, n2)
+        cut_power(n1, n3)
+        for host in (n1, n3):
+            host.disk.restore(MemoryFiles())
+            host.start()
+        stays_suspended(cluster, n2, "quorate recover")
+
+        assert cluster.leader() is None
+
+
+@pytest.mark.full
+def test_an_older_copy_stays_suspended_after_a_restart_without_its_witness():
+    with running() as cluster:
+        _, n2, n3 = cluster.hosts.values()
+        rolled_back(cluster)
+        n3.start()
+        cluster.run_for(2 * SECOND)
+        cut_power(n2, n3)
+
+        stays_suspended(cluster, n2, "is an older copy")
+
+
+@pytest.mark.full
+def test_a_damaged_node_keeps_the_last_copy_of_writes_that_the_others_have_lost():
+    with running() as cluster:
+        n1, _, n3 = cluster.hosts.values()
+        position = n1.node.opened.journal.position
+        rolled_back(cluster, is_witnessed=False)
+        n3.start()
+        assert 0 == payments(cluster)
+        if cluster.leader() != "n3":
+            do(cluster, cluster.clients["c1"].transfer_leadership(to="n3"))
+        n1.disk.durable.open("/data/wal/segment-0000000001.wal").write([b"damage"], position.offset // 2)
+        n1.start()
+        cluster.run_for(20 * SECOND)
+
+        assert any(b"payment/2" in data for data in log_of(n1).values())

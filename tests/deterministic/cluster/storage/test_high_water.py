@@ -64,7 +64,7 @@ def test_a_crash_at_any_step_of_a_quarantine_neither_loses_the_old_files_nor_use
         with opened() as old:
             below.make_directory("/data/wal")
             below.create("/data/wal/segment")
-            old.quarantine("a reason", starts_again=True)
+            old.give_up("a reason", recorded=old.storage, offered=successor_of(old.storage, Random(1)))
         files.crash_at, is_complete = files.step_count + steps, False
         with suppress(Crash), opened():
             is_complete = True
