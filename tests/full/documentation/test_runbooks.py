@@ -36,7 +36,7 @@ class Operator(Tour):
             "QUORATE_CERTIFICATE": f"{self.tls}/admin.pem",
             "TLS": str(self.tls),
             "HOST": "127.0.0.1",
-            "BACKUP": "merged.backup",
+            "BACKUP": "recovered.backup",
         }
 
     def follow(self, title: str, number: int = 0, *, node: str = "n2", code: int = 0, again: int | None = None) -> str:
@@ -154,10 +154,11 @@ async def two_disks_are_lost(operator: Operator) -> None:
     cluster.wipe("n1")
     cluster.wipe("n2")
 
-    for stale in ("survivor-n3.backup", "merged.backup"):  # left by an earlier incident, without the key x
-        shutil.copy(min(operator.folder.glob("cluster-*.backup")), operator.folder / stale)
-    assert "Acknowledged writes that only the lost nodes had are missing" in operator.follow("A majority is lost", node="n3")
-    assert "survivor-n3.backup" in operator.follow("A majority is lost", 1)
+    shutil.copy(min(operator.folder.glob("cluster-*.backup")), operator.folder / "recovered.backup")  # of an earlier incident, without x
+    operator.follow("A majority is lost", node="n3")
+    assert "the latest writes may be lost" in operator.follow("A majority is lost", 1, node="n3", code=5)
+    operator.run(f"{BLOCKS['A majority is lost', 1].rstrip()} --accept-loss", codes=[0])
+    assert "--into is for a single node" in operator.follow("The only node is damaged", node="n3", code=2)
     restore_all(operator)
 
     async with connect(cluster.endpoints, credentials=cluster.credentials, timeout=PATIENCE_S) as client:

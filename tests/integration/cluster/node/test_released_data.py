@@ -6,11 +6,14 @@ whose upgrade was never finished has the format of an earlier release. The make.
 
 import json
 import shutil
+from io import BytesIO
 from pathlib import Path
 
 import pytest
 
 from quorate import Client, connect
+from quorate.cluster.backup.disk import take_from_disk
+from quorate.cluster.backup.rescue import Source, rescue
 from quorate.cluster.backup.restoring import restore as restore_backup
 from quorate.cluster.node import engines
 from quorate.cluster.node.node import Node
@@ -95,6 +98,20 @@ async def test_a_node_opens_released_data_and_raises_its_format_when_the_upgrade
             await client.call("finish_upgrade")
 
         assert ["the snapshot", "the snapshot", "1"] == [value and value.text for value in values]
+
+
+@pytest.mark.parametrize("fixture", ["released", "format2", "format3", "format4"])
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_all_groups_of_released_data_are_rescued(tmp_path: Path, fixture: str, is_damaged: bool) -> None:
+    data, expected, rescued = shutil.copytree(FIXTURES / fixture / "data", tmp_path / "data"), BytesIO(), BytesIO()
+    take_from_disk(data, expected.write, None, taken_unix_ms=0)
+    if is_damaged:
+        with min(data.glob("wal/segment-*")).open("r+b") as segment:
+            segment.write(b"damaged")
+
+    found = rescue([Source(str(data))], rescued.write, None, taken_unix_ms=0)
+
+    assert (expected.getvalue(), is_damaged) == (rescued.getvalue(), bool(found.losses))
 
 
 async def test_a_backup_of_29d1e7e_is_restored_as_a_cluster_that_needs_no_upgrade(tmp_path: Path) -> None:

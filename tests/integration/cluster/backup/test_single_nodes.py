@@ -1,0 +1,86 @@
+"""An embedded node can be copied or backed up while it runs, and restored or recovered without a configuration."""
+
+import asyncio
+import shutil
+from io import BytesIO
+from pathlib import Path
+
+import pytest
+
+from quorate import embedded
+from quorate.clock import unix_ms
+from quorate.cluster.backup.rescue import Source, rescue, take_from_single
+from quorate.cluster.backup.restoring import restore_as_source
+from quorate.cluster.storage.errors import DamagedLog, DirectoryInUse
+from quorate.cluster.storage.files import RealFiles
+from quorate.cluster.storage.high_water import HighWaterFile
+from tests.support.waiting import until
+
+
+async def keys_in(data: Path) -> list[bytes]:
+    async with embedded(data) as client:
+        return [item.key for item in (await client.range()).items]
+
+
+def contents(folder: Path) -> dict[Path, tuple[bytes, int]]:
+    return {path: (path.read_bytes(), path.stat().st_mtime_ns) for path in folder.rglob("*") if path.is_file()}
+
+
+async def test_a_copy_whose_log_was_read_first_opens_but_the_same_log_is_refused_in_place(tmp_path: Path, caplog) -> None:
+    live, copy = tmp_path / "live", tmp_path / "copy"
+    async with embedded(live) as client:
+        await client.put("before", "1")
+        shutil.copytree(live / "wal", copy / "wal")
+        await client.put("later", "1")
+        end = client._node.opened.journal.sequence
+        await until(lambda: any(mark.sequence >= end for mark in HighWaterFile(RealFiles(), f"{live}/high-water").marks.values()), "saved")
+        shutil.copytree(live, copy, ignore=shutil.ignore_patterns("wal"), dirs_exist_ok=True)
+    shutil.copytree(copy / "wal", live / "wal", dirs_exist_ok=True)
+    (live / "clean.json").unlink()
+
+    assert [b"before"] == await keys_in(copy)
+    assert "is a copy of a running node" in caplog.text
+    with pytest.raises(DamagedLog, match="quorate recover"):
+        await keys_in(live)
+    with pytest.raises(DamagedLog):
+        await keys_in(shutil.copytree(live, tmp_path / "refused"))
+
+
+async def test_a_running_node_is_backed_up_and_a_leftover_backup_is_not_installed_again(tmp_path: Path) -> None:
+    source, new = Source(str(tmp_path / "live")), tmp_path / "new"
+    async with embedded(source.path) as client:
+        await client.put("before", "1")
+        backup, found = take_from_single(source, None, taken_unix_ms=unix_ms())
+        later = await client.put("later", "1")
+        with pytest.raises(DirectoryInUse):
+            rescue([source], len, None, taken_unix_ms=0)
+    restore_as_source(BytesIO(backup).read, "backup", new)
+    leftover = (new / "restored.backup").read_bytes()
+    async with embedded(new) as client:
+        assert later.revision < (await client.put("new", "1")).revision
+    (new / "restored.backup").write_bytes(leftover)
+
+    assert ([], [b"before", b"new"]) == (found.losses, await keys_in(new))
+
+
+async def test_a_directory_without_its_identity_is_rescued_and_stays_unchanged(tmp_path: Path) -> None:
+    async with embedded(old := tmp_path / "old") as client:
+        await client.put("key", "1")
+    (old / "identity.json").unlink()
+    before, backup = contents(old), BytesIO()
+    rescue([Source(str(old))], backup.write, None, taken_unix_ms=unix_ms())
+    restore_as_source(BytesIO(backup.getvalue()).read, "backup", tmp_path / "new")
+
+    assert (before, [b"key"]) == (contents(old), await keys_in(tmp_path / "new"))
+
+
+@pytest.mark.full
+async def test_backups_of_a_node_that_keeps_replacing_its_files_have_every_acknowledged_write(tmp_path: Path) -> None:
+    async with embedded(tmp_path, timeout=60) as client:
+        revision = 0
+        while revision < 2000:
+            acknowledged = (await client.put("key", "1")).revision
+            taking = asyncio.create_task(asyncio.to_thread(take_from_single, Source(str(tmp_path)), None, taken_unix_ms=0))
+            while not taking.done():
+                revision = (await client.put("key", bytes(20_000))).revision
+            assert acknowledged <= taking.result()[1].contents.revisions["default"]
