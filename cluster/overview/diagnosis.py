@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
+from quorate.cluster.alarms import AlarmKind
 from quorate.cluster.client.tolerance import LOG_SHIPPING, Voters, tolerance
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import OWN_GROUP
@@ -60,7 +61,7 @@ def describe_state(view: View) -> str:
         return f"No leader: {view.answering} of {total} {answer}. {by_hand}{_remedy(view)}"
     members = view.members
     voters = _voters(view, leader)
-    lost = [node.name for node in view.nodes if view.lost_disk(node)]
+    lost = [node.name for node in view.nodes if view.lost_disk(node) and not _awaits_rebuild(node)]
     stopped = [node.name for node in view.nodes if node.role == "failed" and not (node.group and node.group.has_diverged)]
     behind = view.behind
     text = f"{leader.name} is the leader; {len(voters.working)} of {voters.total_count} voters are up"
@@ -92,6 +93,11 @@ def describe_state(view: View) -> str:
     if outside := [node.name for node in view.nodes if members and node.name not in members and node.reported]:
         text += f" Not a member: {', '.join(outside)} (`quorate member add {outside[0]}{_client_option(view, outside[0])}`)."
     return f"{text} {_remedy(view)}" if any(node.reported is None for node in view.nodes) else text
+
+
+def _awaits_rebuild(node: NodeView) -> bool:
+    """Returns True if the node has lost writes. Its alarm then says whether the operator has to act."""
+    return node.reported is not None and any(alarm.kind == AlarmKind.LOG_INCOMPLETE.label for alarm in node.reported.alarms)
 
 
 def _uses_log_shipping(node: NodeView) -> bool:

@@ -241,10 +241,10 @@ async def test_an_embedded_coordinator_moves_to_several_workers(operator: Operat
 
     async with worker():
         with pytest.raises(DirectoryInUse) as refusal:
-            await worker().start()
+            await worker().__aenter__()
         assert "stop that program" in operator.run("quorate up --from .quorate --detach", codes=[5])
     with pytest.raises(BadRequest, match="quorate up --from"):
-        await worker(data="other").start()
+        await worker(data="other").__aenter__()
 
     endpoints = exported(operator.take_advice(str(refusal.value), "up --from", "--detach"))["QUORATE_ENDPOINTS"]
 
@@ -253,6 +253,6 @@ async def test_an_embedded_coordinator_moves_to_several_workers(operator: Operat
             async with coordinator.begin():
                 pass
     with pytest.raises(WrongDirectory, match="has moved to the cluster"):
-        await worker().start()
+        await worker().__aenter__()
     assert "already has one" in operator.run("quorate up --from .quorate --detach", codes=[2])
     assert "has moved" in operator.run("quorate up --from .quorate --data second --detach", codes=[5])
