@@ -7,7 +7,7 @@ from dataclasses import replace
 from quorate.cluster.peers.hello import ANY_NODE, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Hello, Welcome
 from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
 from quorate.cluster.security.tls.node import NodeTls
-from quorate.cluster.storage.storage_ids import descent_of
+from quorate.cluster.storage.storage_ids import supersedes
 from quorate.errors import BadRequest
 from quorate.protocols.core import Configuration, NodeId
 
@@ -229,7 +229,7 @@ class PeerIdentity:
         known = configuration.get(peer)
         if known is None or known.storage == storage or newest > configuration.place:
             return
-        if descent_of(storage).original == descent_of(known.storage).original:
+        if supersedes(storage, known.storage) or supersedes(known.storage, storage):
             raise BadRequest(f"{peer} has lost writes, and is waiting for the leader to rebuild it", replaced=peer)
         raise BadRequest(
             f"{peer} presents storage id {storage}, but the cluster expects {known.storage}, so the node's disk was wiped or "
