@@ -63,7 +63,7 @@ def describe_state(view: View) -> str:
     voters = _voters(view, leader)
     lost = [node.name for node in view.nodes if view.lost_disk(node) and not _awaits_rebuild(node)]
     stopped = [node.name for node in view.nodes if node.role == "failed" and not (node.group and node.group.has_diverged)]
-    behind = view.behind
+    behind = {name: lag for name, lag in view.behind.items() if name not in view.stalled}
     text = f"{leader.name} is the leader; {len(voters.working)} of {voters.total_count} voters are up"
     if learners := [member.name for member in members.values() if not member.voter]:
         text += f", learners: {', '.join(learners)}"
