@@ -76,6 +76,7 @@ class RabbitMQServer(BrokerServer):
             "RABBITMQ_MNESIA_BASE": self.folder / "data",
             "RABBITMQ_NODENAME": f"t{self.port}@localhost",
             "RABBITMQ_PID_FILE": self._pid_file(),
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none",  # Busy waiting starves it on shared cores.
             "detached": "yes",  # its script then becomes the server, instead of waiting for it
         }
         # Its registry of names, epmd, is private too, and ends with it.

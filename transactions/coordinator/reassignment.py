@@ -63,5 +63,5 @@ def reassign(driver: Driver, gids: Sequence[object], old: str, new: str) -> list
 
 def _may_own(owner: str, branch: Branch) -> bool:
     # The owner of a TCC action ends with its database's identity. Another database would find no try phase, and so cancel nothing.
-    is_saga_step = "." not in branch.participant_name  # An ordered TCC action has no `resource`, but its name includes the database.
+    is_saga_step = "." not in branch.participant_name  # Django's TCC action has no `resource`, but its name includes the database.
     return bool(owner) and (is_saga_step or identity_digest(owner) == identity_digest(owner_of(branch.action)))
