@@ -26,10 +26,10 @@ def traefik_program() -> str:
 
 
 def python_clients() -> Path:
-    """Returns the directory with Patroni, etcd3gw and their dependencies."""
+    """Returns the directory with Patroni, etcd3gw, etcd-client-py and their dependencies."""
     directory = CACHE / "etcd-clients"
-    if not directory.exists():
-        pytest.skip(f"Patroni and etcd3gw are not installed: pip install --target {directory} 'patroni[etcd3]' psycopg2-binary etcd3gw")
+    if not (directory / "etcd_client").exists():
+        pytest.skip(f"etcd's clients are missing: pip install --target {directory} 'patroni[etcd3]' psycopg2-binary etcd3gw etcd-client-py")
     return directory
 
 

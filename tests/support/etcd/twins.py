@@ -10,6 +10,7 @@ from contextlib import aclosing, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from quorate.cluster.etcd.status import Code
 from tests.support.cluster.processes import STEADY, follower, running_cluster
 from tests.support.etcd.callers import CALLERS, Caller, Fields, Stream
 from tests.support.etcd.servers import running_etcd
@@ -55,9 +56,16 @@ def differences(expected: Any, actual: Any, path: str = "response") -> Iterator[
         yield f"{path}: etcd has {expected!r:.600}, we have {actual!r:.600}"
 
 
+def _as_in_3_4(response: Any) -> Any:
+    """Converts a JSON error of Debian's etcd 3.5, whose gateway omits the copy of the message and has no status 412."""
+    if not isinstance(response, dict) or response.keys() != {"status", "code", "message"}:
+        return response
+    return response | {"error": response["message"]} | ({"status": 412} if response["code"] == Code.FAILED_PRECONDITION else {})
+
+
 def require_same(what: object, expected: Any, actual: Any) -> Any:
     """Returns what both servers said."""
-    expected, actual = comparable(expected), comparable(actual)
+    expected, actual = comparable(_as_in_3_4(expected)), comparable(actual)
     if expected != actual:
         raise AssertionError("\n".join([f"{what!s:.3000}", *list(differences(expected, actual))[:10]]))
     return expected

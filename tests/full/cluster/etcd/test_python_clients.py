@@ -1,4 +1,4 @@
-"""Keys, transactions, watches, leases and locks through aetcd (gRPC) and etcd3gw (JSON), on a real etcd and on our port."""
+"""Keys, transactions, watches, leases and locks through aetcd (gRPC), etcd3gw (JSON) and Rust's client, on a real etcd and on our port."""
 
 import asyncio
 import sys
@@ -104,3 +104,15 @@ def test_a_lock_of_etcd3gw_excludes_another_until_it_expires(gateway) -> None:
     wait_until(second.acquire, "the first holder's lease has expired")
 
     assert [False, True] == [first.is_acquired(), second.is_acquired()]
+
+
+async def test_the_rust_client_stores_values_of_any_size(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "path", [*sys.path, str(python_clients())])
+    from etcd_client import Client
+
+    async with asyncio.timeout(PATIENCE_S), Client([f"http://{address}"]).connect() as client:
+        for size_bytes in 1_000, *range(65_515, 65_525), 100_000, 1_400_000:
+            await client.put(b"rust", bytes(size_bytes))
+            assert size_bytes == len(await client.get(b"rust"))
+        await client.delete(b"rust")
+        assert await client.get(b"rust") is None
