@@ -90,7 +90,10 @@ class Operator:
 
     def cut(self) -> None:
         if len(self._members) > 1:
-            one, other = self._rng.sample(self._members, 2)
+            self._cluster.run_for(SECOND)  # In a busy cluster, lag would reveal the cut.
+            # A link between followers is favoured, because nothing needs it until the leader fails.
+            followers = [machine for machine in self._members if machine.name != self._cluster.leader()]
+            one, other = self._rng.sample(followers if len(followers) > 1 and self._rng.random() < 0.5 else self._members, 2)
             self._tell(f"cut the link between {one.name} and {other.name}")
             self._cluster.cut([(one.name, other.name), (other.name, one.name)])
             self.trust_status()
@@ -124,6 +127,8 @@ class Operator:
         self._cluster.run_for(round((3 + 2 * slowness.links) * timeout_s * SECOND))
         leader.resume()
         self._deployment.write(limit_s=slowness.limit_timeouts * timeout_s)
+        if not slowness.links:  # A transfer allows for slow disks only.
+            self.transfer()
         self._tell("restore the speed of all disks and links")
         self._cluster.slow_down(Slowness())
 

@@ -70,14 +70,12 @@ def check_tolerance(deployment: Deployment, rng: Random) -> None:
     """Kills as many nodes as the status allows, choosing those that the cluster needs most, and checks that writes continue."""
     running = [machine for machine in deployment.members if machine.host.is_up]
     rng.shuffle(running)
-    for _ in range(NOTICE_S):
-        deployment.cluster.run_for(SECOND)
-        view = deployment.view()
-        if (count := spare(view)) is None or count < 0:
-            return
-        victims = min(combinations(running, count), key=deployment.has_quorum)
-        if deployment.has_quorum(without=victims):
-            break
+    if not deployment.is_healthy:
+        deployment.cluster.run_for(NOTICE_S * SECOND)
+    view = deployment.view()
+    if (count := spare(view)) is None or count < 0:
+        return
+    victims = min(combinations(running, count), key=deployment.has_quorum)
     deployment.tell(f'kill {names(victims) or "no node"} for one write, because the status is "{describe_state(view)}"')
     for machine in victims:
         machine.host.crash(power_loss=False)

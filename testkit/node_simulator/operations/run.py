@@ -1,4 +1,4 @@
-"""Generates the sequence of actions of a seed, runs it, and describes a failure. The result depends only on the `Plan`."""
+"""Generates the sequence of actions of a seed, runs it, and describes a failure. A `Plan` is enough to replay a run."""
 
 from collections import Counter
 from dataclasses import dataclass, replace
@@ -43,7 +43,6 @@ class Result:
     """The violation in the form "rule: evidence", or an empty string."""
     story: list[str]
     """What the operator did, followed after a violation by the state of each member."""
-    trace_hash: str
     log: list[str]
 
     @property
@@ -74,7 +73,7 @@ def run(plan: Plan, *, trace: bool = False) -> Result:
             deployment.story += _describe_members(deployment)
         except Exception:
             violation = f"{NO_ERROR}: {format_exc()}"
-        return Result(plan, violation, deployment.story, cluster.trace.hash, cluster.trace.lines)
+        return Result(plan, violation, deployment.story, cluster.trace.lines)
 
 
 def shrink(result: Result) -> Result:

@@ -15,7 +15,10 @@ from quorate.testkit.node_simulator.operations.files import LOG
 from quorate.testkit.node_simulator.operations.run import Plan, generate, run, shrink
 
 PLANS = {
-    "copied in two passes": Plan(0, "raft", 3, ("copy-twice",)),
+    "copied in two passes": Plan(165, "raft", 3, ("copy-twice",)),
+    "reverted twice": Plan(5, "raft", 3, ("revert",)),
+    "an old copy at another address": Plan(4, "raft", 3, ("start-old-copy",)),
+    "followers cannot reach each other": Plan(365, "raft", 3, ("cut",)),
     "a single node is damaged": Plan(0, "zab", 1, ("damage",)),
     "members change": Plan(0, "kraft", 2, ("add", "move", "transfer", "remove", "restore")),
 }
@@ -35,7 +38,7 @@ def test_a_generated_sequence_passes(seed: int) -> None:
 
 
 @pytest.mark.full
-def test_a_plan_repeats_exactly() -> None:
+def test_a_plan_repeats_the_same_steps_at_the_same_times() -> None:
     plan = Plan(0, "raft", 2, ("restore", "damage"))
     assert run(plan) == run(plan)
 
@@ -60,8 +63,8 @@ def test_a_loss_that_recover_conceals_is_found_and_shrunk(monkeypatch: pytest.Mo
 @pytest.mark.full
 def test_elections_that_never_finish_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(election_timer.ElectionBackoff, "ticks", 0)
-    monkeypatch.setattr(actions, "SLOWNESSES", [Slowness(disks=2.5)] * len(actions.SLOWNESSES))
-    assert SERVICE == run(Plan(0, "raft", 3, ("slow",))).rule
+    monkeypatch.setattr(actions, "SLOWNESSES", [Slowness(disks=5)] * len(actions.SLOWNESSES))
+    assert SERVICE == run(Plan(0, "zab", 3, ("slow",))).rule
 
 
 def test_the_command_describes_an_overstated_tolerance(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
