@@ -31,7 +31,7 @@ def disk_allowance_ticks(state: ElectedState[Leadership]) -> int:
 
     During a sync the result grows faster than time passes, so a node's own sync does not count against its timeout.
     """
-    if state.sync_ticks < state.options.heartbeat_ticks:
+    if state.sync_ticks < state.options.heartbeat_ticks or not state.rules.backs_off():
         return 0
     return min(SYNCS_PER_ELECTION * state.sync_ticks, BACKOFF_TIMEOUTS_MAX * state.options.election_ticks)
 
@@ -54,7 +54,7 @@ class ElectionBackoff:
     def increase(self) -> None:
         """Doubles the delay after a timeout, with jitter. The first timeout adds nothing, because its usual cause is a split vote."""
         election_ticks = self.state.options.election_ticks
-        if self.has_timed_out:
+        if self.has_timed_out and self.state.rules.backs_off():
             doubled = min(2 * self.delay_ticks + election_ticks, BACKOFF_TIMEOUTS_MAX * election_ticks * 2 // 3)
             self.delay_ticks = doubled + self.state.rng.randrange(doubled // 2)
         self.has_timed_out = True
@@ -194,6 +194,7 @@ class ElectionTimer(ABC):
 
     def won(self) -> None:
         """Records that this node has been elected. The first responses to its heartbeats may take as long as the votes did."""
+        # A candidacy begins with `await_outcome`, and whatever ends the wait also ends that role, so late votes are not counted.
         assert self.awaited_since is not None, self.state
         self.grace_until = self.state.timer + 2 * (self.state.timer - self.awaited_since)
         self._end_election()

@@ -64,6 +64,10 @@ class LeaseRules(ChangeRules):
         """
         return promise_ticks if restarted else 0
 
+    def backs_off(self) -> bool:
+        """An election gets more time if the disk is slow or if earlier elections have timed out."""
+        return True
+
     def leaves_without_quorum(self, ticks_since_quorum: int, election_ticks: int) -> bool:
         """Returns True if the leader must step down because no quorum has responded for an election timeout (check-quorum, 6.2)."""
         return ticks_since_quorum >= election_ticks

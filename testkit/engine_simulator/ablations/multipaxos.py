@@ -121,6 +121,9 @@ class NoAsking(Rules):
     def uses_pre_vote(self) -> bool:
         return False
 
+    def backs_off(self) -> bool:
+        return False  # The backoff does not prevent the disruptions, but makes them too rare for a short run.
+
 
 class NoAskingNorStickiness(Rules):
     def uses_pre_vote(self) -> bool:
@@ -234,7 +237,7 @@ ROWS: tuple[Row, ...] = (
     _row(NoAsking, 27, "thesis 9.6", "a node starts a new ballot only if a quorum would promise it", *LIVENESS_INVARIANTS, kind=LIVENESS),
     _row(
         NoAskingNorStickiness,
-        5,
+        32,
         "thesis 4.2.3",
         "a node that has recently heard from a leader does not help to depose it",
         *LIVENESS_INVARIANTS,

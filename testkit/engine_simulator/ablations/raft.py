@@ -81,6 +81,9 @@ class NoPreVote(Rules):
     def asks_before_campaigning(self) -> bool:
         return False
 
+    def backs_off(self) -> bool:
+        return False  # The backoff does not prevent the disruptions, but makes them too rare for a short run.
+
 
 class NoPreVoteNorStickiness(Rules):
     def asks_before_campaigning(self) -> bool:
@@ -356,5 +359,5 @@ ROWS: tuple[Row, ...] = (
         kind=LIVENESS,
     ),
     _row(NoCheckQuorum, 38, "thesis 6.2", "a leader that cannot reach a quorum steps down", *LIVENESS_INVARIANTS, kind=LIVENESS),
-    _row(NoNoop, 263, "thesis 6.4", "a new leader appends a no-op", *LIVENESS_INVARIANTS, kind=LIVENESS),
+    _row(NoNoop, 267, "thesis 6.4", "a new leader appends a no-op", *LIVENESS_INVARIANTS, kind=LIVENESS),
 )

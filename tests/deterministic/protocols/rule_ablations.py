@@ -21,6 +21,7 @@ RAFT = {
     "sticks_to_leader": lambda self, ticks_since_heard, election_ticks: False,
     "keeps_promise": lambda self, now, promised_until: False,
     "promised_at_start": lambda self, restarted, promise_ticks: 0,
+    "backs_off": lambda self: False,
     "leaves_without_quorum": lambda self, ticks_since_quorum, election_ticks: False,
     "governing": lambda self, configurations, commit: next(one for one in reversed(configurations) if one.index <= commit),
     "previous_matches": lambda self, log, index, term: index <= log.last,

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from quorate.protocols.shared import election_timer
-from quorate.protocols.shared.election_timer import ElectionBackoff
+from quorate.protocols.shared.rules import LeaseRules
 from quorate.protocols.zab import election
 from quorate.testkit.engine_simulator.campaign import SLOW_PROGRESS, Campaign
 from quorate.testkit.engine_simulator.engines import load
@@ -26,8 +26,7 @@ def violation(engine: str, slowness: Slowness, nodes: int = 3):
 
 
 def remove_the_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ElectionBackoff, "increase", lambda _: None)
-    monkeypatch.setattr(election_timer, "SYNCS_PER_ELECTION", 0)
+    monkeypatch.setattr(LeaseRules, "backs_off", lambda _: False)
     monkeypatch.setattr(election, "BACKOFF_TIMEOUTS_MAX", 1)
 
 

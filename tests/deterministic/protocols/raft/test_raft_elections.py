@@ -81,6 +81,18 @@ def test_votes_are_requested_after_the_fsync_and_stray_votes_cannot_elect_before
     assert "leader" == cluster.cores["n1"].status.role
 
 
+@fails_without("backs_off")
+def test_a_candidate_does_not_count_its_own_sync_against_its_timeout() -> None:
+    cluster = Cluster("n1", "n2", "n3")
+    cluster.held.add("n1")
+    cluster.stop_at(lambda: "candidate" == cluster.cores["n1"].status.role, timer_of="n1")
+    cluster.tick(5 * cluster.options.election_ticks, only=("n1",))
+    cluster.sync("n1")
+    cluster.tick(only=("n1",))
+
+    assert ("leader", 1) == (cluster.cores["n1"].status.role, cluster.cores["n1"].status.term)
+
+
 @fails_without("may_grant")
 def test_one_vote_per_term_first_come_first_served() -> None:
     """3.4."""
