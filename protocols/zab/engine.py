@@ -113,7 +113,7 @@ class Zab(LeaderBasedCore[Leader]):
                 self.elections.tick(me)
                 self._decide(me)
             case Follower() as me:
-                self.following.tick(me, state.options.election_ticks if me.epoch else self.elections.joining_ticks(me.leader))
+                self.following.tick(me, state.options.election_ticks if me.epoch else self.elections.timeout_ticks(me.leader))
                 self._recover_channel(me)
             case Leader() as me:
                 if self.leading.has_lost_quorum(me):

@@ -206,6 +206,8 @@ class ZabFollowerHandler:
 
     def tick(self, me: Follower, silence_ticks: int) -> None:
         state = self.state
+        if not me.epoch and state.timed_serial:
+            me.heard = state.timer  # `FollowerInfo` waits for this node's own sync, so the leader cannot have responded.
         if state.timer - me.heard >= silence_ticks:
             self._break(me, "silence")
         elif me.held_epoch and not self.promises.is_binding:

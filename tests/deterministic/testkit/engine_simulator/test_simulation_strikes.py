@@ -91,7 +91,7 @@ def test_a_safety_violation_recurs_when_the_run_is_truncated_at_its_step() -> No
     def trip(steps: int) -> Result:
         return Campaign(RAFT, 5, node_class=FailingNode).run(steps, liveness=False)
 
-    whole = trip(5_000)
+    whole = trip(20_000)
     assert whole.violation is not None
     assert (SAFETY, whole.events) == (whole.phase, whole.steps)
     cut, shorter = trip(whole.events), trip(whole.events - 1)
