@@ -6,7 +6,7 @@ directories were stopped or copied. The proof is an intact directory of a majori
 
 import importlib.metadata
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from io import BytesIO
@@ -112,14 +112,13 @@ def _write(
         raise _nothing_readable(copies)
     found = Rescue(_identity(holding, config), copies)
     cluster, engine, node = found.identity
-    found.losses += (forks := list(_compare_histories(copies)))
+    forks = dict(_compare_histories(copies))
+    found.losses += forks.values()
     holding.sort(key=lambda copy: bool(copy.problems))
     logs: dict[str, CombinedLog] = {}
     for group in sorted({DEFAULT_GROUP}.union(*(copy.groups for copy in holding)), key=lambda name: (name != DEFAULT_GROUP, name)):
         if with_users or group != ACCESS_GROUP:
-            # After a fork, equal terms no longer imply equal entries, so directories cannot be combined.
-            choices = [[copy] for copy in holding] if forks else [holding]
-            logs[group] = max((combine(group, choice, engine) for choice in choices), key=lambda log: log.rank)
+            logs[group] = _best_log(group, holding, forks, engine)
     if not any(log.last_index for log in logs.values()):
         raise _nothing_readable(copies)
     release, cluster_id = importlib.metadata.version("quorate"), max(copy.directory.cluster_id for copy in holding)
@@ -139,6 +138,18 @@ def _write(
     backup.finish()
     found.losses += [f"{'Group' if len(groups) == 1 else 'Groups'} {', '.join(groups)}: {doubt}." for doubt, groups in doubts.items()]
     return found
+
+
+def _best_log(group: str, copies: list[DirectoryCopy], forked: Collection[DirectoryCopy], engine: str) -> CombinedLog:
+    # After a fork, equal terms no longer imply equal entries, so such a directory is not combined with any other.
+    choices = [[copy for copy in copies if copy not in forked], *([copy] for copy in forked)]
+    logs = [combine(group, choice, engine) for choice in choices]
+    if len(intact := [copy for copy in copies if not copy.problems]) < len(copies):
+        # A damaged directory can have leftover snapshots of another history, so it is used only if it adds something.
+        proven = combine(group, intact, engine)
+        if not _doubt(group, proven, _members(group, proven, intact), intact, engine):
+            logs.insert(0, proven)
+    return max(logs, key=lambda log: log.rank)
 
 
 def _nothing_readable(copies: list[DirectoryCopy]) -> WrongDirectory:
@@ -170,7 +181,7 @@ def _identity(copies: list[DirectoryCopy], config: NodeConfig | None) -> Identit
     )
 
 
-def _compare_histories(copies: list[DirectoryCopy]) -> Iterator[str]:
+def _compare_histories(copies: list[DirectoryCopy]) -> Iterator[tuple[DirectoryCopy, str]]:
     """Marks each directory that is older than another directory knows it to be, and yields a loss if such a copy has been in use."""
     for copy in copies:
         for witness in copies:
@@ -180,7 +191,7 @@ def _compare_histories(copies: list[DirectoryCopy]) -> Iterator[str]:
             if not copy.problems:
                 copy.problems.append(f"it is an older copy, because {witness.source} knows of later writes")
             if has_forked(copy.history, seen):
-                yield f"{copy.source} and {witness.source} have different histories. Each group keeps the writes of only one of them."
+                yield copy, f"{copy.source} and {witness.source} have different histories, so the writes of one of them may be lost."
                 break
 
 
@@ -198,11 +209,18 @@ def _doubt(group: str, log: CombinedLog, members: Configuration, copies: list[Di
     """Returns the reason why the log might lack acknowledged writes, or an empty string if it has all of them."""
     if log.base is not None and log.base.is_suspect:
         return "the only snapshot is that of a diverged replica, so its data may be wrong"
-    intact = {copy.directory.storage for copy in copies if not copy.problems}
-    lacking = [member.name for member in members.members if member.voter and member.storage not in intact]
+    intact = [copy for copy in copies if not copy.problems]
+    storage_ids = {copy.directory.storage for copy in intact}
+    lacking = [member.name for member in members.members if member.voter and member.storage not in storage_ids]
     if 2 * len(lacking) < len(members.voters) and not (engine in UNSAFE and lacking):
+        if log.base_index > _last_index(group, intact):
+            return f"a snapshot in {log.used[0].source} is ahead of the intact directories, so they are old or it is from another history"
         return ""
-    seen_index = max((copy.groups[group].last_index for copy in copies if group in copy.groups), default=0)
+    seen_index = _last_index(group, copies)
     if seen_index > log.last_index:
         return f"log entries {log.last_index + 1} to {seen_index} are lost" if log.last_index else "all data is lost"
     return f"the latest writes may be lost, because there is no intact directory of {', '.join(lacking) or 'a majority'}"
+
+
+def _last_index(group: str, copies: list[DirectoryCopy]) -> int:
+    return max((copy.groups[group].last_index for copy in copies if group in copy.groups), default=0)

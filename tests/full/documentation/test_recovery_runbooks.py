@@ -55,12 +55,15 @@ class Operator(Tour):
         await until(is_shown, f"the status shows {words}", blocking=True)
         return seen[-1]
 
-    async def create(self, engine: str, nodes: int = 3) -> LocalCluster:
+    async def create(self, engine: str, nodes: int = 3, *, tls: bool = False) -> LocalCluster:
         cluster = self.cluster = LocalCluster.create(self.folder / "nodes", nodes=nodes, engine=engine, settings=SMALL_LOGS)
         self.environment["QUORATE_ENDPOINTS"] = cluster.endpoints
+        if tls:
+            cluster.secure()
+            self.environment |= cluster.credentials.as_environment()
         cluster.start()
         cluster.wait_ready()
-        async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
+        async with connect(cluster.endpoints, credentials=cluster.credentials, timeout=PATIENCE_S) as client:
             await fill(client)
         await settled(cluster)
         return cluster
@@ -136,7 +139,7 @@ async def test_directories_that_are_copied_in_two_passes_serve_all_keys(operator
 
 @pytest.mark.every_engine
 async def test_a_node_is_reverted_twice_then_moves_with_damage_and_then_exits(operator: Operator, engine: str) -> None:
-    cluster = await operator.create(engine)
+    cluster = await operator.create(engine, tls=True)
     data = cluster.data_path("n2")
     cluster.stop("n2")
     snapshot = shutil.copytree(data, operator.folder / "snapshot")
@@ -186,6 +189,28 @@ async def test_missing_files_are_put_back_and_a_clone_is_deleted(operator: Opera
     assert "is a copy" in operator.run(f"quorate node --config {cluster.directory.config_path('n2')} --data {clone} {ports}", codes=[1])
     assert "Two processes" in operator.follow("A node is cloned", codes=(0, 1))
     shutil.rmtree(clone)
+    await operator.check_healthy()
+
+
+async def test_a_sound_node_returns_after_a_disk_from_a_copy_of_the_cluster_has_accused_it(operator: Operator, engine: str) -> None:
+    cluster = await operator.create(engine)
+    cluster.stop()
+    sound = {name: shutil.copytree(cluster.data_path(name), operator.folder / name) for name in ("n2", "n3")}
+    cluster.start()
+    await operator.check_healthy()
+    cluster.stop()
+    for name, directory in sound.items():
+        cluster.wipe(name)
+        directory.rename(cluster.data_path(name))
+    cluster.start("n1", "n2")
+    await operator.status_with("is an older copy")
+
+    cluster.stop()
+    (cluster.data_path("n2") / "quarantine.json").unlink()
+    cluster.data_path("n1").rename(operator.folder / "remains")
+    cluster.start()
+    await operator.status_with("other disk")
+    operator.follow("One disk is lost", node="n1")
     await operator.check_healthy()
 
 

@@ -12,10 +12,13 @@ from quorate.cluster.backup.merging import UnrelatedBackups
 from quorate.cluster.backup.rescue import Source, rescue
 from quorate.cluster.backup.restoring import restore
 from quorate.cluster.kv_api import commands
+from quorate.cluster.node.services import make_machine
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import WrongDirectory
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.memory_files import MemoryFile, MemoryFiles
+from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Effects, Entry, Kind
 from quorate.protocols.fastpaxos.votes import fast_vote
 from quorate.protocols.shared.sessions import plain
@@ -158,6 +161,17 @@ def test_the_snapshot_of_a_diverged_replica_is_the_last_resort():
 
     assert "diverged" not in str(rescued(disk)[1].losses)
     assert "diverged" in str(rescued(corrupt(disk, "<1>"))[1].losses)
+
+
+@pytest.mark.parametrize(("lead", "expected"), [(0, (COUNT, False)), (1, (0, True))])
+def test_a_foreign_snapshot_in_a_damaged_directory_does_not_silently_replace_an_intact_majority(lead, expected):
+    n1, n2, n3 = disks()
+    group = rescued(n2, n3)[1].groups[0]
+    with SnapshotStore("/data/snapshots/default", files=n1).create(group.header.index + lead, group.header.term, group.members) as file:
+        file.write(b"".join(GroupMachine(make_machine("keyvalue")).freeze()()))
+        file.finish()
+
+    assert expected == outcome(corrupt(n1, "<4>"), n2, n3)
 
 
 def test_two_copies_that_have_both_been_used_are_reported():
