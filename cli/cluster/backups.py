@@ -254,8 +254,10 @@ def _take_from_disk(
             )
         found = rescue([Source(str(data))], (rescued := BytesIO()).write, settings, taken_unix_ms=unix_ms(), with_users=with_users)
         backup = rescued.getvalue()
-    except errors.DirectoryInUse:
+    except errors.DirectoryInUse as error:
         backup, found = take_from_single(Source(str(data)), settings, taken_unix_ms=unix_ms(), with_users=with_users)
+        if not found.is_single_node:
+            raise HintedError(error, "that node is one of several members; to back up a running cluster, omit --data") from None
     except (errors.DamagedLog, errors.DamagedSnapshot, errors.DamagedDirectory) as error:
         remedy = f"`quorate recover {shlex.quote(str(data))}` shows what is readable, and --accept-loss saves it"
         raise errors.StorageError(f"{errors.without_advice(error)}. {remedy}") from None

@@ -92,6 +92,7 @@ def recover(
         )
     elif into:
         output.line(f"Created {into}. Start the node or the program with this data directory.")
+        output.line("Never start the old directory again: both have the same coordinator ID, and would undo each other's transactions.")
     else:
         output.line(f"Nothing was written. To save this data, add {'--into DIR' if found.is_single_node else '--output FILE'}.")
 

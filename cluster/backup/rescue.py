@@ -23,7 +23,7 @@ from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import EMBEDDED, Identity, lock_directory
-from quorate.cluster.storage.errors import DirectoryInUse, WrongDirectory
+from quorate.cluster.storage.errors import WrongDirectory
 from quorate.cluster.storage.high_water import has_forked, includes
 from quorate.protocols.core import Configuration, Kind
 from quorate.protocols.core.values import original
@@ -81,7 +81,8 @@ def rescue(
 def take_from_single(source: Source, config: NodeConfig | None, *, taken_unix_ms: int, with_users: bool = True) -> tuple[bytes, Rescue]:
     """Returns a backup of an embedded or single node, with every write that was acknowledged before the call. The node may be running.
 
-    The log only grows, so files that pass all checks show the state at one moment, as after a crash.
+    The log only grows, so files that pass all checks show the state at one moment, as after a crash. The caller checks
+    `Rescue.is_single_node`, because a member of a larger cluster may lack writes.
     """
     problem = "a snapshot was replaced while it was read"
     for _ in range(RUNNING_ATTEMPTS_MAX):
@@ -91,11 +92,6 @@ def take_from_single(source: Source, config: NodeConfig | None, *, taken_unix_ms
             continue
         with suppress(FileNotFoundError):
             found = _write([copy], backup.write, config, taken_unix_ms, with_users)
-            if not found.is_single_node:
-                raise DirectoryInUse(
-                    f"{source} belongs to one of several members, and may lack the latest writes; run `quorate backup FILE` with "
-                    "the cluster's endpoints, or stop the node"
-                )
             return backup.getvalue(), found
     raise WrongDirectory(f"{source} cannot be used as it is: {problem}. With its node stopped, `quorate recover {source}` rescues the data")
 

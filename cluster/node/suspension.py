@@ -22,7 +22,8 @@ from quorate.protocols.core import NodeId
 ASK_INTERVAL_S = 0.5
 READY_POLL_S = 0.5
 NO_LEADER = (
-    "No leader has responded. Start the other nodes. If no intact majority is left, stop all nodes and run `quorate recover DIR...` on "
+    "No leader has responded. Start the other nodes. If their leader runs an older release, upgrade it, or move this data directory "
+    "away, restart this node and replace the member. If no intact majority is left, stop all nodes and run `quorate recover DIR...` on "
     "their data directories"
 )
 
@@ -69,22 +70,22 @@ class Suspension:
     async def run(self) -> None:
         """Keeps asking every known peer. Ends by raising `RebuildConfirmed`."""
         asking: dict[NodeId, asyncio.Task[None]] = {}
+        self._report("It is asking the other nodes")
         try:
             while True:
-                self._report()
                 for name, link in self._network.links.items():
                     if name not in asking:
                         asking[name] = asyncio.create_task(self._ask(link))
                 await asyncio.sleep(ASK_INTERVAL_S)
                 for name in [name for name, task in asking.items() if task.done()]:
                     asking.pop(name).result()
+                self._report(next(filter(None, self._obstacles.values()), NO_LEADER))
         finally:
             for task in asking.values():
                 task.cancel()
             await asyncio.gather(*asking.values(), return_exceptions=True)
 
-    def _report(self) -> None:
-        obstacle = next(filter(None, self._obstacles.values()), NO_LEADER)
+    def _report(self, obstacle: str) -> None:
         self._on_detail(f"this node may have lost writes, and is suspended. {obstacle}")
         self._alarms.set(
             AlarmKind.LOG_INCOMPLETE,

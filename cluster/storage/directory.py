@@ -30,7 +30,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from errno import EACCES, EINVAL, EPERM
 from hashlib import blake2b
-from itertools import count
 from random import Random, SystemRandom
 from threading import RLock
 from typing import NamedTuple
@@ -42,7 +41,8 @@ from quorate.cluster.storage.files import Files, RealFiles, make_directory, read
 from quorate.cluster.storage.high_water import RUNS_MAX, HighWaterFile, Mark, decode_marks, encode_marks, includes
 from quorate.cluster.storage.journal import Journal, JournalOptions, Loop
 from quorate.cluster.storage.memory_files import MemoryFiles
-from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR, START_TIME_SEPARATOR, descent_of, new_storage_id, successor_of, supersedes
+from quorate.cluster.storage.quarantine import LASTING, ONCE, QuarantineOrder, damaged_path, unused_aside
+from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR, START_TIME_SEPARATOR, new_storage_id, successor_of, supersedes
 from quorate.cluster.storage.verification import Steps
 from quorate.cluster.storage.wal import LogPosition
 from quorate.protocols.core import INCARNATION_MAX, Configuration
@@ -58,8 +58,6 @@ FORMAT = FORMATS[COMMANDS_VERSION].directory
 IGNORED_ENTRIES = ("lock", "lost+found", ".DS_Store")
 """The file names that are ignored when checking whether a directory is empty. The Finder of macOS creates .DS_Store."""
 
-DISCARDED_ENTRIES = ("wal", "snapshots", "state.json", "clean.json", "bootstrap.json", "groups.json", "restored.backup")
-"""The entries that belong to one storage id."""
 METADATA_NAMES = ("identity.json", "state.json", "bootstrap.json", "groups.json")
 """The small files that a start depends on. A running node verifies them."""
 
@@ -194,8 +192,8 @@ class DataDirectory:
             directory._identity, directory.storage = fields, str(fields.get("storage", ""))
 
         def read_quarantine() -> None:
-            if (order := directory._read("quarantine.json")) and order.get("storage", directory.storage) == directory.storage:
-                errors.append(WrongDirectory(str(order.get("reason"))))
+            if (fields := directory._read("quarantine.json")) and (order := QuarantineOrder.decode(fields)).applies_to(directory.storage):
+                errors.append(WrongDirectory(order.reason))
 
         for read in (read_identity, directory._read_state, directory._read_bootstrap, directory._read_groups, read_quarantine):
             try:
@@ -400,16 +398,15 @@ class DataDirectory:
 
     def suspend(self, reason: str, *, is_lasting: bool) -> None:
         """Makes the next `open` set `suspension`, or every later one if `is_lasting` is True."""
-        self._quarantine(reason, suspension="lasting" if is_lasting else "once")
+        self._quarantine(reason, suspension=LASTING if is_lasting else ONCE)
 
     def give_up(self, reason: str, *, recorded: str, offered: str) -> None:
         """Makes the next `open` set the files aside, and start empty with an id that the cluster accepts in the place of `recorded`."""
         successor = offered if offered == recorded or supersedes(offered, recorded) else successor_of(recorded, self._rng)
-        aside = next(number for number in count(1) if not self.files.exists(os.path.join(self.damaged_path, str(number))))
-        self._quarantine(reason, successor=successor, aside=aside)
+        self._quarantine(reason, successor=successor, aside=unused_aside(self.files, self.path))
 
-    def _quarantine(self, reason: str, **order: str | int) -> None:
-        self._write("quarantine.json", {"reason": reason, "successor": "", "cluster_id": self.cluster_id, "storage": self.storage, **order})
+    def _quarantine(self, reason: str, **fields: str) -> None:
+        self._write("quarantine.json", QuarantineOrder(reason, self.cluster_id, self.storage, **fields)._asdict())
 
     def stand_in(self) -> "DataDirectory":
         """Returns the empty directory in memory on which a suspended node runs. It has an unused successor id, and the peers' marks."""
@@ -422,39 +419,26 @@ class DataDirectory:
 
     def _leave_quarantine(self) -> None:
         """Carries out quarantine.json. After a crash, the next start repeats the remaining steps."""
-        if (order := self._read("quarantine.json")) is None:
+        if (fields := self._read("quarantine.json")) is None:
             return
-        path = self._path("quarantine.json")
-        reason, successor, cluster_id = (_text(order, name, path) for name in ("reason", "successor", "cluster_id"))
-        if successor == self.storage or order.get("storage", self.storage) != self.storage:
-            pass  # The order has been carried out, or an earlier copy has left it behind.
-        elif successor:
-            self._set_aside(os.path.join(self.damaged_path, str(order.get("aside", descent_of(successor).generation))))
-            self._amend_identity(storage=successor, cluster_id=cluster_id, repair=reason)
-            self.storage = successor
-        elif "suspension" in order:
-            self.suspension = reason
-            if order["suspension"] == "lasting":
-                return
-        else:
-            raise WrongDirectory(f"{self.path}: {reason}", path=self.path)
-        self.files.remove(path)
-
-    def _set_aside(self, aside: str) -> None:
-        make_directory(self.files, aside)
-        for name in ("identity.json", "high-water"):
-            if self.files.exists(self._path(name)):
-                replace_file(self.files, os.path.join(aside, name), read_file(self.files, self._path(name)))
-        for name in DISCARDED_ENTRIES:
-            if self.files.exists(self._path(name)):
-                self.files.move(self._path(name), os.path.join(aside, name))
+        if (order := QuarantineOrder.decode(fields)).applies_to(self.storage):
+            if order.successor:
+                order.set_aside(self.files, self.path)
+                self._amend_identity(storage=order.successor, cluster_id=order.cluster_id, repair=order.reason)
+                self.storage = order.successor
+            elif order.suspension:
+                self.suspension = order.reason
+            else:
+                raise WrongDirectory(f"{self.path}: {order.reason}", path=self.path)
+        if not (self.suspension and order.suspension == LASTING):
+            self.files.remove(self._path("quarantine.json"))
 
     def record_repair_reason(self, reason: str) -> None:
         self._amend_identity(repair=reason)
 
     @property
     def damaged_path(self) -> str:
-        return self._path("damaged")
+        return damaged_path(self.path)
 
     def remove_damaged(self) -> None:
         with suppress(FileNotFoundError):

@@ -77,7 +77,8 @@ async def test_a_node_with_a_flipped_bit_in_its_log_reports_it_and_is_rebuilt(cl
         file.write(bytes([byte ^ 0x10]))
     cluster.start("n2")
     await asyncio.to_thread(cluster.wait_ready, "n2")
-    [output] = [line["detail"] for line in logged(cluster, "n2") if line["event"] == "alarm raised"]
+    [suspended, output] = [line["detail"] for line in logged(cluster, "n2") if line["event"] == "alarm raised"]
+    assert "keeps its files" in suspended and "quorate recover" not in suspended
 
     assert f"{segment}: damaged at offset" in output
     assert 200 == cluster.status("n2", timeout_s=PATIENCE_S).groups["default"].keys
