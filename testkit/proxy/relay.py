@@ -15,6 +15,7 @@ from functools import partial
 from typing import NamedTuple, cast
 
 from quorate.clock import PreciseTiming
+from quorate.cluster.peers.hello import ANY_NODE
 from quorate.cluster.security.tls.names import Certificate, certificate_of
 from quorate.cluster.security.tls.node import NodeTls
 from quorate.cluster.wire.rpc import RESPONSE, WRITE_HIGH_WATER, pack
@@ -240,9 +241,10 @@ class Relay:
             case [_, str(method), _] if method == PROBE:
                 self._is_accepted = self._is_probe = True
                 return True
-            case [request_id, "hello" | "tunnel" as method, list(fields)] if len(fields) > HELLO_STORAGE:
-                if (fields[HELLO_SOURCE], fields[HELLO_DESTINATION]) == (source, destination):
-                    self._is_accepted, self._welcomed = True, method == "tunnel"  # A tunnel gets no frames of earlier links.
+            case [request_id, "hello" | "tunnel" | "rebuild" as method, list(fields)] if len(fields) > HELLO_STORAGE:
+                if fields[HELLO_SOURCE] == source and fields[HELLO_DESTINATION] in (destination, ANY_NODE):
+                    is_link = method == "hello" and fields[HELLO_DESTINATION] == destination
+                    self._is_accepted, self._welcomed = True, not is_link  # A tunnel or a query gets no frames of earlier links.
                     self._source_identity = fields[HELLO_STORAGE], fields[HELLO_INCARNATION]
                     return True
                 wrong = f"{fields[HELLO_SOURCE]!r:.70} tried to connect to {fields[HELLO_DESTINATION]!r:.70}"
