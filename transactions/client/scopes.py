@@ -13,7 +13,6 @@ Invariants:
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import IntEnum, auto
@@ -136,7 +135,8 @@ class Child:
     def __init__(self, tree: "ScopeTree", effect: Effect | None = None) -> None:
         self._tree = tree
         self.effect = effect
-        self.task = asyncio.current_task()
+        task = self.task = asyncio.current_task()
+        self._cancelling_before = task.cancelling() if task else 0
 
     async def __aenter__(self) -> None:
         if self._tree.discarded:
@@ -162,7 +162,12 @@ class Child:
             if isinstance(error, asyncio.CancelledError):
                 self._tree.fail(error)  # It is unknown how much of the work was done.
         self._tree.on_child_ended(self)
-        if self._is_cancelled and task is not None and not task.uncancel() and isinstance(error, asyncio.CancelledError):
+        if (
+            self._is_cancelled
+            and task is not None
+            and task.uncancel() <= self._cancelling_before
+            and isinstance(error, asyncio.CancelledError)
+        ):
             raise self._rolled_back() from error
 
     def _rolled_back(self) -> Closed:
@@ -352,7 +357,18 @@ class ScopeTree:
 
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float | None = None) -> None:
         """Waits for a condition on the stage, the children or the holder, or until the timeout has expired."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while not condition():
-                    await self._next_change()
+        is_expired = False
+
+        def expire() -> None:
+            nonlocal is_expired
+            is_expired = True
+            self.notify()
+
+        # Before Python 3.11.3, `asyncio.timeout` raises CancelledError in a task that has ever had a failing TaskGroup.
+        timer = None if timeout_s is None else asyncio.get_running_loop().call_later(timeout_s, expire)
+        try:
+            while not (condition() or is_expired):
+                await self._next_change()
+        finally:
+            if timer is not None:
+                timer.cancel()

@@ -191,3 +191,31 @@ async def test_the_server_never_sees_the_transaction_of_a_request(shop):
         await TransactionMiddleware(application, shop.coordinator)({"type": "http"}, server, server)
 
     assert [None, None] == seen
+
+
+async def leave_a_cancellation_count() -> None:
+    """Does what a TaskGroup does to its parent before Python 3.13 if one of its tasks fails."""
+    asyncio.current_task().cancel()
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(1)
+
+
+@simulated
+async def test_an_earlier_cancellation_changes_neither_the_retries_nor_the_error_at_the_deadline(shop):
+    async def body():
+        shop.calls.append("attempt")
+        if len(shop.calls) == 1:
+            raise ConnectionError
+        await asyncio.sleep(60)
+
+    async def work():
+        await leave_a_cancellation_count()
+        await shop.attempt()
+
+    shop.body = body
+    with pytest.raises(RolledBack, match="timed out"):
+        async with shop.coordinator, shop.begin(timeout=5):
+            working = asyncio.gather(work(), return_exceptions=True)
+            await asyncio.sleep(2)
+
+    assert (["attempt", "attempt", "undo"], Closed) == (shop.calls[:3], type((await working)[0]))

@@ -96,7 +96,8 @@ class SimulatedWorld:
             return all(task.done() for task in self._tasks + running * process.alive)
 
         problems = [] if self.cluster.run_until(has_ended, int(2 * PATIENCE_S * SECOND)) else ["the program does not end"]
-        problems += [f"the runner has failed: {task.exception()!r}" for task in running + self._tasks if task.done() and task.exception()]
+        errors = ["it was cancelled" if task.cancelled() else task.exception() for task in running + self._tasks if task.done()]
+        problems += [f"the runner has failed: {error!r}" for error in errors if error]
         if not process.alive:
             self._main = Member(self, "orders")
         elif Event(WORLD, What.FAULT, Kind.LEAVE) in self.events and not problems:
