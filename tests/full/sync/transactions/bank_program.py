@@ -3,6 +3,7 @@
 Arguments: the API ("sync" or "asyncio"), the role, the endpoints, a file for the saga's effects, and the URLs of three databases.
 
 - "join" reads a transaction header, does its work, prints its vote, and waits for the end of its input.
+- "join-and-write" also changes account 2 in a last AT session. Only the asyncio API has this role.
 - "begin" prints a transaction header, reads a vote, does its own work, and commits if the next line is "commit".
 - "finish" only finishes the branches in the XA and AT databases.
 - Any other role declares everything, and only finishes branches.
@@ -20,7 +21,7 @@ import quorate.transactions
 from quorate.transactions.header import HEADER
 
 api, role, endpoints, effects, xa_url, at_url, tcc_url = sys.argv[1:]
-ACCOUNT = 0 if role == "join" else 1
+ACCOUNT = 0 if role.startswith("join") else 1
 ADD = text("UPDATE account SET balance = balance + :amount WHERE id = :id")
 
 coordinator = (quorate.sync.transactions if api == "sync" else quorate.transactions).Coordinator(endpoints)
@@ -94,9 +95,12 @@ async def async_work() -> None:
 
 async def async_main() -> None:
     async with coordinator:
-        if role == "join":
+        if role.startswith("join"):
             async with coordinator.join(await asyncio.to_thread(input)) as joined:
                 await async_work()
+                if role == "join-and-write":
+                    async with databases[1].session() as session:
+                        await session.execute(ADD, {"amount": 1, "id": 2})
                 print(await joined.vote(), flush=True)
         elif role == "begin":
             with suppress(AssertionError):

@@ -92,17 +92,18 @@ def test_both_apis_share_a_transaction_and_finish_the_branches_of_the_other(
 
 @pytest.mark.parametrize("services", ["postgresql mariadb sqlite"], indirect=True)
 def test_a_process_that_only_finishes_branches_rolls_back_after_both_services_are_killed(services: Services) -> None:
-    caller, called = services.start("asyncio", "begin"), services.start("asyncio", "join")
+    caller, called = services.start("asyncio", "begin"), services.start("asyncio", "join-and-write")
     called.stdin.write(caller.stdout.readline())
-    assert "branches=4" in called.stdout.readline()
+    assert "branches=5" in called.stdout.readline()
     for process in (called, caller):
         process.kill()
         process.wait()
     xa, at, _ = services.stores
-    assert (False, 101) == (xa.is_unlocked(), at.balances()[0])
+    assert (False, [101, 100, 101]) == (xa.is_unlocked(), at.balances()[:3])
 
     services.start("sync", "finish")
-    wait_until(lambda: xa.is_unlocked() and at.balances() == OPENING, "the XA and AT branches are rolled back")
+    wait_until(lambda: xa.is_unlocked() and at.balances()[2] == 100, "the XA branch and the last AT branch are rolled back")
+    assert 101 == at.balances()[0], "the first AT branch waits for the actions that came after it"
     services.start("sync", "idle")
     wait_until(lambda: services.state() == ([[100, 100]] * 3, ["book 0", "cancel 0"]), "the actions are compensated")
 
