@@ -19,7 +19,7 @@ from quorate.logs import application_logger
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.location import Location, locate
-from quorate.transactions.sql.open_transaction import CONTROL_OPTION, OpenTransaction, discard, install, is_autocommit
+from quorate.transactions.sql.open_transaction import CONTROL_OPTION, OpenTransaction, discard, install, is_autocommit, notice_loss
 from quorate.transactions.sql.pool_renewal import renewal_of
 from quorate.transactions.sql.sessions import Sessions, plain_session
 from quorate.transactions.sql.tables import Tables
@@ -183,9 +183,7 @@ class Connections:
             connection = await self._connect_for_control(cleanup)
             try:
                 async with asyncio.timeout(CONTROL_TIMEOUT_S):
-                    await connection.execution_options(**options)
-                    with suppress(DBAPIError):  # If the server has restarted, this makes SQLAlchemy notice.
-                        self.location = await connection.run_sync(locate)
+                    await self._try_out(connection, options)
                     await connection.rollback()
                     if connection.invalidated:
                         await connection.execution_options(**options)  # This reconnects, and restores autocommit mode.
@@ -199,6 +197,19 @@ class Connections:
                     raise self.explained(error) from None
                 raise
             await _release(connection)
+
+    async def _try_out(self, connection: AsyncConnection, options: dict[str, Any]) -> None:
+        """Applies the options and records the location, or invalidates the connection and its pool if the server has restarted."""
+        try:
+            await connection.execution_options(**options)
+        except Exception as error:  # On MariaDB, the driver sends a statement for autocommit mode, whose failure SQLAlchemy does not see.
+            if self.dialect.failure(error) is not Failure.LOST:
+                raise
+            await notice_loss(connection)
+            await connection.invalidate()
+        else:
+            with suppress(DBAPIError):
+                self.location = await connection.run_sync(locate)
 
     async def check_durability(self, connection: AsyncConnection) -> None:
         """Raises BadRequest if a crash of the database process can lose commits, and logs the remedy if only a power failure can."""

@@ -130,7 +130,7 @@ class OpenTransaction:
                 self._has_begun = True
         except BaseException as error:
             if isinstance(error, Exception) and dialect.failure(error) is Failure.LOST:
-                await _notice_loss(connection)
+                await notice_loss(connection)
             await discard(connection)
             raise
         return self
@@ -177,7 +177,7 @@ class OpenTransaction:
 
     async def lose(self) -> None:
         """Ends the transaction after its connection has been lost."""
-        await _notice_loss(self.connection)
+        await notice_loss(self.connection)
         self.stage = Stage.ENDED
         await discard(self.connection)
 
@@ -319,7 +319,7 @@ def _flush(session: Session, closes: bool) -> None:
         session.close()
 
 
-async def _notice_loss(connection: AsyncConnection) -> None:
+async def notice_loss(connection: AsyncConnection) -> None:
     """Makes SQLAlchemy notice the lost connection, so that it also invalidates the other pooled connections that were opened before the
     loss.
     """
