@@ -17,6 +17,8 @@ SERVICE_LENGTH_MAX = 63
 """The maximum length of a service's name, which is that of a DNS label."""
 REASSIGNED_MAX = 50
 """The maximum number of transactions that one request hands to another owner. Each can have a hundred branches."""
+AGAIN = "+again"
+"""The suffix of a step's name in a second compensation. Older releases do not offer it, because they would pass the wrong branch key."""
 
 Claims = Mapping[str, Mapping[str, str]]
 """Describes, for each thing that only one service may have, the process that has it. See `is_collision`."""

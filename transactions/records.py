@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from msgpack import Packer, packb, unpackb
 
-from quorate.transactions.owners import plain_name, with_owner
+from quorate.transactions.owners import AGAIN, plain_name, with_owner
 
 GROUP = "_transactions"
 """The group that holds the coordinator's log."""
@@ -142,6 +142,11 @@ class Branch(NamedTuple):
     def reassigned_to(self, owner: str) -> "Branch":
         """Returns an action's branch in the form in which the leader sends it to the owner that an operator has chosen."""
         return self._replace(action=with_owner(self.action, owner), note=REASSIGNED)
+
+    def repeated(self, gid: str) -> "Branch":
+        """Returns the branch with which another transaction compensates this saga step of the transaction `gid` again."""
+        result = self.details if len(self.arguments) + len(self.details) <= BRANCH_BYTES_MAX else b""
+        return self._replace(id=f"{gid}.{self.id}", action=self.action + AGAIN, details=result)
 
     def contradicts(self, decision: State) -> bool:
         """Returns True if the branch has finished, but is not known to have followed the decision."""

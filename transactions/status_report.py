@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from quorate.transactions.owners import handlers_of, owner_of, plain_name, qualified
+from quorate.transactions.owners import AGAIN, handlers_of, owner_of, plain_name, qualified
 from quorate.transactions.records import Branch, BranchState, Mode, State, TransactionRecord, capability
 from quorate.transactions.resources import TOPICS
 
@@ -130,7 +130,7 @@ def missing_process(branch: Branch) -> str:
         return f"it needs the database with the identity {owner}" if (owner := owner_of(branch.resource)) else ""
     if not (owner := owner_of(branch.action)):
         return ""
-    handlers = " and ".join(f"a {kind} handler" for kind in handlers_of(branch.action))
+    handlers = " and ".join(f"a {kind} handler" for kind in handlers_of(branch.action.removesuffix(AGAIN)))
     return f"it needs the action {qualified(plain_name(branch.action), owner)}{f' with {handlers}' if handlers else ''}"
 
 

@@ -2,14 +2,17 @@
 
 That happens when the coordinator presumes this process dead. Unlike a TCC action, a step has no barrier row that would stop it.
 
-Invariant: a step stays here until this process has finished it, or has seen its transaction committed or undecided after the step's end.
+Invariant: a step stays here until this process has finished it, has seen its transaction committed or undecided after the step's end, or
+has put the second compensation into the log. The original transaction may have ended, so that compensation gets one of its own.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from itertools import count
 
 from quorate.backoff import Backoff
+from quorate.errors import QuorateError
 from quorate.logs import application_logger
 from quorate.tasks import BackgroundTasks
 from quorate.transactions.commands import AlreadyDecided, ShowResult
@@ -19,6 +22,8 @@ from quorate.transactions.records import Branch, BranchState, State
 
 BACKOFF_S = Backoff(1.0, 5.0)
 """The delays between checks. Most steps are finished during the first delay, and then cost no query."""
+REPEAT_TIMEOUT_S = 60.0
+"""The time for which second compensations are left to this process, unless it dies. It exceeds the time limit of a handler."""
 
 
 class LateSteps:
@@ -26,10 +31,12 @@ class LateSteps:
 
     def __init__(self) -> None:
         self._steps: dict[str, dict[str, Branch]] = {}
+        self._logged: set[str] = set()
+        """The transactions whose second compensations are in the log and have not finished."""
         self._tasks = BackgroundTasks()
 
     def __contains__(self, gid: str) -> bool:
-        return bool(self._steps.get(gid))
+        return bool(self._steps.get(gid)) or gid in self._logged
 
     def watch(self, log: CoordinatorLog, gid: str, steps: list[Branch], compensate: Callable[[Branch], Awaitable[object]]) -> None:
         if gid not in self._steps:
@@ -63,12 +70,40 @@ class LateSteps:
                 states = {each.id: BranchState.ROLLED_BACK for each in steps if state == State.ROLLED_BACK and not resolution}
             case _:
                 self._give_up(gid, "the coordinator no longer has its outcome")
+        due: list[Branch] = []
         for step in reversed(steps):
             if states.get(step.id) == BranchState.OPEN:
-                return  # The leader orders this compensation in its turn, possibly from this process.
+                break  # The leader orders this compensation in its turn, possibly from this process.
             if states.get(step.id) == BranchState.ROLLED_BACK and step.id in self._steps[gid]:
-                await compensate(step)
+                due.insert(0, step)
+            else:
+                self.on_finished(gid, step.id)
+        if due:
+            await self._repeat(log, gid, due, compensate)
+
+    async def _repeat(self, log: CoordinatorLog, gid: str, steps: list[Branch], compensate: Callable[[Branch], Awaitable[object]]) -> None:
+        """Logs the compensations and attempts them once. The leader retries the remaining ones in any process of the service."""
+        repeat_gid = log.new_gid()
+        await log.begin(repeat_gid, [step.repeated(gid) for step in steps], phases=2, lasts=REPEAT_TIMEOUT_S)
+        self._logged.add(gid)
+        for step in steps:
             self.on_finished(gid, step.id)
+        done: list[str] = []
+        try:
+            for step in reversed(steps):
+                await compensate(step)
+                done.append(step.repeated(gid).id)
+        except Exception as error:
+            application_logger().warning("a second compensation will be retried", gid=gid, retried_in=repeat_gid, reason=error_text(error))
+        with suppress(QuorateError):  # The timeout also rolls the transaction back.
+            reason = f"it compensates the late steps of transaction {gid} again"
+            await log.decide(repeat_gid, commit=False, refused=done, reason=reason, timeout=CALL_TIMEOUT_S)
+        while len(done) < len(steps):
+            await asyncio.sleep(BACKOFF_S.first)
+            with suppress(QuorateError):
+                if await log.show(repeat_gid) is None:
+                    break
+        self._logged.remove(gid)
 
     def _give_up(self, gid: str, reason: str) -> None:
         application_logger().error(
@@ -77,9 +112,10 @@ class LateSteps:
 
     async def close(self) -> None:
         """Gives the remaining steps one more check, and logs those that are left."""
-        if any(self._steps.values()):
+        if any(gid in self for gid in self._steps):
             await asyncio.wait(self._tasks.running, timeout=BACKOFF_S.first + CALL_TIMEOUT_S)
         await self._tasks.close()
         for gid in filter(self._steps.get, self._steps):
             self._give_up(gid, "the Coordinator was closed")
         self._steps.clear()
+        self._logged.clear()

@@ -22,7 +22,7 @@ from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
 from quorate.transactions.client.late_steps import LateSteps
 from quorate.transactions.client.open_transactions import OpenTransactions
-from quorate.transactions.owners import Claims, gid_suffix, owner_of, plain_name, qualified
+from quorate.transactions.owners import AGAIN, Claims, gid_suffix, owner_of, plain_name, qualified
 from quorate.transactions.records import Branch, BranchState, Mode, capability
 from quorate.transactions.resources import BranchId, BranchResult, DatabaseResource, ResourceManager, UndoingResource
 
@@ -184,6 +184,8 @@ class Participants:
                         offered = f"action:{qualified(plain_name(name), owner, subset)}"
                         if name == action.name or offered not in found:
                             found[offered] = action
+                            if owner and "cancel" in subset and not action.database:
+                                found[offered + AGAIN] = action
         return found
 
     def gid_suffix(self) -> str:
@@ -245,6 +247,8 @@ class Participants:
         self, participant: ResourceManager | BranchFinisher, id: BranchId, branch: Branch, *, commit: bool
     ) -> tuple[BranchState, str]:
         if isinstance(participant, BranchFinisher):
+            if branch.action.endswith(AGAIN):  # The handler needs the branch key of the original call. See `Branch.repeated`.
+                id = BranchId(id.coordinator, *id.branch.split(".", 1))
             return await participant.finish(id, branch, commit=commit), ""
         await self.open(participant, id.coordinator)
         if branch.mode == Mode.AT:
