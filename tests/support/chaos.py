@@ -18,8 +18,9 @@ async def write(cluster: LocalCluster, count: int = 20, *, without: str = "") ->
 
 async def while_it_lasts(cluster: LocalCluster, injector: FaultInjector, text: str, *, seed: int = 0) -> Injection:
     """Starts a fault, writes until it has had an effect, and ends it."""
+    before = (await injector.status()).links  # A heartbeat can use up a fault with `--first` as soon as it has begun.
     injection = await injector.begin(parse(text), ttl_s=60, seed=seed)
-    await until_touched(cluster, injector, injection)
+    await until_touched(cluster, injector, injection, before)
     return await injector.end(injection)
 
 
@@ -33,9 +34,9 @@ async def quiet(injector: FaultInjector) -> None:
     await until(is_quiet, "all faults have ended")
 
 
-async def until_touched(cluster: LocalCluster, injector: FaultInjector, injection: Injection) -> None:
+async def until_touched(cluster: LocalCluster, injector: FaultInjector, injection: Injection, before=None) -> None:
     assert isinstance(injection.fault, LinkFault)
-    before = (await injector.status()).links
+    before = before or (await injector.status()).links
 
     async def write_and_look() -> bool:
         await write(cluster, 1)

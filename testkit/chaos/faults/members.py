@@ -74,13 +74,13 @@ class MemberInjector(Injector):
                 await self._lose_disks(injection)
 
     async def _remove(self, injection: Injection, *, is_learner: bool) -> None:
-        # The leader refuses a removal that loses the quorum, but only once it has noticed the other fault.
-        if earlier := await finish_in_thread(claims.add, self._cluster, injection):
-            await self._check_quorum_without(injection.nodes, earlier, "remove")
+        earlier = await finish_in_thread(claims.add, self._cluster, injection)
         async with self._client() as client:
+            if absent := set(injection.nodes) - {member.name for member in await client.members()}:
+                raise ChangeRefused(f"{min(absent)} is not a member, so it cannot be removed; run `quorate chaos heal` to add it back")
+            if earlier:  # The leader refuses a removal that loses the quorum, but only once it has noticed the other fault.
+                await self._check_quorum_without(injection.nodes, earlier, "remove")
             for name in injection.nodes:
-                if name not in {member.name for member in await client.members()}:
-                    raise ChangeRefused(f"{name} is not a member, so it cannot be removed; run `quorate chaos heal` to add it back")
                 injection.restore.append(name)
                 for group in await every_group(client):
                     if name in {member.name for member in await group.members()}:
