@@ -7,12 +7,12 @@ import asyncio
 import gc
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context
 from inspect import CORO_CREATED, getcoroutinestate
 from itertools import count
 from random import Random
-from types import CoroutineType
+from types import AsyncGeneratorType, CoroutineType
 from unittest.mock import patch
 
 from quorate.cluster.config.settings import TimingConfig
@@ -22,6 +22,7 @@ from quorate.testkit.node_simulator.host import EPOCH_MS
 from quorate.testkit.node_simulator.settings import QUIET, RunSettings
 from quorate.transactions import Coordinator
 from quorate.transactions.sql.urls import DIALECTS
+from quorate.transactions.topics.client.topics import Topics
 from tests.support.transactions.programs.application import SCHEMA, AsyncApplication
 from tests.support.transactions.programs.campaign import Campaign
 from tests.support.transactions.programs.execution import FAULT_NOTICE_S, RECONNECT_S, AsyncRun
@@ -182,6 +183,9 @@ def _collect_garbage() -> None:
     for each in gc.get_objects():
         if type(each) is CoroutineType and getcoroutinestate(each) == CORO_CREATED:
             each.close()
+        elif type(each) is AsyncGeneratorType and each.ag_code is Topics._consume.__code__:
+            with suppress(StopIteration, RuntimeError):
+                each.aclose().send(None)
 
 
 def _start(stack: ExitStack) -> SimulatedWorld:
