@@ -1,14 +1,18 @@
 """AT mode on MariaDB and MySQL: their types and character sets, and what they hide from an ordinary user."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 from sqlalchemy import make_url, text
+from sqlalchemy.exc import OperationalError
 
 from quorate.errors import BadRequest
+from quorate.transactions import Outcome, detached
 from tests.support.databases import Server, as_administrator, new_user
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
+from tests.support.waiting import PATIENCE_S, until
 
 TYPES = {
     "a DECIMAL(30, 10)": "12345678901234567890.0123456789",
@@ -219,3 +223,31 @@ async def test_a_timestamp_that_an_upsert_updates_without_a_visible_change_is_re
         await shop.rolled_back("INSERT INTO item (id, n) VALUES (1, NULL) ON DUPLICATE KEY UPDATE n = VALUES(n)")
 
     assert before == await shop.rows("SELECT * FROM item")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("driver", ["mariadb-asyncmy"])
+async def test_a_switchover_with_a_time_limit_gives_way_to_an_undo_that_waits_for_a_lock(shop: Shop, server: Server) -> None:
+    async def is_waiting() -> bool:
+        return bool(await as_administrator(server, "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'SELECT place%' AND time"))
+
+    async def switch_over() -> None:
+        try:
+            await until(is_waiting)
+            with pytest.raises(OperationalError, match="Lock wait timeout"):
+                await as_administrator(server, "SET lock_wait_timeout = 1", "SET GLOBAL read_only = 1", "SET GLOBAL read_only = 0")
+        finally:
+            await other_undo.rollback()
+
+    await shop.execute(ITEM, ITEMS)
+    async with shop.tx, shop._engine.connect() as other_undo:
+        with pytest.raises(Stop):
+            async with shop.tx.begin(timeout=PATIENCE_S) as deal:
+                async with shop.database.session() as session:
+                    await run(session, "DELETE FROM item")
+                with detached():
+                    await other_undo.execute(text("SELECT gid FROM quorate_undo FOR UPDATE"))
+                    switching = asyncio.create_task(switch_over())
+                raise Stop
+        await switching
+        assert (Outcome.ROLLED_BACK, START) == (await shop.tx.outcome(deal.gid, timeout=PATIENCE_S), await shop.rows(ALL))
