@@ -4,16 +4,56 @@ Invariant: every background task has an owner that holds a strong reference to i
 """
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from types import TracebackType
+from typing import Any, Self, TypeVar
 
 T = TypeVar("T")
 
 task_variables: list[ContextVar[Any]] = []
 """The context variables that describe the task that runs some work, rather than the code that requested it. Each has a default."""
+
+
+class _Timeout(asyncio.Timeout):  # type: ignore[misc]
+    """Corrects the timeouts of Python 3.11.0 to 3.11.2, which is Debian 12's version.
+
+    They raise CancelledError instead of TimeoutError in a task that was cancelled earlier, for example in cleanup code or after a failed
+    TaskGroup.
+    """
+
+    @classmethod
+    def after(cls, delay: float | None) -> asyncio.Timeout:
+        return cls(None if delay is None else asyncio.get_running_loop().time() + delay)
+
+    @classmethod
+    def at(cls, when: float | None) -> asyncio.Timeout:
+        return cls(when)
+
+    async def __aenter__(self) -> Self:
+        self._earlier_count = _cancellation_count()
+        await super().__aenter__()
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        with suppress(TimeoutError):  # It would lack its cause.
+            await super().__aexit__(kind, error, trace)
+        if kind is asyncio.CancelledError and self.expired() and _cancellation_count() <= self._earlier_count:
+            raise TimeoutError from error
+
+
+def _cancellation_count() -> int:
+    task = asyncio.current_task()
+    return task.cancelling() if task is not None else 0
+
+
+if sys.version_info[:3] >= (3, 11, 3):
+    timeout_after, timeout_at = asyncio.timeout, asyncio.timeout_at  # noqa: TID251
+else:
+    timeout_after, timeout_at = _Timeout.after, _Timeout.at
 
 
 class BackgroundTasks:
@@ -68,7 +108,7 @@ async def cancel_all(*tasks: asyncio.Task[object]) -> None:
 async def wait_until_set(event: asyncio.Event, timeout_s: float | None) -> None:
     """Waits until the event is set or the timeout has expired."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
+        async with timeout_after(timeout_s):
             await event.wait()
 
 

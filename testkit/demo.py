@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from quorate.cluster.local import LocalCluster
 from quorate.errors import QuorateError, Unavailable
+from quorate.tasks import timeout_after
 
 T = TypeVar("T")
 INTERRUPTED_EXIT_CODE = 130
@@ -50,7 +51,7 @@ def run(program: Coroutine[object, object, T], *, error_exit_code: int = 1) -> T
 async def until(condition: Callable[[], bool | Awaitable[bool]], what: str) -> None:
     """Polls `condition` until it holds. After `WAIT_S_MAX`, raises `Unavailable` with a message that ends in "waiting for `what`"."""
     try:
-        async with asyncio.timeout(WAIT_S_MAX):
+        async with timeout_after(WAIT_S_MAX):
             while True:
                 result = condition()
                 if await result if isinstance(result, Awaitable) else result:

@@ -28,7 +28,7 @@ from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded, Unavailable
 from quorate.forks import call_in_forked_child, detect_fork
 from quorate.inputs.flags import flag
 from quorate.isolation import track
-from quorate.tasks import BackgroundTasks
+from quorate.tasks import BackgroundTasks, timeout_after
 
 TIMEOUT_S = 5.0
 """The default timeout of an operation. A healthy cluster responds in milliseconds and fails over in well under a second. Five seconds is
@@ -234,7 +234,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
         is_reachable = self._leader.connection is not None and not self._network.is_closed
         if is_reachable and self.at_close:
             with suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_MS_MAX / 1000):
+                async with timeout_after(CLOSE_MS_MAX / 1000):
                     await asyncio.gather(*(close() for close in self.at_close))
         await self._sessions.close(self._now_ms() + CLOSE_MS_MAX if is_reachable else 0)
 

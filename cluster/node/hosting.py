@@ -34,6 +34,7 @@ from quorate.errors import ProtocolError
 from quorate.logs import logger
 from quorate.protocols.core import COUNTER_MAX, Configuration, InvalidMessage, Message, NodeId, Recovered
 from quorate.protocols.shared.leader_based import LeaderBasedCore
+from quorate.tasks import timeout_after
 
 TRANSFERS_MAX = 64
 """The number of leaderships that a stopping node transfers at a time. A thousand at once would make the nodes unresponsive to clients."""
@@ -272,5 +273,5 @@ class GroupHost:
                 await replica.hand_over(timeout_s, self._network.is_up)
 
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with timeout_after(timeout_s):
                 await asyncio.gather(*(take_turns() for _ in range(min(len(self._groups), TRANSFERS_MAX))))

@@ -25,6 +25,7 @@ from quorate.cluster.wire.meters import RequestMeters
 from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
 from quorate.cluster.wire.tcp import Address, AnyProtocol, descriptor, hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest, Forbidden, Unavailable
+from quorate.tasks import timeout_after
 
 if TYPE_CHECKING:
     from aiohttp.web import RouteDef
@@ -100,7 +101,7 @@ class Ports:
     async def drain_services(self, hand_over: Callable[[], Awaitable[None]], timeout_s: float) -> None:
         """Stops accepting work on the HTTP port and the ports of services, awaits `hand_over`, and closes each port when it is idle."""
         try:
-            async with asyncio.timeout(timeout_s):
+            async with timeout_after(timeout_s):
                 for listener, (service, make_protocol) in zip(self._service_listeners, self._service_protocols.items(), strict=True):
                     service.announce_stop()
                     await stop_accepting(listener, make_protocol)

@@ -29,6 +29,7 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.logs import logger
 from quorate.protocols.core import AddLearner, Configuration, Member, MembershipChange, NodeId
 from quorate.protocols.core.values import RetireStorage
+from quorate.tasks import timeout_after
 
 CONFIRM_TIMEOUT_S = 10.0
 """How long the leader may take to reach a suspended node at its recorded address, and then a majority."""
@@ -58,7 +59,7 @@ class MemberRepair:
         member = default.core.configuration.get(name)
         is_replaced = member is not None and member.storage == hello.storage  # An operator has added this very process.
         try:
-            async with asyncio.timeout(CONFIRM_TIMEOUT_S):
+            async with timeout_after(CONFIRM_TIMEOUT_S):
                 # Followers check the address too, because a clone of the leader does not dial the leader.
                 is_in_place = member is not None and (is_replaced or await self._is_at_recorded_address(member, hello))
                 if not default.is_leader:

@@ -33,6 +33,7 @@ from quorate.cluster.wire.tcp import Resolve, hosts_to_listen_on, join_address, 
 from quorate.errors import BadRequest, QuorateError, to_wire
 from quorate.logs import logger
 from quorate.protocols.core import Configuration, Message, NodeId
+from quorate.tasks import timeout_after
 
 LINK_QUEUE_MAX = 32 << 20
 """The maximum number of unsent bytes on a link. Further messages are dropped.
@@ -105,7 +106,7 @@ class PeerLink:
             self.address = self.addresses[0]
             self._dial_now.clear()
             try:
-                async with asyncio.timeout(REDIAL_BACKOFF_S.jittered(backoff, self._network.rng)):
+                async with timeout_after(REDIAL_BACKOFF_S.jittered(backoff, self._network.rng)):
                     await self._dial_now.wait()
             except TimeoutError:
                 pass

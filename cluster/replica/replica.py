@@ -13,6 +13,7 @@ from quorate.cluster.replicated_log import Consistency, Leadership
 from quorate.errors import BadRequest, QuorateError, SessionExpired, Uncertain
 from quorate.protocols.core import MembershipChange, NodeId
 from quorate.protocols.shared import sessions
+from quorate.tasks import timeout_after
 
 T = TypeVar("T")
 
@@ -151,7 +152,7 @@ class Replica(RequestHandler):
         self._is_leaving = True
         attempts = Counter[NodeId]()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
+            async with timeout_after(timeout):
                 while self.is_leader and (connected := list(filter(is_up, self._successors()))):
                     successor = min(connected, key=lambda name: attempts[name])
                     attempts[successor] += 1
@@ -222,7 +223,7 @@ async def call_locally(timeout: float, start: Callable[[Responder, int], None]) 
     """
     call = _LocalCall()
     try:
-        async with asyncio.timeout(timeout):
+        async with timeout_after(timeout):
             start(call, 0)
             return await call.answer
     except TimeoutError:

@@ -20,6 +20,7 @@ from aiohappyeyeballs import start_connection
 
 from quorate.clock import monotonic
 from quorate.forks import call_in_forked_child
+from quorate.tasks import timeout_after
 
 NEXT_ADDRESS_S = 0.25
 """The delay before trying a host's next address while the previous attempt is still pending (RFC 8305, section 8)."""
@@ -129,7 +130,7 @@ async def resolve(host: str, port: int) -> Sequence[Address]:
     if numeric := _numeric(host, port):
         return numeric
     try:
-        async with asyncio.timeout(LOOKUP_S_MAX):
+        async with timeout_after(LOOKUP_S_MAX):
             return _with_port(await asyncio.wrap_future(_lookups.begin(host)), port)
     except TimeoutError:
         raise NotResolved(DNS_TIMEOUT) from None

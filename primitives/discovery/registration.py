@@ -28,6 +28,7 @@ from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.records import SERVICES, Record, check_address, check_service
 from quorate.primitives.hashing.nodes import check_weight
+from quorate.tasks import timeout_after
 
 FAILURES_MAX = 2
 """The number of consecutive failed checks after which an instance is unhealthy. A single failure may be caused by a brief pause."""
@@ -201,7 +202,7 @@ class Registration(RenamedMembers):
         session.dependents.pop(self, None)
         removing = session.write_later([], [commands.delete(key)], after=writing)
         with suppress(TimeoutError):
-            async with asyncio.timeout(REMOVAL_S_MAX):
+            async with timeout_after(REMOVAL_S_MAX):
                 await asyncio.shield(removing)
 
 
@@ -226,7 +227,7 @@ def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]
 
     async def succeeds() -> bool:
         try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S):
+            async with timeout_after(CHECK_TIMEOUT_S):
                 result = check()
                 result = await result if isawaitable(result) else result
         except (Exception, asyncio.CancelledError) as error:

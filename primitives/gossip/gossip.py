@@ -25,6 +25,7 @@ from quorate.primitives.gossip.sockets import Network, Sockets
 from quorate.primitives.threads import ForkSafeRandom
 from quorate.protocols.gossip import TICK_MS, Event, GossipNode, GossipOptions, NameTaken, Peer, PeerChanged, PeerDied, PeerJoined, PeerLeft
 from quorate.protocols.gossip.messages import NAME_BYTES_MAX, TAGS_BYTES_MAX
+from quorate.tasks import timeout_after
 
 LEAVE_S_MAX = 2.0
 """How long, in real time, a node spends announcing its departure. A member that misses the announcement eventually declares the departed
@@ -224,7 +225,7 @@ class Gossip:
             node.leave()
             self._apply_effects()
             with suppress(TimeoutError):
-                async with asyncio.timeout(LEAVE_S_MAX):
+                async with timeout_after(LEAVE_S_MAX):
                     await self._has_left.wait()
         finally:
             if self._timer is not None:

@@ -12,7 +12,7 @@ from typing import Protocol, cast
 
 from quorate.cluster.wire.tcp import connect, join_address, resolve, split_address
 from quorate.platforms import ignore_undeliverable_datagrams
-from quorate.tasks import BackgroundTasks
+from quorate.tasks import BackgroundTasks, timeout_after
 
 FRAME_BYTES_MAX = 16 << 20
 """The maximum size of a frame. Even a full member list or a `Delta` message with shared data is far smaller."""
@@ -112,7 +112,7 @@ class Sockets:
 
     async def _dial(self, to: str) -> None:
         try:
-            async with asyncio.timeout(CONNECT_S):
+            async with timeout_after(CONNECT_S):
                 host, port = split_address(to)
                 _, stream = await connect(lambda: Stream(self, to), await resolve(host, port))
             for data in self._waiting[to]:

@@ -22,6 +22,7 @@ from quorate.cluster.node.divergence.comparison import NOT_CANONICAL
 from quorate.cluster.targets import Capability, Target
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.values import merged
+from quorate.tasks import timeout_after
 from quorate.testkit.chaos.faults.devices import NodeFaults
 from quorate.testkit.chaos.faults.injector import TTL_S, FaultInjector
 from quorate.testkit.chaos.faults.links import ProxyClient
@@ -283,7 +284,7 @@ class ClusterUnderTest:
         """
         problem, goal_index = "the nodes did not respond", None
         try:
-            async with asyncio.timeout(within_s):
+            async with timeout_after(within_s):
                 while True:
                     groups = dict(zip(self.names, await asyncio.gather(*map(observer.group, self.names)), strict=True))
                     if goal_index is None and not self.is_ours and not unconverged(groups, 0):

@@ -19,6 +19,7 @@ from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.targets import Process, Target
 from quorate.cluster.wire.tcp import connect, resolve, split_address
 from quorate.errors import QuorateError, Unavailable
+from quorate.tasks import timeout_after
 from quorate.testkit.chaos.record import LinkState, Progress, Reachability, ResourceSample, Role, RoleSpan
 from quorate.testkit.chaos.source_facts import sample_resources
 
@@ -56,7 +57,7 @@ class NodeConnection:
     async def ask(self, method: str, *params: object, within_ms: int = RESPONSE_TIMEOUT_MS) -> object:
         """Calls a method and returns the response. Raises QuorateError if the call fails or times out."""
         try:
-            async with asyncio.timeout(within_ms / 1_000):
+            async with timeout_after(within_ms / 1_000):
                 async with self._opening:
                     if self._connection is None or not self._connection.is_open:
                         self._connection = await self._open()
@@ -169,7 +170,7 @@ class ClusterMonitor:
         """
         goal = 0
         with suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
+            async with timeout_after(within_s):
                 while True:
                     status = await self.status(name)
                     if status is not None and status.ready:

@@ -14,6 +14,7 @@ from typing import Any
 from quorate.clock import NS_PER_MS, SkewedClock
 from quorate.cluster.client.faults import LINK, PROXY_TIMEOUT_S, ActiveFault, FaultReport
 from quorate.cluster.wire.tcp import connect_socket, resolve, split_address
+from quorate.tasks import timeout_after
 from quorate.testkit.node_faults.faulty_files import Faults
 from quorate.units import format_duration, format_number, format_size
 
@@ -31,7 +32,7 @@ SHARES = {"drop_ppm": "drop", "duplicate_ppm": "duplicate", "corrupt_ppm": "corr
 async def query_proxy(address: str) -> FaultReport:
     """Returns the link faults of the proxy with the given control address, or the reason why they are unknown."""
     try:
-        async with asyncio.timeout(PROXY_TIMEOUT_S):
+        async with timeout_after(PROXY_TIMEOUT_S):
             transactions, links = await _get(address, "/faults"), await _get(address, "/links")
         return FaultReport(tuple(link_faults(transactions, links["links"])), (LINK,))
     except OSError:

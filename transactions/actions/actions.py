@@ -22,7 +22,7 @@ from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
-from quorate.tasks import run_in_context
+from quorate.tasks import run_in_context, timeout_after
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryPolicy
 from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
@@ -440,7 +440,7 @@ class TccAction(CompensableAction[P, T]):
                     limit.reschedule(None)
                 await handler(session, *args, **kwargs)
 
-        async with asyncio.timeout(HANDLER_TIMEOUT_S) as limit:
+        async with timeout_after(HANDLER_TIMEOUT_S) as limit:
             await self._resource.run(branch, Operation.CONFIRM if commit else Operation.CANCEL, work)
         return BranchState.COMMITTED if commit else BranchState.ROLLED_BACK
 

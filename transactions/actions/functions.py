@@ -16,6 +16,7 @@ from typing import Any, Generic, TypeVar, cast
 from quorate.errors import BadRequest
 from quorate.interruptions import TIMER_SIGNALS, watching_for_interruptions
 from quorate.loops import is_missing_loop_error, needs_event_loop
+from quorate.tasks import timeout_after
 from quorate.transactions.arguments import advise
 
 T = TypeVar("T")
@@ -97,7 +98,7 @@ class Function(Generic[T]):
                 self._runs_on_loop = True
                 if timeout_s is None:
                     return cast(T, await result)
-                async with asyncio.timeout(timeout_s):
+                async with timeout_after(timeout_s):
                     return cast(T, await result)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             self._refusal = self._generator_message()

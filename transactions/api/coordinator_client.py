@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Literal, ParamSpec, Protocol, TypeVar, Unpack,
 from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, QuorateError, Unavailable
+from quorate.tasks import timeout_after
 from quorate.transactions.actions.actions import SagaStep
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
@@ -301,7 +302,7 @@ class Coordinator:
         answering = asyncio.create_task(StatusCheckResponder(topics, self._participants, log.id).run())
         running.push_async_callback(_cancel_and_wait, answering)
         try:
-            async with asyncio.timeout(CALL_TIMEOUT_S):
+            async with timeout_after(CALL_TIMEOUT_S):
                 await worker.is_registered.wait()
         except TimeoutError:
             raise Unavailable(

@@ -13,7 +13,7 @@ from quorate.backoff import Backoff
 from quorate.errors import BadRequest
 from quorate.logs import application_logger
 from quorate.loops import running_loop
-from quorate.tasks import run_to_completion
+from quorate.tasks import run_to_completion, timeout_after
 from quorate.transactions.client.calls import invite, require_yes_vote
 from quorate.transactions.client.context import Status, TransactionContext
 from quorate.transactions.client.current import current
@@ -170,7 +170,7 @@ class JoinedTransaction(TransactionContext):
             self.ended_by = asyncio.current_task()
             if self.failure is None:
                 try:
-                    async with asyncio.timeout(self.left):
+                    async with timeout_after(self.left):
                         await self.prepare()
                 except Exception as error:
                     self.fail(error)

@@ -13,7 +13,7 @@ from itertools import dropwhile
 from quorate.errors import BadRequest, QuorateError, Uncertain
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
-from quorate.tasks import gather_all, run_to_completion
+from quorate.tasks import gather_all, run_to_completion, timeout_after
 from quorate.transactions.client.context import Status, TransactionContext, local_mode_error
 from quorate.transactions.client.events import TransactionEvent
 from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
@@ -130,7 +130,7 @@ class CommitProtocol:
             await self.roll_back(tx, f"{type(tx.failure).__name__}: {error_text(tx.failure)}")
             raise rollback_error(tx, f"one of its operations failed: {error_text(tx.failure)}") from tx.failure
         try:
-            async with asyncio.timeout(tx.left):
+            async with timeout_after(tx.left):
                 await tx._end_work()
                 deciding = self._deciding_branch(tx)
                 await tx.prepare()

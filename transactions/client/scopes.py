@@ -13,6 +13,7 @@ Invariants:
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import IntEnum, auto
@@ -22,6 +23,7 @@ from typing import NamedTuple
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
 from quorate.loops import running_loop
+from quorate.tasks import timeout_after, timeout_at
 from quorate.transactions.errors import Closed, RolledBack, error_text
 
 UNWIND_S = 1.0
@@ -323,7 +325,7 @@ class ScopeTree:
             return [each for each in self.children if each.effect or (each.task and each.task not in suspended and not each.task.done())]
 
         try:
-            async with asyncio.timeout_at(self.until):
+            async with timeout_at(self.until):
                 await self.undo_discarded()
                 if self.stage is Stage.REVOKED:
                     await self.wait_until(lambda: not running(), UNWIND_S)
@@ -357,18 +359,7 @@ class ScopeTree:
 
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float | None = None) -> None:
         """Waits for a condition on the stage, the children or the holder, or until the timeout has expired."""
-        is_expired = False
-
-        def expire() -> None:
-            nonlocal is_expired
-            is_expired = True
-            self.notify()
-
-        # Before Python 3.11.3, `asyncio.timeout` raises CancelledError in a task that has ever had a failing TaskGroup.
-        timer = None if timeout_s is None else asyncio.get_running_loop().call_later(timeout_s, expire)
-        try:
-            while not (condition() or is_expired):
-                await self._next_change()
-        finally:
-            if timer is not None:
-                timer.cancel()
+        with suppress(TimeoutError):
+            async with timeout_after(timeout_s):
+                while not condition():
+                    await self._next_change()

@@ -11,7 +11,7 @@ from typing import cast
 from quorate import tracing
 from quorate.errors import BadRequest, QuorateError
 from quorate.loops import running_loop
-from quorate.tasks import run_to_completion
+from quorate.tasks import run_to_completion, timeout_at
 from quorate.transactions.arguments import advise
 from quorate.transactions.client.calls import invite, require_yes_vote
 from quorate.transactions.client.context import Status, TransactionContext
@@ -102,7 +102,7 @@ class Transaction(TransactionContext):
             self._timeout = _Default(outer.left)
         self.until = asyncio.get_running_loop().time() + self._timeout
         await (self._begin() if outer is None else self._nest_in(outer))
-        self._timer = asyncio.timeout_at(self.until)
+        self._timer = timeout_at(self.until)
         await self._timer.__aenter__()
         self._block = TransactionBlock(self._end_before_response, outer.inner_response() if outer else None, is_outermost=outer is None)
         return cast(Transaction, outer or self)  # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.

@@ -11,7 +11,6 @@ Any node accepts requests, and writes go through the leader. Every request may b
 the same branch id, and a transaction is decided only once.
 """
 
-import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from operator import attrgetter
@@ -25,6 +24,7 @@ from quorate.cluster.http.application import error_response
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.files import decode_text
+from quorate.tasks import timeout_after
 from quorate.transactions.administration import UNDO_WAIT_S, OutcomeLookup
 from quorate.transactions.coordinator.callbacks import ACTION, LEADER, CallbackOptions, NodeClients, Votes
 from quorate.transactions.coordinator.settings import TransactionsSettings
@@ -140,7 +140,7 @@ class HttpApi:
         If the leader is unavailable, the pair holds this node's own report and the error message instead.
         """
         try:
-            async with asyncio.timeout(REPORT_TIMEOUT_S):
+            async with timeout_after(REPORT_TIMEOUT_S):
                 return await self._connections.log().status(limit=limit, timeout=REPORT_TIMEOUT_S), ""
         except (QuorateError, TimeoutError) as error:
             here = build_report(local_machine(self._node), None, limit=limit, now_ms=0, unix_ms=self._node.unix_ms())

@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 from quorate import tracing
 from quorate.errors import Overloaded, Unavailable, Uncertain
 from quorate.forks import call_in_forked_child
+from quorate.tasks import timeout_after
 from quorate.transactions.actions.functions import THREAD_COUNT_MAX, Function, as_function
 from quorate.transactions.arguments import advise, require
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
@@ -99,7 +100,7 @@ class Destination:
         starting another.
         """
         with tracing.message_span("send", message.topic, message.id, message.headers, system=self._system):
-            async with asyncio.timeout(timeout_s):
+            async with timeout_after(timeout_s):
                 if not self._publish.runs_in_thread and message.id not in self._calls:
                     await self._publish(message.topic, message)
                     return
@@ -186,7 +187,7 @@ class Broker(Publisher, Generic[C]):
         connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(Exception):  # An error while disconnecting is irrelevant.
-                async with asyncio.timeout(DISCONNECT_TIMEOUT_S):
+                async with timeout_after(DISCONNECT_TIMEOUT_S):
                     await self._disconnect(connection)
 
     @abstractmethod

@@ -16,6 +16,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePoo
 
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
 from quorate.logs import application_logger
+from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.location import Location, locate
@@ -94,7 +95,7 @@ class Connections:
     async def connect(self, *, timeout: float, sessions: Sessions | None = None, engine: AsyncEngine | None = None) -> AsyncConnection:
         """Returns a connection, or raises Unavailable with the reason. With `sessions`, the connection suits that factory's sessions."""
         try:
-            async with asyncio.timeout(timeout):
+            async with timeout_after(timeout):
                 if sessions is None:
                     connection = await self.connection_class(engine or self.engine)
                 else:
@@ -161,7 +162,7 @@ class Connections:
         with suppress(Unavailable):
             return await self.connect(timeout=POOL_WAIT_S)
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            async with timeout_after(CONNECT_TIMEOUT_S):
                 await cleanup.enter_async_context(self._extra_lock)
         except TimeoutError as error:
             raise self.explained(error) from None
@@ -182,7 +183,7 @@ class Connections:
         async with AsyncExitStack() as cleanup:
             connection = await self._connect_for_control(cleanup)
             try:
-                async with asyncio.timeout(CONTROL_TIMEOUT_S):
+                async with timeout_after(CONTROL_TIMEOUT_S):
                     await self._try_out(connection, options)
                     await connection.rollback()
                     if connection.invalidated:

@@ -16,7 +16,7 @@ from sqlalchemy.engine import URL, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.errors import BadRequest, Refused, Unavailable, Uncertain
-from quorate.tasks import BackgroundTasks
+from quorate.tasks import BackgroundTasks, timeout_after
 from quorate.transactions import records
 from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, LocalResource, Operation, Work
 from quorate.transactions.sql.branch import LocalWork, SqlWork
@@ -130,7 +130,7 @@ class SqlDatabase(DecidingResource, LocalResource):
     async def _check_connection(self, connection: AsyncConnection) -> None:
         """Refuses a new connection that leads to another database, where a branch would find nothing to undo."""
         if self._has_seen_other or connection.info.get(IDENTITY_KEY) != self.identity:
-            async with asyncio.timeout(FINISH_TIMEOUT_S):
+            async with timeout_after(FINISH_TIMEOUT_S):
                 self.check_identity(await self.tables.identity(connection, await self.tables.unique_id(connection)))
                 await connection.rollback()
             connection.info[IDENTITY_KEY] = self.identity
@@ -182,7 +182,7 @@ class SqlDatabase(DecidingResource, LocalResource):
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         check_branch(branch)
         try:
-            async with asyncio.timeout(FINISH_TIMEOUT_S):
+            async with timeout_after(FINISH_TIMEOUT_S):
                 if self._abandoned.pop(branch, False) and not commit:
                     return BranchResult.ROLLED_BACK
                 work = self.works.pop(branch, None)
@@ -237,7 +237,7 @@ class SqlDatabase(DecidingResource, LocalResource):
         """Yields a control connection in an `Evidence.transaction`."""
         async with self.connections.control() as connection:
             try:
-                async with asyncio.timeout(timeout), self.evidence.transaction(connection, timeout=timeout):
+                async with timeout_after(timeout), self.evidence.transaction(connection, timeout=timeout):
                     yield connection
             except TimeoutError:
                 raise Unavailable(
@@ -311,7 +311,7 @@ class SqlDatabase(DecidingResource, LocalResource):
         If COMMIT is not acknowledged, `has_committed` is called to determine the outcome.
         """
         try:
-            async with asyncio.timeout(transaction.timeout):
+            async with timeout_after(transaction.timeout):
                 await self.dialect.commit(transaction.send, last, has_written=has_written)
         except Exception as error:
             explained = self.connections.explained(error)

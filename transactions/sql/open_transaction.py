@@ -23,6 +23,7 @@ from sqlalchemy.sql.expression import RollbackToSavepointClause
 
 from quorate.errors import BadRequest, Refused
 from quorate.loops import running_loop
+from quorate.tasks import timeout_after
 from quorate.transactions.arguments import advise
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.connection_user import ConnectionUser
@@ -112,7 +113,7 @@ class OpenTransaction:
     ) -> "OpenTransaction":
         """Begins a transaction on a fresh connection, which the transaction then owns."""
         try:
-            async with asyncio.timeout(timeout):
+            async with timeout_after(timeout):
                 self = cls(dialect, connection, make_session, branch, timeout)
                 if branch is not None:
                     self.details = await dialect.details(connection)
@@ -144,7 +145,7 @@ class OpenTransaction:
         was_open, self.stage = self.stage is Stage.OPEN, Stage.ENDED
         try:
             await self._user.wait(self._until)
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+            async with timeout_after(RESPONSE_TIMEOUT_S):
                 if was_open:
                     await self._roll_back(self.send)
                 await self.release()
@@ -324,7 +325,7 @@ async def notice_loss(connection: AsyncConnection) -> None:
     loss.
     """
     with suppress(Exception):
-        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+        async with timeout_after(RESPONSE_TIMEOUT_S):
             await connection.exec_driver_sql("SELECT 1")
 
 

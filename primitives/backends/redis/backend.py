@@ -25,7 +25,7 @@ from quorate.primitives.backends.redis.pipeline import Pipeline, Priority, Reque
 from quorate.primitives.backends.redis.scripts import CONTENDERS_MAX, FIRST, JOIN_OR_RENEW, LEAVE, LIST, PREFIX, keys_of
 from quorate.primitives.backends.waiter import Waiter, contender_of, reject_cluster_only_features
 from quorate.primitives.errors import LockLost
-from quorate.tasks import BackgroundTasks
+from quorate.tasks import BackgroundTasks, timeout_after
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis, RedisCluster
@@ -323,7 +323,7 @@ class RedisEntry:
     async def leave_with_retries(self) -> None:
         """Retries `leave` until it succeeds or the entry has expired."""
         with suppress(TimeoutError, Forbidden):
-            async with asyncio.timeout(self._wanted.ttl):
+            async with timeout_after(self._wanted.ttl):
                 while True:
                     try:
                         await self.leave()

@@ -37,6 +37,7 @@ from quorate.primitives.discovery.directory import directory_of
 from quorate.primitives.discovery.dns.names import NEGATIVE_TTL_S, Domain, Records, ip_of
 from quorate.primitives.gossip.gossip import Gossip
 from quorate.primitives.threads import ForkSafeRandom
+from quorate.tasks import timeout_after
 
 CONFIRM_MS = 2_000
 """The interval at which the cluster is queried to confirm that the data is current."""
@@ -257,7 +258,7 @@ class DnsServer:
         self._connections.add(writer)
         try:
             while len(self._connections) <= CONNECTIONS_MAX:
-                async with asyncio.timeout(IDLE_S_MAX):
+                async with timeout_after(IDLE_S_MAX):
                     length = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
                     answer = self.answer(await reader.readexactly(length), is_datagram=False)
                     if answer is None:

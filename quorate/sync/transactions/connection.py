@@ -19,6 +19,7 @@ from quorate.loops import running_loop
 from quorate.sync.bridge.calls import shared_channel
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.transaction import in_transaction, interrupted
+from quorate.tasks import timeout_after
 from quorate.transactions.sql.cursors import BufferedCursor
 from quorate.transactions.sql.open_transaction import transaction_of
 from quorate.transactions.sql.sqlalchemy_internals import greenlet_spawn, replace_cursor
@@ -45,7 +46,7 @@ class _Bridge:
             return call()
 
         async def work() -> T:
-            async with asyncio.timeout(self._timeout_s), self.in_use:
+            async with timeout_after(self._timeout_s), self.in_use:
                 return await greenlet_spawn(self._for_thread, call)
 
         return shared_channel().run_even_if_cancelled(work, cancelled=interrupted) if is_cleanup else in_transaction(work)

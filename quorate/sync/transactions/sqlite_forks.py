@@ -16,6 +16,7 @@ from quorate.forks import after_fork, register_at_fork
 from quorate.loops import running_loop
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.bridge.threads import Mailbox
+from quorate.tasks import timeout_after
 
 IDLE_WAIT_S = 1.0
 """How long a fork waits for the connections to become idle. Background work takes milliseconds, but a transaction can stay open."""
@@ -42,7 +43,7 @@ def _before_fork() -> None:
 
     async def pause() -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(IDLE_WAIT_S):
+            async with timeout_after(IDLE_WAIT_S):
                 while any(pool.checkedout() for pool in pools):  # noqa: ASYNC110  # A pool has no event for this.
                     await asyncio.sleep(POLL_INTERVAL_S)
         resumed = runtime.threads.mailbox()

@@ -217,8 +217,7 @@ def test_a_transaction_needs_one_task_for_its_commit_and_two_for_each_group(prog
         loop = asyncio.get_running_loop()
         with monkeypatch.context() as patched:
             patched.setattr(loop, "create_task", counting("task", loop.create_task))
-            for name in "timeout", "timeout_at":
-                patched.setattr(asyncio, name, counting("timeout", getattr(asyncio, name)))
+            patched.setattr(asyncio.Timeout, "__init__", counting("timeout", asyncio.Timeout.__init__))
             await write()
 
     created: list[str] = []
