@@ -145,8 +145,7 @@ class Branch(NamedTuple):
 
     def repeated(self, gid: str) -> "Branch":
         """Returns the branch with which another transaction compensates this saga step of the transaction `gid` again."""
-        result = self.details if len(self.arguments) + len(self.details) <= BRANCH_BYTES_MAX else b""
-        return self._replace(id=f"{gid}.{self.id}", action=self.action + AGAIN, details=result)
+        return self._replace(id=f"{gid}.{self.id}", action=self.action + AGAIN, details=b"")
 
     def contradicts(self, decision: State) -> bool:
         """Returns True if the branch has finished, but is not known to have followed the decision."""

@@ -21,6 +21,7 @@ from quorate.errors import BadRequest, Refused
 from quorate.interruptions import is_interruption
 from quorate.tasks import cancel_all, gather_all
 from quorate.transactions.client.events import Observer
+from quorate.transactions.client.late_steps import saga_steps
 from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
 from quorate.transactions.client.participants import BranchFinisher, Participants
 from quorate.transactions.client.responses import PendingResponse
@@ -379,7 +380,7 @@ class TransactionContext(RenamedMembers, ABC):
 
     def _watch_steps(self, branches: Iterable[Branch]) -> None:
         """Hands the saga steps among these branches to `LateSteps`."""
-        if steps := [each for each in branches if each.mode == Mode.ACTION and not each.resource]:
+        if steps := saga_steps(branches):
             self.participants.late_steps.watch(
                 self.log, self.gid, steps, partial(self.participants.finish, self.log.id, self.gid, commit=False)
             )

@@ -16,6 +16,7 @@ from quorate.logs import application_logger
 from quorate.tasks import gather_all, run_to_completion, timeout_after
 from quorate.transactions.client.context import Status, TransactionContext, local_mode_error
 from quorate.transactions.client.events import TransactionEvent
+from quorate.transactions.client.late_steps import saga_steps
 from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
 from quorate.transactions.client.scopes import Stage
 from quorate.transactions.commands import LockConflict
@@ -246,7 +247,8 @@ class CommitProtocol:
                 others.append(self._finish_branch(tx, branch, commit=commit))
             else:
                 ordered.append(branch)
-        await gather_all([*others, self._compensate(tx, ordered)] if ordered else others)
+        compensate = self._compensate if is_own_decision else self._compensate_late
+        await gather_all([*others, compensate(tx, ordered)] if ordered else others)
         if not is_own_decision:
             tx._watch_steps(each for each in (tx.branches | self._results).values() if each.state == BranchState.OPEN)
         if commit and tx.votes:
@@ -287,6 +289,14 @@ class CommitProtocol:
             return await wait_for_verdict(tx.log, tx.gid, decision, finished=finished, wait_s=REMOTE_UNDO_WAIT_S)
         except QuorateError as error:
             return Verdict(Outcome.ROLLING_BACK, (*own.differences, f"the state of the services that joined is unknown ({error})"))
+
+    async def _compensate_late(self, tx: TransactionContext, branches: list[Branch]) -> None:
+        """Calls `_compensate`, but first logs the steps that nobody else would compensate again if this process crashed."""
+        late, steps = tx.participants.late_steps, saga_steps(reversed(branches))
+        repeat = await late.begin_repeat(tx.log, tx.gid, steps) if steps else None
+        await self._compensate(tx, branches)
+        if repeat is not None:
+            await late.end_attempt(tx.log, tx.gid, repeat)
 
     async def _compensate(self, tx: TransactionContext, steps: list[Branch]) -> None:
         """Undoes the branches in turn, but leaves those that precede another service's branch to the coordinator."""
