@@ -25,11 +25,12 @@ from quorate.inputs.values import merged
 from quorate.tasks import timeout_after
 from quorate.testkit.chaos.faults.devices import NodeFaults
 from quorate.testkit.chaos.faults.injector import TTL_S, FaultInjector
-from quorate.testkit.chaos.faults.links import ProxyClient
+from quorate.testkit.chaos.faults.links import REQUEST_S, ProxyClient
 from quorate.testkit.chaos.faults.requirements import can_lose_data, check_possible
 from quorate.testkit.chaos.observe import ClusterMonitor
 from quorate.testkit.chaos.record import Fact, Fate, FrameTrace, ReplicaDigest
 from quorate.testkit.chaos.scenario import Scenario
+from quorate.testkit.proxy.calibration import CALIBRATION_S_MAX
 from quorate.testkit.proxy.tap import KEEP_MAX
 
 FAULTS_ON: Settings = {"faults": {"files": True, "admin": True}}
@@ -43,7 +44,6 @@ run.
 ELECTION_TIMEOUT_MS_DEFAULT = 1_000
 POLL_S = 0.1
 CALIBRATION_ROUNDS = 400
-CALIBRATION_S_MAX = 30.0
 FRAMES_PER_S = 800
 """An upper bound on the number of frames per second between a leader and each follower, based on measurements under the default load."""
 LOAD_S = 60.0
@@ -227,7 +227,7 @@ class ClusterUnderTest:
 
     async def calibration(self) -> dict[str, Fact]:
         """Measures the current overhead of an idle proxy link."""
-        reply = await self._control("POST", "/calibrate", {"rounds": CALIBRATION_ROUNDS})
+        reply = await self._control("POST", "/calibrate", {"rounds": CALIBRATION_ROUNDS}, timeout_s=CALIBRATION_S_MAX + REQUEST_S)
         return {str(name): fact for name, fact in reply.items()} if isinstance(reply, dict) else {}
 
     async def keep_frames(self, duration_s: float) -> None:
@@ -260,11 +260,11 @@ class ClusterUnderTest:
         now_ns = int(reply["now_ns"]) if isinstance(reply, dict) else before_ns
         return now_ns - min(max(now_ns, before_ns), clock.now_ns())
 
-    async def _control(self, verb: str, path: str, body: Mapping[str, object] | None = None) -> object:
+    async def _control(self, verb: str, path: str, body: Mapping[str, object] | None = None, timeout_s: float = REQUEST_S) -> object:
         """Sends a request to the proxy, and returns its response. The result is None if there is no proxy."""
         if not self.control:
             return None
-        timeout = aiohttp.ClientTimeout(CALIBRATION_S_MAX)
+        timeout = aiohttp.ClientTimeout(timeout_s)
         try:
             async with (
                 aiohttp.ClientSession(timeout=timeout) as http,
