@@ -131,7 +131,7 @@ class SqlDatabase(DecidingResource, LocalResource):
         """Refuses a new connection that leads to another database, where a branch would find nothing to undo."""
         if self._has_seen_other or connection.info.get(IDENTITY_KEY) != self.identity:
             async with timeout_after(FINISH_TIMEOUT_S):
-                self.check_identity(await self.tables.identity(connection, await self.tables.unique_id(connection)))
+                self.check_identity(await self._identity_of(connection))
                 await connection.rollback()
             connection.info[IDENTITY_KEY] = self.identity
 
@@ -141,7 +141,11 @@ class SqlDatabase(DecidingResource, LocalResource):
 
     async def read_identity(self) -> str:
         async with self.connections.control() as connection:
-            found = await self.tables.identity(connection, await self.tables.unique_id(connection))
+            return await self._identity_of(connection)
+
+    async def _identity_of(self, connection: AsyncConnection) -> str:
+        """Reads the identity. Once any connection has led to another database, all connections are checked before each use."""
+        found = await self.tables.identity(connection, await self.tables.unique_id(connection))
         self._has_seen_other |= found != self.identity
         return found
 

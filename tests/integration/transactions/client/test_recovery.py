@@ -142,6 +142,18 @@ async def test_a_process_on_a_copy_does_not_undo_the_rows_of_the_original(cluste
     assert (10 if ablation else 7) == await stock_of(original)
 
 
+async def fill_pool(coordinator: Coordinator, database) -> None:
+    """Opens enough connections for a transaction and the background tasks, because a new connection would also notice a change."""
+    barrier = asyncio.Barrier(5)
+
+    async def hold_one() -> None:
+        async with coordinator.begin(), database.session() as session:
+            await session.execute(text("SELECT 1"))
+            await barrier.wait()
+
+    await asyncio.gather(*(hold_one() for _ in range(barrier.parties)))
+
+
 async def test_open_connections_are_refused_once_a_scan_has_seen_another_identity(cluster: Client, tmp_path: Path, postgresql, caplog):
     url = await new_stock(postgresql, tmp_path, "main")
     coordinator = Coordinator(cluster)
@@ -152,6 +164,7 @@ async def test_open_connections_are_refused_once_a_scan_has_seen_another_identit
             await session.execute(TAKE)
 
     async with coordinator:
+        await fill_pool(coordinator, shop)
         await take()
         await sql(url, "DELETE FROM quorate_branches WHERE gid = 'identity'")
         await until(lambda: "which is another database" in caplog.text)
@@ -159,6 +172,22 @@ async def test_open_connections_are_refused_once_a_scan_has_seen_another_identit
             await take()
 
     assert 7 == await stock_of(url)
+
+
+async def test_open_connections_are_refused_once_a_new_connection_has_seen_another_identity(tmp_path: Path, postgresql):
+    url = await new_stock(postgresql, tmp_path, "main")
+    database = SqlDatabase("main", url)
+    await database.open("0" * 16)
+    try:
+        async with database.connections.control():
+            await sql(url, "DELETE FROM quorate_branches WHERE gid = 'identity'")
+            with pytest.raises(BadRequest, match="which is another database"):
+                await database.read_identity()
+        for _ in range(2):  # The pool has two connections, and only one of them was open before the change.
+            with pytest.raises(BadRequest, match="which is another database"):
+                await database.prepared()
+    finally:
+        await database.close()
 
 
 @pytest.mark.full
@@ -169,19 +198,17 @@ async def test_without_verification_in_each_scan_open_connections_write_to_anoth
     coordinator = Coordinator(cluster)
     shop = coordinator.database("main", url, mode="xa")
 
-    async def take() -> bool:
-        with suppress(BadRequest):  # A new connection is still refused, and the pool opens one while the others are in use.
-            async with coordinator.begin(), shop.session() as session:
-                await session.execute(TAKE)
-            return True
-        return False
+    async def take() -> None:
+        async with coordinator.begin(), shop.session() as session:
+            await session.execute(TAKE)
 
     async with coordinator:
+        await fill_pool(coordinator, shop)
         await take()
         await sql(url, "DELETE FROM quorate_branches WHERE gid = 'identity'")
         scans.clear()
         await until(lambda: len(scans) > 2)
-        await until(take)
+        await take()
 
     assert 4 == await stock_of(url)
 
