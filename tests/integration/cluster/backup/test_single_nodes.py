@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 
@@ -22,6 +23,12 @@ async def keys_in(data: Path) -> list[bytes]:
         return [item.key for item in (await client.range()).items]
 
 
+def copy_if_present(source: str, target: str) -> None:
+    """Skips a file that the running node has renamed since the directory was listed, as tar and rsync do."""
+    with suppress(FileNotFoundError):
+        shutil.copy2(source, target)
+
+
 def contents(folder: Path) -> dict[Path, tuple[bytes, int]]:
     return {path: (path.read_bytes(), path.stat().st_mtime_ns) for path in folder.rglob("*") if path.is_file()}
 
@@ -30,11 +37,11 @@ async def test_a_copy_whose_log_was_read_first_opens_but_the_same_log_is_refused
     live, copy = tmp_path / "live", tmp_path / "copy"
     async with embedded(live) as client:
         await client.put("before", "1")
-        shutil.copytree(live / "wal", copy / "wal")
+        shutil.copytree(live / "wal", copy / "wal", copy_function=copy_if_present)
         await client.put("later", "1")
         end = client._node.opened.journal.sequence
         await until(lambda: any(mark.sequence >= end for mark in HighWaterFile(RealFiles(), f"{live}/high-water").marks.values()), "saved")
-        shutil.copytree(live, copy, ignore=shutil.ignore_patterns("wal"), dirs_exist_ok=True)
+        shutil.copytree(live, copy, ignore=shutil.ignore_patterns("wal"), copy_function=copy_if_present, dirs_exist_ok=True)
     shutil.copytree(copy / "wal", live / "wal", dirs_exist_ok=True)
     (live / "clean.json").unlink()
 
