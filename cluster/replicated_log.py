@@ -29,7 +29,7 @@ class Formats(NamedTuple):
     protocol: int
     """The oldest peer protocol whose nodes can apply the commands (peers/hello.py)."""
     directory: int
-    """The format of a data directory whose logs are allowed to contain the commands (storage/directory.py)."""
+    """The format of a data directory whose logs are allowed to contain the commands (storage/metadata.py)."""
 
 
 FORMATS = {

@@ -12,12 +12,13 @@ from dataclasses import dataclass, field, replace
 
 from quorate.cluster.backup.disk import NullLoop
 from quorate.cluster.node.divergence.quarantine import MARKER
-from quorate.cluster.storage.directory import METADATA_NAMES, DataDirectory, Identity
+from quorate.cluster.storage.directory import DataDirectory, Identity
 from quorate.cluster.storage.errors import DamagedDirectory, DamagedLog, DamagedSnapshot, NewerFormat, without_advice
 from quorate.cluster.storage.files import Files, ReadOnlyFiles, make_directory
 from quorate.cluster.storage.high_water import Mark
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.memory_files import MemoryFiles
+from quorate.cluster.storage.metadata import METADATA_NAMES
 from quorate.cluster.storage.records import Fold, Record, read_records
 from quorate.cluster.storage.salvage import salvage_log
 from quorate.cluster.storage.segments import PREFIX, Segments

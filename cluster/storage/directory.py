@@ -18,50 +18,33 @@
     wal/              the write-ahead log
     snapshots/GROUP/  snapshots
 
-Each JSON file carries a checksum, so that a flipped bit cannot change the node's identity.
-
 A file here gets its name only after its contents are synced, but an earlier process may have failed to sync the name. Each start
 therefore syncs the directories before it relies on their entries. Writing state.json syncs the data directory itself.
 """
 
 import json
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from errno import EACCES, EINVAL, EPERM
 from hashlib import blake2b
 from random import Random, SystemRandom
-from threading import RLock
 from typing import NamedTuple
-from zlib import crc32
 
-from quorate.cluster.replicated_log import COMMANDS_VERSION, FIRST_COMMANDS_VERSION, FORMATS
-from quorate.cluster.storage.errors import DamagedDirectory, DamagedLog, DirectoryInUse, NewerFormat, StorageError, WrongDirectory
-from quorate.cluster.storage.files import Files, RealFiles, make_directory, read_file, replace_file
+from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
+from quorate.cluster.storage.errors import DamagedDirectory, DamagedLog, DirectoryInUse, StorageError, WrongDirectory
+from quorate.cluster.storage.files import Files, RealFiles, make_directory
 from quorate.cluster.storage.high_water import RUNS_MAX, HighWaterFile, Mark, decode_marks, encode_marks, includes
 from quorate.cluster.storage.journal import Journal, JournalOptions, Loop
 from quorate.cluster.storage.memory_files import MemoryFiles
+from quorate.cluster.storage.metadata import FORMAT, Fields, MetadataFiles, configuration_field, integer_field, text_field
 from quorate.cluster.storage.quarantine import LASTING, ONCE, QuarantineOrder, damaged_path, unused_aside
 from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR, START_TIME_SEPARATOR, new_storage_id, successor_of, supersedes
-from quorate.cluster.storage.verification import Steps
 from quorate.cluster.storage.wal import LogPosition
 from quorate.protocols.core import INCARNATION_MAX, Configuration
 
-FORMAT = FORMATS[COMMANDS_VERSION].directory
-"""The newest format version of the data directory.
-
-- 1: The log has no command versions, and there is no groups.json. Such a directory is opened as it is and becomes format 2.
-- 2 to 5: The files are the same, but each format allows a newer command version in the logs (`FORMATS`). A release that cannot read those
-  commands therefore refuses to open the directory.
-"""
-
 IGNORED_ENTRIES = ("lock", "lost+found", ".DS_Store")
 """The file names that are ignored when checking whether a directory is empty. The Finder of macOS creates .DS_Store."""
-
-METADATA_NAMES = ("identity.json", "state.json", "bootstrap.json", "groups.json")
-"""The small files that a start depends on. A running node verifies them."""
-
-Fields = Mapping[str, str | int | bool]
 
 
 class Identity(NamedTuple):
@@ -105,9 +88,7 @@ class DataDirectory:
         self._has_journal = False
         self._identity: Fields = {}
         self._groups_by_lower_case: dict[str, str] = {}
-        self._stored: dict[str, Fields] = {}
-        """The fields that this process last wrote to each file, or read from it when it started."""
-        self._writing = RLock()
+        self.metadata = MetadataFiles(files, path)
 
     @property
     def cluster_id(self) -> str:
@@ -168,13 +149,13 @@ class DataDirectory:
             raise WrongDirectory(f"{where} is not the data directory of a node: it has no identity.json", path=where)
         directory = DataDirectory(where, files, SystemRandom(), lock_directory(files, where))
         try:
-            identity, state = directory._read("identity.json"), directory._read("state.json")
+            identity, state = directory.metadata.read("identity.json"), directory.metadata.read("state.json")
             assert identity is not None, where
             if state is None or not state.get("journal"):
                 raise WrongDirectory(f"{where} has no log, because its node has never been part of a cluster", path=where)
             directory._has_journal, directory._identity, directory.storage = True, identity, str(identity.get("storage"))
             directory._read_bootstrap()
-            return directory, Identity(*(_text(identity, name, directory._path("identity.json")) for name in Identity._fields))
+            return directory, Identity(*(text_field(identity, name, directory._path("identity.json")) for name in Identity._fields))
         except BaseException:
             directory.close()
             raise
@@ -187,12 +168,14 @@ class DataDirectory:
 
         def read_identity() -> None:
             nonlocal identity
-            fields = directory._read("identity.json") or {}
-            identity = Identity(*(_text(fields, name, directory._path("identity.json")) for name in Identity._fields))
+            fields = directory.metadata.read("identity.json") or {}
+            identity = Identity(*(text_field(fields, name, directory._path("identity.json")) for name in Identity._fields))
             directory._identity, directory.storage = fields, str(fields.get("storage", ""))
 
         def read_quarantine() -> None:
-            if (fields := directory._read("quarantine.json")) and (order := QuarantineOrder.decode(fields)).applies_to(directory.storage):
+            if (fields := directory.metadata.read("quarantine.json")) and (order := QuarantineOrder.decode(fields)).applies_to(
+                directory.storage
+            ):
                 errors.append(WrongDirectory(order.reason))
 
         for read in (read_identity, directory._read_state, directory._read_bootstrap, directory._read_groups, read_quarantine):
@@ -251,7 +234,7 @@ class DataDirectory:
         """Durably records the cluster's initial configuration, which can be set only once."""
         if self.bootstrap is not None and self.bootstrap != configuration:
             raise WrongDirectory(f"{self.path} was already bootstrapped with a different configuration: {self.bootstrap}")
-        self._write("bootstrap.json", {"members": configuration.encode().decode(), "index": configuration.index})
+        self.metadata.write("bootstrap.json", {"members": configuration.encode().decode(), "index": configuration.index})
         self.bootstrap, self._place = configuration, self._current_place()
         self._write_state(self.incarnation)
 
@@ -272,7 +255,7 @@ class DataDirectory:
 
     def _amend_identity(self, **fields: str | int) -> None:
         if (amended := {**self._identity, **fields}) != self._identity:
-            self._write("identity.json", amended)
+            self.metadata.write("identity.json", amended)
             self._identity = amended
 
     @property
@@ -289,7 +272,7 @@ class DataDirectory:
         self.files.sync_directory(self.path)
         # The storage id is generated at the first start. An older release would not renumber the state, but it cannot start here, because
         # it rejects a directory without a storage id.
-        self._write("identity.json", {"format": FORMAT, "cluster": cluster, "engine": engine, "node": node, "backup": origin})
+        self.metadata.write("identity.json", {"format": FORMAT, "cluster": cluster, "engine": engine, "node": node, "backup": origin})
 
     def remove_restored(self) -> None:
         """Removes the backup file once its contents are in the snapshots and the log."""
@@ -298,13 +281,13 @@ class DataDirectory:
 
     def record_backup(self, unix_ms: int) -> None:
         self.last_backup_unix_ms = unix_ms
-        self._write("last-backup.json", {"unix_ms": unix_ms})
+        self.metadata.write("last-backup.json", {"unix_ms": unix_ms})
 
     def record_created_group(self, group: str, members: Configuration) -> None:
         """Durably records a new group before this node participates in it, so that the node can host it immediately after a restart."""
         assert self.created_groups.get(group, members) == members, (group, self.created_groups)
         created_groups = {**self.created_groups, group: members}
-        self._write("groups.json", {name: began.encode().decode() for name, began in created_groups.items()})
+        self.metadata.write("groups.json", {name: began.encode().decode() for name, began in created_groups.items()})
         self.created_groups = created_groups
 
     def open_journal(self, loop: Loop, options: JournalOptions | None = None) -> Journal:
@@ -332,8 +315,10 @@ class DataDirectory:
 
     def clean_end(self) -> LogPosition | None:
         """Returns the end of the log at the last shutdown, if that was clean."""
-        clean = self._read("clean.json")
-        return None if clean is None else LogPosition(*(_integer(clean, name, self._path("clean.json")) for name in LogPosition._fields))
+        clean = self.metadata.read("clean.json")
+        return (
+            None if clean is None else LogPosition(*(integer_field(clean, name, self._path("clean.json")) for name in LogPosition._fields))
+        )
 
     @property
     def reached_sequence(self) -> int:
@@ -406,7 +391,7 @@ class DataDirectory:
         self._quarantine(reason, successor=successor, aside=unused_aside(self.files, self.path))
 
     def _quarantine(self, reason: str, **fields: str) -> None:
-        self._write("quarantine.json", QuarantineOrder(reason, self.cluster_id, self.storage, **fields)._asdict())
+        self.metadata.write("quarantine.json", QuarantineOrder(reason, self.cluster_id, self.storage, **fields)._asdict())
 
     def stand_in(self) -> "DataDirectory":
         """Returns the empty directory in memory on which a suspended node runs. It has an unused successor id, and the peers' marks."""
@@ -419,7 +404,7 @@ class DataDirectory:
 
     def _leave_quarantine(self) -> None:
         """Carries out quarantine.json. After a crash, the next start repeats the remaining steps."""
-        if (fields := self._read("quarantine.json")) is None:
+        if (fields := self.metadata.read("quarantine.json")) is None:
             return
         if (order := QuarantineOrder.decode(fields)).applies_to(self.storage):
             if order.successor:
@@ -452,7 +437,7 @@ class DataDirectory:
         """Writes the queued records, stops the log, and records a clean shutdown unless the log has failed."""
         position = journal.close()
         if position is not None:
-            self._write("clean.json", position._asdict())
+            self.metadata.write("clean.json", position._asdict())
 
     @property
     def sync_method(self) -> str:
@@ -474,7 +459,7 @@ class DataDirectory:
 
     def _identify(self, cluster: str, node: str, engine: str, unix_ms: int) -> None:
         path = self._path("identity.json")
-        identity = self._read("identity.json")
+        identity = self.metadata.read("identity.json")
         if identity is None:
             if self.files.exists(self._path("wal")) or self.files.exists(self._path("state.json")):
                 raise DamagedDirectory(path, "the file is missing, but the directory contains a log")
@@ -488,7 +473,7 @@ class DataDirectory:
             self._amend_identity(format=first_format, cluster=cluster, engine=engine, node=node, storage=self.storage)
             return
         for name, ours in (("cluster", cluster), ("engine", engine), ("node", node)):
-            theirs = _text(identity, name, path)
+            theirs = text_field(identity, name, path)
             if theirs != ours:
                 raise WrongDirectory(
                     f"{self.path} belongs to {name} {theirs!r}, but this node is configured for {name} {ours!r}; correct the "
@@ -500,7 +485,7 @@ class DataDirectory:
             self._amend_identity(
                 storage=f"{new_storage_id(self._rng)}{START_TIME_SEPARATOR}{unix_ms}{BACKUP_SEPARATOR}{identity['backup']}"
             )
-        self.storage = _text(self._identity, "storage", path)
+        self.storage = text_field(self._identity, "storage", path)
         self.record_commands_version(FIRST_COMMANDS_VERSION)
 
     def _sync_parent(self) -> None:
@@ -515,20 +500,20 @@ class DataDirectory:
 
     def _read_state(self) -> Fields | None:
         path = self._path("state.json")
-        state = self._read("state.json")
+        state = self.metadata.read("state.json")
         if state is not None:
-            self.incarnation = _integer(state, "incarnation", path)
-            self._has_journal = bool(_integer(state, "journal", path))
+            self.incarnation = integer_field(state, "incarnation", path)
+            self._has_journal = bool(integer_field(state, "journal", path))
             self._place = str(state.get("place", ""))
             if "runs" in state:
-                self.runs = decode_marks(bytes.fromhex(_text(state, "runs", path)), "")
+                self.runs = decode_marks(bytes.fromhex(text_field(state, "runs", path)), "")
         elif self.files.exists(self._path("wal")):
             raise DamagedDirectory(path, "the file is missing, but the directory contains a log")
         return state
 
     def _read_groups(self) -> None:
-        groups, where = self._read("groups.json") or {}, self._path("groups.json")
-        self.created_groups = {group: _configuration(groups, group, where) for group in groups}
+        groups, where = self.metadata.read("groups.json") or {}, self._path("groups.json")
+        self.created_groups = {group: configuration_field(groups, group, where) for group in groups}
 
     def _begin(self) -> None:
         state = self._read_state()
@@ -539,20 +524,20 @@ class DataDirectory:
             raise DamagedDirectory(self._path("bootstrap.json"), "the file is missing, but this node has bootstrapped a cluster")
         self._read_groups()
         with suppress(DamagedDirectory):  # The time is only informational, so the file may be missing or damaged.
-            self.last_backup_unix_ms = _integer(self._read("last-backup.json") or {}, "unix_ms", self.path)
+            self.last_backup_unix_ms = integer_field(self.metadata.read("last-backup.json") or {}, "unix_ms", self.path)
         self.next_incarnation()  # This also syncs the directory.
         if self.files.exists(self._path("snapshots")):
             self.files.sync_directory(self._path("snapshots"))
 
     def _read_bootstrap(self) -> None:
-        bootstrap = self._read("bootstrap.json")
+        bootstrap = self.metadata.read("bootstrap.json")
         if bootstrap is not None:
             where = self._path("bootstrap.json")
-            self.bootstrap = _configuration(bootstrap, "members", where, _integer(bootstrap, "index", where))
+            self.bootstrap = configuration_field(bootstrap, "members", where, integer_field(bootstrap, "index", where))
 
     def _write_state(self, incarnation: int) -> None:
         runs = {"runs": encode_marks(self.runs, "").hex(), "place": self._place} if self.runs else {}
-        self._write(
+        self.metadata.write(
             "state.json", {"incarnation": incarnation, "journal": int(self._has_journal), "bootstrap": bool(self.bootstrap), **runs}
         )
         self.incarnation = incarnation
@@ -560,49 +545,13 @@ class DataDirectory:
     def _path(self, name: str) -> str:
         return os.path.join(self.path, name)
 
-    def _write(self, name: str, fields: Fields) -> None:
-        text = json.dumps({**fields, "crc32": _checksum(fields)}, indent=1)
-        with self._writing:
-            replace_file(self.files, self._path(name), text.encode() + b"\n")
-            self._stored[name] = fields
-
-    @property
-    def metadata_names(self) -> list[str]:
-        return [name for name in METADATA_NAMES if name in self._stored]
-
-    def verify(self, name: str) -> Steps:
-        """Checks that a metadata file still contains what this process stored."""
-        with self._writing:
-            if self._read(name) != self._stored[name]:
-                raise DamagedDirectory(self._path(name), "the file was deleted or replaced")
-        yield from ()
-
     def rewrite(self, name: str) -> None:
         """Replaces a metadata file with what this process stored."""
-        with self._writing:
-            self._write(name, self._stored[name])
+        with self.metadata.lock:
+            self.metadata.rewrite(name)
             if name == "bootstrap.json":
                 self._place = self._current_place()
                 self._write_state(self.incarnation)
-
-    def _read(self, name: str) -> Fields | None:
-        """Returns the verified fields of a JSON file, or None if the file does not exist."""
-        path = self._path(name)
-        if not self.files.exists(path):
-            return None
-        try:
-            fields = json.loads(read_file(self.files, path))
-        except ValueError as problem:
-            raise DamagedDirectory(path, f"not valid JSON: {problem}") from None
-        if not isinstance(fields, dict):
-            raise DamagedDirectory(path, "not a JSON object")
-        version = fields.get("format", FORMAT)
-        if isinstance(version, int) and version > FORMAT:
-            raise NewerFormat(path, version, FORMAT)
-        if fields.pop("crc32", None) != _checksum(fields):
-            raise DamagedDirectory(path, "invalid checksum; the file is corrupt or was edited manually")
-        self._stored.setdefault(name, fields)
-        return fields
 
 
 def cluster_id_of(first: Configuration) -> str:
@@ -623,28 +572,3 @@ def lock_directory(files: Files, path: str) -> Callable[[], None]:
         raise DirectoryInUse(
             f"{path} is in use by process {holder}; stop that node first, or use another data directory", path=path, pid=holder
         ) from None
-
-
-def _checksum(fields: Fields) -> int:
-    return crc32(json.dumps(fields, sort_keys=True).encode())
-
-
-def _text(fields: Fields, name: str, path: str) -> str:
-    value = fields.get(name)
-    if not isinstance(value, str):
-        raise DamagedDirectory(path, f"the field `{name}` is missing or is not a string")
-    return value
-
-
-def _integer(fields: Fields, name: str, path: str) -> int:
-    value = fields.get(name)
-    if not isinstance(value, int):
-        raise DamagedDirectory(path, f"the field `{name}` is missing or is not an integer")
-    return value
-
-
-def _configuration(fields: Fields, name: str, path: str, index: int = 0) -> Configuration:
-    try:
-        return Configuration.decode(_text(fields, name, path).encode(), index)
-    except (ValueError, TypeError) as problem:
-        raise DamagedDirectory(path, f"the field `{name}` does not contain a valid membership configuration: {problem}") from None

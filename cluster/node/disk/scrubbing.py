@@ -112,8 +112,10 @@ class Scrubber:
 
     def _files(self) -> Iterator[NeededFile]:
         directory = self._directory
-        for name in directory.metadata_names:
-            yield NeededFile(os.path.join(directory.path, name), partial(directory.verify, name), partial(self._repair_metadata, name))
+        for name in directory.metadata.names:
+            yield NeededFile(
+                os.path.join(directory.path, name), partial(directory.metadata.verify, name), partial(self._repair_metadata, name)
+            )
         yield from map(self._segment, self._journal.segment_numbers)
         for replica in list(self._node.replicas):
             # An engine can postpone compaction, so the log does not always start after the newest snapshot.

@@ -12,7 +12,7 @@ import pytest
 from quorate import QuorateError, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.peers.hello import PROTOCOL_VERSION as SPOKEN
-from quorate.cluster.storage.directory import FORMAT
+from quorate.cluster.storage.metadata import FORMAT
 from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S, until
 

@@ -139,7 +139,7 @@ async def test_a_directory_that_an_older_release_prepared_begins_at_the_index_th
     writer.finish()
     (tmp_path / "restored.backup").write_bytes(file.getvalue())
     identity = {"format": 3, "cluster": "new", "engine": "raft", "node": "n1", "storage": f"{'0' * 32}@{source.fingerprint}"}
-    DataDirectory(str(tmp_path), RealFiles(), Random(0), lambda: None)._write("identity.json", identity)
+    DataDirectory(str(tmp_path), RealFiles(), Random(0), lambda: None).metadata.write("identity.json", identity)
 
     assert {"default": (STEP, 1)} == await first_start(config(tmp_path), NOW_MS)
 

@@ -20,8 +20,9 @@ from quorate.cluster.node.node import Node
 from quorate.cluster.node.services import KEYVALUE, groups_of_services, make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import COMMANDS_VERSION
-from quorate.cluster.storage.directory import FORMAT, DataDirectory
+from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.journal import JournalOptions
+from quorate.cluster.storage.metadata import FORMAT
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Kind
 from quorate.transactions import Coordinator
