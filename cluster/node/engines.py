@@ -43,10 +43,10 @@ def options_of(config: NodeConfig) -> LogOptions:
     return _ADAPTERS[config.engine](config)[1]
 
 
-def make_core(config: NodeConfig, initial: Configuration, rng: Random, incarnation: int, recovered: Recovered) -> Core:
-    """Creates the protocol core of one group from the state that was recovered from the log. That state can be empty."""
+def make_core(config: NodeConfig, initial: Configuration, rng: Random, incarnation: int, recovered: Recovered, **changed: Any) -> Core:
+    """Creates the protocol core of one group from its recovered state, which can be empty. `changed` overrides engine options."""
     factory, options = _ADAPTERS[config.engine](config)
-    options = replace(options, storage=recovered.storage)
+    options = replace(options, storage=recovered.storage, **changed)
     return factory(config.node, initial, options, rng, incarnation, recovered.promise, recovered.snapshot, recovered.entries)
 
 

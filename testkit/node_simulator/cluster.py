@@ -63,6 +63,7 @@ class SimulatedCluster:
 
     def __init__(self, seed: int, settings: RunSettings | None = None, *, core: MakeCore = make_core, trace: bool = False) -> None:
         self.seed = seed
+        self._core = core
         self.settings = settings or RunSettings()
         self.schedule = Schedule(Random(f"{seed}/schedule"))
         # loop.py fills in the remaining abstract methods with stubs that raise NotSimulated.
@@ -73,8 +74,12 @@ class SimulatedCluster:
         self.hosts: dict[NodeId, Host] = {}
         self.clients: dict[str, Client] = {}
         for number in range(1, self.settings.nodes + self.settings.joining + 1):
-            host = Host(seed, number, self.settings, self.loop, self.streams, self.trace, core)
+            host = self.new_host(seed, number)
             self.hosts[host.name] = host
+
+    def new_host(self, seed: int, number: int) -> Host:
+        """Returns a machine on this cluster's network, with the same settings and engine as the others."""
+        return Host(seed, number, self.settings, self.loop, self.streams, self.trace, self._core)
 
     def __enter__(self) -> "SimulatedCluster":
         self._logging = structlog.get_config()

@@ -9,7 +9,6 @@ from random import Random
 from typing import NamedTuple
 
 from quorate.cluster.config.settings import Listener
-from quorate.cluster.node.engines import make_core
 from quorate.cluster.storage.high_water import HighWaterFile, Mark
 from quorate.cluster.storage.memory_files import MemoryFiles
 from quorate.cluster.storage.segments import Segments
@@ -35,7 +34,7 @@ def shorten_log(host: Host, position: LogPosition, *, keeps_size: bool = False) 
 
 def clone(cluster: SimulatedCluster, host: Host, image: MemoryFiles) -> Host:
     """Returns a stopped machine at another address, with the settings of `host` and an image of its disk."""
-    copy = Host(cluster.seed + cluster.loop.now_ns, CLONE_NUMBER, cluster.settings, cluster.loop, cluster.streams, cluster.trace, make_core)
+    copy = cluster.new_host(cluster.seed + cluster.loop.now_ns, CLONE_NUMBER)
     peer, client = (Listener(listen=f"{copy.name}:{port}") for port in (PEER_PORT, CLIENT_PORT))
     copy.config = host.config.model_copy(update={"peer": peer, "client": client})
     copy.disk.restore(image)

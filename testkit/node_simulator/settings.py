@@ -30,6 +30,8 @@ class RunSettings:
     """The number of additional nodes that wait to be added to the cluster."""
     rule: Rule = QUIET
     timing: TimingConfig = field(default_factory=lambda: TimingConfig(election_timeout_ms=300, heartbeat_ms=50, lease_ms=100))
+    timer_rests: bool = False
+    """True if an idle node skips timer ticks, as the process of a real node does."""
     fsync_ns: int = 300 * MICROSECOND
     slow_fsync_ppm: int = 0
     slow_fsync_ns: int = 200 * MILLISECOND

@@ -31,7 +31,13 @@ def contents(files: MemoryFiles, directory: str = DATA) -> dict[str, bytes]:
 
 def writes_in(files: MemoryFiles) -> set[int]:
     """Returns the numbers of the writes whose values are anywhere on a disk."""
-    return {int(number) for data in contents(files).values() for number in _VALUE.findall(data)}
+    writes = set()
+    for data in contents(files).values():
+        offset = -1
+        while (offset := data.find(b"<", offset + 1)) >= 0:  # This skips the zeros of a log much faster than a pattern does.
+            if found := _VALUE.match(data, offset):
+                writes.add(int(found[1]))
+    return writes
 
 
 def disk_with(copied: dict[str, bytes]) -> MemoryFiles:

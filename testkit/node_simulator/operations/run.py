@@ -2,11 +2,13 @@
 
 from collections import Counter
 from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 from textwrap import indent
 from traceback import format_exc
 
 from quorate.cluster.config.settings import EngineName, TimingConfig
+from quorate.cluster.node.engines import make_core
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.operations.actions import ACTIONS, Operator
 from quorate.testkit.node_simulator.operations.checks import check
@@ -18,6 +20,10 @@ TIMING = TimingConfig(election_timeout_ms=300, heartbeat_ms=100, lease_ms=120)
 """Short timeouts and few heartbeats, because the cost of a run is that of its idle time."""
 REQUEST_TIMEOUT_MS = 10_000
 """Long enough for a commit on the slowest disks and links."""
+SMALL_WINDOWS = {"multipaxos": {"alpha": 32}, "fastpaxos": {"alpha": 32, "fast_window": 16}}
+"""The options of most seeds. Paxos fills its window with no-ops at each membership change, which would be most of a run's cost."""
+DEFAULT_WINDOW_INTERVAL = 11
+"""Seeds that are multiples of this number keep the default window. It is coprime with the number of engines."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +69,11 @@ def generate(seed: int) -> Plan:
 
 def run(plan: Plan, *, trace: bool = False) -> Result:
     """Runs a plan, checking the rules after each action and after a final repair of all faults."""
-    settings = RunSettings(plan.engine, plan.nodes, joining=plan.actions.count("add"), timing=TIMING, timeout_ms=REQUEST_TIMEOUT_MS)
-    with SimulatedCluster(plan.seed, settings, trace=trace) as cluster:
+    settings = RunSettings(
+        plan.engine, plan.nodes, joining=plan.actions.count("add"), timing=TIMING, timer_rests=True, timeout_ms=REQUEST_TIMEOUT_MS
+    )
+    options = SMALL_WINDOWS.get(plan.engine, {}) if plan.seed % DEFAULT_WINDOW_INTERVAL else {}
+    with SimulatedCluster(plan.seed, settings, core=partial(make_core, **options), trace=trace) as cluster:
         deployment, violation = Deployment(cluster), ""
         try:
             _perform(plan, deployment)
