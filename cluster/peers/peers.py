@@ -454,10 +454,10 @@ class PeerNetwork:
             if link.is_up:
                 link.send(pack((NOTIFICATION, "low_disk", ())))
 
-    def notify_slow_disk(self, delay_ms: int) -> None:
+    def notify_slow_disk(self, delay_ms: int, *, only: NodeId | None = None) -> None:
         """Reports the delay of this node's disk to the peers that understand the report (stalls.py)."""
         for peer, hello in self.hellos().items():
-            if hello.protocol >= SLOW_DISK_PROTOCOL and self.is_up(peer):
+            if only in (None, peer) and hello.protocol >= SLOW_DISK_PROTOCOL and self.is_up(peer):
                 self.links[peer].send(pack((NOTIFICATION, "slow_disk", (delay_ms,))))
 
     def on_hello(self, hello: Hello) -> None:

@@ -3,8 +3,9 @@
 A withdrawn replica exchanges no messages. To every engine this is a network partition: a leader steps down because it hears from no quorum,
 the node wins no election, and it receives no entries that would pile up in memory.
 
-A node withdraws from a group only while a majority of the voters is connected and has much faster disks. Disks that are all slow therefore
-cause no election. A node with a slow disk reports its delay to its peers, and a peer that reports nothing is assumed to be fast.
+A node withdraws from a group only while a majority of the voters is connected, has much faster disks, and can elect a leader. Disks that
+are all slow therefore cause no election. A node with a slow disk reports its delay to its peers, and a peer that reports nothing is assumed
+to be fast. Only the peers know the links between them, so a peer that reaches no fast majority answers the report with an objection.
 
 Time is counted in checks, so a paused process or a clock jump is not mistaken for a stall.
 """
@@ -34,6 +35,8 @@ HUNG_CHECKS = 20
 """The delay at which a node becomes unready although no group can continue without it. Until then, slow service is better than none."""
 FASTER_FACTOR = 5
 """How many times shorter the delay of a peer must be for this node to leave the work to that peer."""
+OBJECTION_MS = 2**31
+"""The delay that stands for an objection. An older release takes it for a hung disk, which has the same effect."""
 
 
 class StallDetector:
@@ -52,6 +55,8 @@ class StallDetector:
         self._journal = journal
         self._network = network
         self._has_elections = config.engine not in UNSAFE
+        self._with_own_priority = {name for name, own in config.groups.items() if (own.priority, own.target_priority) != (None, None)}
+        """The groups in which the peers' priorities are unknown, because a handshake contains only the top-level one."""
         self._check_ms = max(CHECK_MS_MIN, config.timing.election_timeout_ms // CHECKS_PER_TIMEOUT)
         self._now = 0
         """The number of checks so far, which is the unit of the following times."""
@@ -63,10 +68,18 @@ class StallDetector:
         self._is_stalled = False
         self._reports: dict[NodeId, tuple[int, int]] = {}
         """The last delay that each peer reported in milliseconds, and the time of the report."""
+        self._objections: dict[NodeId, int] = {}
+        """The time at which each peer last objected to this node's withdrawal."""
         network.on_slow_disk = self._on_report
 
     def _on_report(self, peer: NodeId, delay_ms: int) -> None:
+        if delay_ms == OBJECTION_MS:
+            self._objections[peer] = self._now
+            return
         self._reports[peer] = delay_ms, self._now
+        voters = self._network.identity.configuration().voters
+        if len(voters & {self._node.name, *self._faster_peers(delay_ms)}) <= len(voters) // 2:
+            self._network.notify_slow_disk(OBJECTION_MS, only=peer)
 
     async def watch(self) -> None:
         while True:
@@ -111,17 +124,22 @@ class StallDetector:
         probing = 0 if self._probe_began is None else self._now - self._probe_began
         self._delay = max(self._now - self._log_moved, probing, self._probe_took)
 
-    def _is_faster(self, peer: NodeId) -> bool:
-        delay_ms, reported = self._reports.get(peer, (0, 0))
-        return self._now - reported > STALLED_CHECKS or delay_ms * FASTER_FACTOR <= self._delay * self._check_ms
+    def _is_recent(self, reported: int) -> bool:
+        return self._now - reported <= STALLED_CHECKS
+
+    def _faster_peers(self, than_ms: int) -> set[NodeId]:
+        """Returns the peers that have a working link to this node, and a disk with a much shorter delay."""
+        slow = {peer for peer, (delay_ms, at) in self._reports.items() if self._is_recent(at) and delay_ms * FASTER_FACTOR > than_ms}
+        return {peer for peer, problem in self._network.link_problems().items() if not problem} - slow
 
     def _act(self) -> None:
-        peers = self._network.links if self._is_stalled and self._has_elections else ()
-        faster = {peer for peer in peers if self._network.is_up(peer) and self._is_faster(peer)}
+        faster = self._faster_peers(self._delay * self._check_ms) if self._is_stalled and self._has_elections else set()
+        faster -= {peer for peer, at in self._objections.items() if self._is_recent(at)}
+        electable = {peer for peer, hello in self._network.hellos().items() if peer in faster and hello.priority != 0}
         has_withdrawn = False
         for replica in self._node.replicas:
             voters = replica.core.configuration.voters
-            withdraws = len(voters & faster) > len(voters) // 2
+            withdraws = len(voters & faster) > len(voters) // 2 and (bool(voters & electable) or replica.group in self._with_own_priority)
             replica.driver.withdraw(withdraws)
             has_withdrawn |= withdraws
         self.has_withdrawn = has_withdrawn

@@ -109,6 +109,35 @@ def test_a_stalled_follower_receives_nothing_and_causes_no_election(engine: str)
         assert leader.name == cluster.leader()
 
 
+@pytest.mark.parametrize("engine", RAFT_IN_THE_GATE)
+@pytest.mark.parametrize("roles", first_in_gate(["leader follower follower", "follower leader follower"]))
+def test_a_stalled_node_stays_until_the_others_reach_each_other(engine: str, roles: str) -> None:
+    with serving(engine) as (cluster, _, leader):
+        followers = [host for host in cluster.hosts.values() if host is not leader]
+        host, second, third = (leader if role == "leader" else followers.pop() for role in roles.split())
+        ends = second.name, third.name
+        cluster.cut([ends, ends[::-1]])
+        cluster.run_for(8 * SECOND)
+        host.disk.is_stalled = True
+        assert not cluster.run_until(lambda: not host.node.health()[0], 3 * SECOND)
+        assert [AlarmKind.DISK_STALLED] == probes(host)[2]
+
+        cluster.restore()
+        assert cluster.run_until(lambda: not host.node.health()[0] and cluster.leader() in (second.name, third.name), 20 * SECOND)
+
+
+@pytest.mark.parametrize("priorities", [(1, 0, 0), (1, 1, 0)])
+def test_a_stalled_node_stays_if_no_other_can_be_elected(priorities: tuple[int, ...]) -> None:
+    with SimulatedCluster(1) as cluster:
+        for host, priority in zip(cluster.hosts.values(), priorities, strict=True):
+            host.config = host.config.model_copy(update={"priority": priority, "target_priority": 1})
+        cluster.start()
+        assert cluster.run_until(lambda: is_quiet(cluster), 30 * SECOND)
+        host = cluster.hosts["n1"]
+        host.disk.is_stalled = True
+        assert any(priorities[1:]) == cluster.run_until(lambda: not host.node.health()[0], 3 * SECOND)
+
+
 def slow_down_all_disks(engine: str) -> None:
     with serving(engine) as (cluster, _, leader):
         hosts = cluster.hosts.values()
