@@ -137,9 +137,7 @@ def status(
             view = view_local(Directory(here.directory()).read(), credentials)
         if not view.answering and (refusals := [node.refusal for node in view.nodes if node.refusal]):
             raise refusals[0]
-        for node in view.nodes:
-            node.group_name = group
-        return view
+        return view.of_group(group)
 
     if watch:
         with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.

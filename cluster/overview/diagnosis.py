@@ -130,7 +130,20 @@ def other_groups(view: View) -> str:
         for node in lacking
         if node.reported
     )
-    return f"{len(leaders)} groups: {'; '.join(parts)}.{lacks}"
+    return f"{len(leaders)} groups: {'; '.join(parts)}.{lacks}{''.join(_weaker_groups(view, sorted(leaders)))}"
+
+
+def _weaker_groups(view: View, names: Sequence[str]) -> Iterator[str]:
+    """Yields a sentence for each set of voters that tolerates fewer failures than the voters of the group that the view shows."""
+    by_voters: dict[tuple[str, ...], list[str]] = {}
+    for name in names:
+        voters = sorted(member.name for member in view.of_group(name).members.values() if member.voter)
+        by_voters.setdefault(tuple(voters), []).append(name)
+    shown = spare(view)
+    for members, groups in by_voters.items():
+        if shown is not None and (left := spare(view.of_group(groups[0]))) is not None and left < shown:
+            effect = f"{left} more can fail" if left >= 0 else "too few are up"
+            yield f" In {_abbreviate(groups)}, whose voters are {', '.join(members)}, {effect}."
 
 
 def _abbreviate(names: Sequence[str]) -> str:

@@ -4,7 +4,7 @@ Everything in a `View` was either reported by a node or observed from the node's
 reports itself as leader in the highest term.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from quorate.cluster.client.tolerance import Link, broken_links, is_stalled
@@ -57,6 +57,9 @@ class View:
     nodes: list[NodeView]
     is_local: bool
     is_proxy_down: bool = False
+
+    def of_group(self, group: str) -> "View":
+        return replace(self, nodes=[replace(node, group_name=group) for node in self.nodes])
 
     @property
     def leader(self) -> NodeView | None:
@@ -125,7 +128,7 @@ class View:
             if node.name not in voters or node.reported is None or node.role == "failed" or self.lost_disk(node):
                 continue
             groups = node.reported.groups
-            if lagging := [name for name, group in groups.items() if group.caught_up is False and self._is_led(name)]:
+            if lagging := [name for name, group in groups.items() if group.caught_up is False and self._has_leader_of(name, node.name)]:
                 behind[node.name] = sum(self._commit_of(name) - groups[name].applied for name in lagging)
             elif not node.leads and (lag := self.lag(node)):
                 is_unreported = node.group is not None and node.group.caught_up is None
@@ -161,8 +164,9 @@ class View:
     def _copies(self, group: str) -> "list[GroupStatus]":
         return [node.reported.groups[group] for node in self.nodes if node.reported and group in node.reported.groups]
 
-    def _is_led(self, group: str) -> bool:
-        return any(copy.role == "leader" for copy in self._copies(group))
+    def _has_leader_of(self, group: str, node: str) -> bool:
+        """Returns True if the group has a leader that lists the node as a member."""
+        return any(member.name == node for copy in self._copies(group) if copy.role == "leader" for member in copy.members)
 
     def _commit_of(self, group: str) -> int:
         return max(copy.commit for copy in self._copies(group))

@@ -12,7 +12,7 @@ from quorate.cluster.client.change_checks import objection_to
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeAlarm, NodeStatus, PeerStatus, decode_status
 from quorate.cluster.config.settings import StoreConfig
 from quorate.cluster.dashboard import page
-from quorate.cluster.overview.diagnosis import describe_state, link_alarms, spare
+from quorate.cluster.overview.diagnosis import describe_state, link_alarms, other_groups, spare
 from quorate.cluster.overview.view import NodeView, View
 from quorate.errors import ChangeRefused
 from quorate.protocols.core import AddLearner, Member, PromoteLearner, RemoveMember
@@ -75,6 +75,16 @@ def test_the_text_the_json_and_the_dashboard_state_the_same_tolerance(voters: st
     assert words in describe_state(view)
     assert (left >= 0) == (f"; {left} more can fail" in describe_state(view))
     assert (f"<b>{left}</b> more can fail" if left >= 0 else "cannot write") in page.render(view, (), node="a", unix_ms=0)
+
+
+def test_a_group_from_which_a_node_was_removed_has_its_own_tolerance() -> None:
+    found = statuses("abc", {})
+    for name, status in statuses("ab", {"c": BEHIND}).items():
+        found[name].groups["orders"] = status.groups["default"]
+    view = View([NodeView(name, "", status) for name, status in found.items()], is_local=False)
+
+    assert (1, 0) == (spare(view), spare(view.of_group("orders")))
+    assert "2 groups: a leads default, orders. In orders, whose voters are a, b, 0 more can fail." == other_groups(view)
 
 
 ADD = AddLearner(Member("x", 9, "disk", voter=False, promote=True))
