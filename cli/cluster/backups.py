@@ -243,9 +243,15 @@ def _take_from_disk(
     from quorate.cluster.backup.disk import take_from_disk
     from quorate.cluster.backup.rescue import Source, rescue, take_from_single
     from quorate.cluster.config.loading import load
+    from quorate.cluster.local.directory import Directory
     from quorate.cluster.node.services import settings_of_services
     from quorate.cluster.storage import errors
 
+    if Directory(data).record_path.exists() and not (data / "identity.json").exists():
+        raise UsageError(
+            f"{data} contains a local cluster, but here --data names the directory of one node, such as {data / 'n1/data'}. To back up "
+            f"the running cluster, run `quorate --data {shlex.quote(str(data))} backup FILE`"
+        )
     settings = None if config is None else load(config, {}, settings_of_services())
     try:
         if not accept_loss:

@@ -65,6 +65,8 @@ def recover(
 
     if file and into:
         raise UsageError("--output and --into are mutually exclusive")
+    if file == Path("-"):
+        raise UsageError("--output must name a file, because the report goes to standard output")
     if (target := file or into) and (inside := [each for each in directories if target.resolve().is_relative_to(each.resolve())]):
         raise UsageError(
             f"cannot write to {target}, because {inside[0]} must stay unchanged; choose another path, or rename {inside[0]} first"

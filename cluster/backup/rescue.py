@@ -109,7 +109,7 @@ def _write(
     found = Rescue(_identity(holding, config), copies)
     cluster, engine, node = found.identity
     forks = dict(_compare_histories(copies))
-    found.losses += forks.values()
+    found.losses += dict.fromkeys(forks.values())
     holding.sort(key=lambda copy: bool(copy.problems))
     logs: dict[str, CombinedLog] = {}
     for group in sorted({DEFAULT_GROUP}.union(*(copy.groups for copy in holding)), key=lambda name: (name != DEFAULT_GROUP, name)):
@@ -184,10 +184,13 @@ def _compare_histories(copies: list[DirectoryCopy]) -> Iterator[tuple[DirectoryC
             seen = witness.directory.high_water.marks.get(copy.directory.storage)
             if witness is copy or seen is None or includes(copy.history, seen):
                 continue
+            is_fork = has_forked(copy.history, seen)
             if not copy.problems:
-                copy.problems.append(f"it is an older copy, because {witness.source} knows of later writes")
-            if has_forked(copy.history, seen):
-                yield copy, f"{copy.source} and {witness.source} have different histories, so the writes of one of them may be lost."
+                older = f"it is an older copy, because {witness.source} knows of later writes"
+                copy.problems.append(f"its history differs from the one that {witness.source} knows" if is_fork else older)
+            if is_fork:
+                both = " and ".join(sorted([str(copy.source), str(witness.source)]))
+                yield copy, f"{both} have different histories, so the writes of one of them may be lost."
                 break
 
 

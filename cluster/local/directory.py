@@ -13,6 +13,7 @@
 import contextlib
 import json
 import os
+import shlex
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
@@ -260,6 +261,11 @@ class Directory:
 
     def create(self, make: Callable[[], ClusterRecord]) -> None:
         """Creates cluster.json with the contents that `make` returns. Raises LocalError if the directory already contains a cluster."""
+        if os.path.exists(self.path / "identity.json") and os.path.exists(self.path / "wal"):
+            raise LocalError(
+                f"{self.path} is the data directory of a node, so choose another directory for the cluster. To move an embedded node's "
+                f"data into a cluster, run `quorate up --from {shlex.quote(str(self.path))} --data NEW_DIR`"
+            )
         try:
             self.path.mkdir(parents=True, exist_ok=True)
         except (FileExistsError, NotADirectoryError):

@@ -180,7 +180,11 @@ def test_two_copies_that_have_both_been_used_are_reported():
         cluster.start()
         do(cluster, cluster.client("c1")[0].put("fork", "1", timeout=20))
 
-        assert "different histories" in rescued(fork, *disks(nodes=1))[1].losses[0]
+        found = rescued(fork, *disks(nodes=1))[1]
+
+        assert "different histories" in found.losses[0]
+        assert "different histories" not in "".join(found.losses[1:])
+        assert "history differs" in found.copies[0].problems[0]
 
 
 def test_directories_of_two_clusters_or_without_data_are_refused():
