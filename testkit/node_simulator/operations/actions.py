@@ -20,6 +20,7 @@ from quorate.testkit.node_simulator.operations.files import DATA, LOG, disk_with
 NODES_MAX = 5
 SLOWNESS_WEIGHTS = [1 / slowness.limit_timeouts for slowness in SLOWNESSES]
 """The slowest clusters are the rarest, because they take the longest to simulate."""
+ONE_SLOW_DISK = Slowness(disks=4)
 BULK_VALUE = bytes(300_000)
 BULK_COUNT_MAX = 40
 """The number of large writes after which a copy no longer waits for the nodes to free log files."""
@@ -131,6 +132,30 @@ class Operator:
             self.transfer()
         self._tell("restore the speed of all disks and links")
         self._cluster.slow_down(Slowness())
+
+    def slow_one(self) -> None:
+        """Makes the cluster depend on a node that has withdrawn because of its slow disk."""
+        self.heal()
+        if len(self._members) < 3:
+            return
+        slow, *others = self._rng.sample(self._members, len(self._members))
+        timeout_s = self._cluster.settings.timing.election_timeout_ms / 1000
+        self._tell(f"slow down the disk of {slow.name}")
+        slow.host.sync_delay_ns = round(ONE_SLOW_DISK.disks * timeout_s * SECOND)
+        self._cluster.run_for(2 * slow.host.sync_delay_ns)
+        lost, is_paused = others[self._deployment.majority_count - 1 :], self._rng.random() < 0.5
+        self._tell(f"pause {names(lost)}" if is_paused else f"cut all links of {names(lost)}, except those to {slow.name}")
+        for machine in lost:
+            if is_paused:
+                machine.host.pause()
+            else:
+                self._cluster.cut([link for link in self._cluster.links() if machine.name in link and slow.name not in link])
+        self._deployment.write(limit_s=ONE_SLOW_DISK.limit_timeouts * timeout_s)
+        self._tell("repair the disk and the links, and resume all nodes")
+        self._cluster.slow_down(Slowness())
+        for machine in lost:
+            machine.host.resume()
+        self._deployment.heal()
 
     # Data directories
 
@@ -304,7 +329,7 @@ class Operator:
 ACTIONS: dict[str, Callable[[Operator], None]] = {
     action.__name__.replace("_", "-"): action
     for action in (
-        *(Operator.stop, Operator.start, Operator.cut, Operator.stall, Operator.trust_status, Operator.slow),
+        *(Operator.stop, Operator.start, Operator.cut, Operator.stall, Operator.trust_status, Operator.slow, Operator.slow_one),
         *(Operator.copy, Operator.copy_twice, Operator.revert, Operator.revert_all, Operator.damage, Operator.start_old_copy),
         *(Operator.restore, Operator.move, Operator.add, Operator.remove, Operator.transfer),
     )

@@ -5,6 +5,8 @@ from dataclasses import replace
 import pytest
 
 from quorate.cluster.backup.rescue import rescue
+from quorate.cluster.node.disk.stalls import StallDetector
+from quorate.cluster.peers import peers
 from quorate.protocols.shared import election_timer
 from quorate.testkit.engine_simulator.swarm import Slowness
 from quorate.testkit.node_simulator.host import Host
@@ -19,6 +21,7 @@ PLANS = {
     "reverted twice": Plan(5, "raft", 3, ("revert",)),
     "an old copy at another address": Plan(4, "raft", 3, ("start-old-copy",)),
     "followers cannot reach each other": Plan(365, "raft", 3, ("cut",)),
+    "a slow node is needed after another has frozen": Plan(0, "raft", 3, ("slow-one",)),
     "a single node is damaged": Plan(0, "zab", 1, ("damage",)),
     "members change": Plan(0, "kraft", 2, ("add", "move", "transfer", "remove", "restore")),
 }
@@ -65,6 +68,13 @@ def test_elections_that_never_finish_are_found(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(election_timer.ElectionBackoff, "ticks", 0)
     monkeypatch.setattr(actions, "SLOWNESSES", [Slowness(disks=5)] * len(actions.SLOWNESSES))
     assert SERVICE == run(Plan(0, "zab", 3, ("slow",))).rule
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("seed", "ablation"), [(0, (peers, "UNANSWERED_MAX", 10**9)), (1, (StallDetector, "_on_report", lambda *_: None))])
+def test_a_slow_node_that_stays_away_when_it_is_needed_is_found(seed: int, ablation: tuple, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*ablation)
+    assert SERVICE == run(Plan(seed, "raft", 3, ("slow-one",))).rule
 
 
 def test_the_command_describes_an_overstated_tolerance(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
