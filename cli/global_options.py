@@ -62,6 +62,8 @@ def addressed(text: str, selection: Sequence[Sequence[str]]) -> str:
 
     def complete(suggested: re.Match[str]) -> str:
         command = suggested[1]
+        if command.startswith("member ") and any(option[0] in ("--data", "--compose") for option in selection):
+            command = command.partition(" --endpoints ")[0]  # These reach all members, with the right addresses and credentials.
         if SELECTORS.intersection(command.split()):
             return suggested[0]
         options = [shlex.join(option) for option in selection if option[0] in honoured_by(command)]

@@ -62,7 +62,15 @@ ProxyOption = Annotated[
 ]
 TimeoutOption = Annotated[
     float,
-    typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="How long to wait before giving up.", show_default=True),
+    typer.Option(
+        "--timeout",
+        "-t",
+        min=0.01,
+        max=3600,
+        metavar="SECONDS",
+        help="How long to wait for a leader, and then for each request.",
+        show_default=True,
+    ),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON (one document per line for a stream).")]
 ConsistencyOption = Annotated[

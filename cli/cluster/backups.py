@@ -471,9 +471,7 @@ def restore(
             raise UsageError("specify the node's configuration with --config FILE, or --data DIR for an embedded or single node")
     header, contents = restored.header, restored.contents
     has_users = ACCESS_GROUP in contents.groups and not without_users
-    _warn_of_missing(contents)
-    if settings is not None:
-        _warn_of_access_mode(settings, contents, has_users=has_users)
+    warn_of_restored(settings, contents, has_users=has_users)
     if json:
         about: dict[str, Json] = {"node": node, "cluster": cluster, "data": str(data)}
         output.document({**about, "backup_of": header.cluster, **_contents_json(contents), "users_restored": has_users})
@@ -501,8 +499,10 @@ def _node_settings(config: Path | None, data: Path | None) -> "NodeConfig":
     return settings
 
 
-def _warn_of_access_mode(settings: "NodeConfig", contents: "BackupContents", *, has_users: bool) -> None:
-    mode = settings.access.mode
+def warn_of_restored(settings: "NodeConfig | None", contents: "BackupContents", *, has_users: bool) -> None:
+    """Warns if the backup is incomplete, or if its users do not fit the access mode of the new cluster."""
+    _warn_of_missing(contents)
+    mode = settings.access.mode if settings else None
     if has_users and mode == "open":
         output.error_line(
             'warning: access.mode is "open", so the restored users and roles are not enforced, and backups of the running cluster omit '

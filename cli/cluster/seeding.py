@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from io import BytesIO
 from pathlib import Path
 
+from quorate.cli.cluster.backups import warn_of_restored
 from quorate.cli.exits import UsageError
 from quorate.clock import unix_ms
 from quorate.cluster.backup.rescue import Source, take_from_single
@@ -18,7 +19,7 @@ from quorate.cluster.config.loading import load
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.directory import Directory, node_settings
 from quorate.cluster.node.services import settings_of_services
-from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
+from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.storage.directory import EMBEDDED, DataDirectory
 from quorate.cluster.storage.errors import DirectoryInUse
 from quorate.cluster.storage.files import RealFiles
@@ -44,7 +45,8 @@ def create_from(source: Path, path: Path, create: Callable[[], LocalCluster]) ->
                     cluster.configure_all({"groups": {group.group: {"machine": group.machine}}})
             for name in cluster.names:
                 config = load(None, node_settings(cluster.record, name, cluster.data_path(name)), settings_of_services())
-                restore(BytesIO(backup).read, str(source), config)
+                contents = restore(BytesIO(backup).read, str(source), config).contents
+            warn_of_restored(config, contents, has_users=ACCESS_GROUP in contents.groups)
             if directory:
                 directory.forbid(
                     f"its data has moved to the cluster in {path}. Connect to the endpoints that `quorate up --data {path}` prints. To "

@@ -274,6 +274,11 @@ class Node(WiredNode):
     def _on_bootstrap_done(self) -> None:
         if self.replica(DEFAULT_GROUP).core.configuration.get(self.config.node) is not None:
             self._bootstrapper = None
+        elif self.config.join and self.opened.directory.files.exists(self.opened.directory.restored_path):
+            self._detail = (
+                "the restored backup is not used with join = true: remove that setting, and list only the restored nodes in `members`. "
+                "For a local cluster, run `quorate up --from BACKUP --data NEW_DIR` instead"
+            )
         elif self._bootstrapper is None:
             self._detail = f"waiting to be added: run `quorate member add {self.config.node}`"
 

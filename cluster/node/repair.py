@@ -66,11 +66,12 @@ class MemberRepair:
                     return ""
                 client = f"--client {hello.client_address or 'HOST:PORT'}"
                 if member is None:
-                    raise BadRequest(f"{name} is not a member. To discard its data and add it, run `quorate member add {name} {client}`")
+                    command = self._command(f"member add {name} {client}")
+                    raise BadRequest(f"{name} is not a member. To discard its data and add it, run {command}")
                 if not is_in_place:
                     raise BadRequest(
                         f"The leader does not reach this process at {member.peer_address}, the recorded address of {name}. If {name} has "
-                        f"moved, run `quorate member move {name} --peer {hello.address} {client}`"
+                        f"moved, run {self._command(f'member move {name} --peer {hello.address} {client}')}"
                     )
                 if not is_replaced:
                     self._check_groups(name)
@@ -80,6 +81,11 @@ class MemberRepair:
         except (QuorateError, TimeoutError):
             return ""
         return member.storage
+
+    def _command(self, words: str) -> str:
+        """Formats a command for the alarm of a suspended node, whose own endpoint knows no leader."""
+        own = self._network.identity.configuration().get(self._node.name)
+        return f"`quorate {words}{f' --endpoints {own.client_address}' if own else ''}`"
 
     async def _is_at_recorded_address(self, member: Member, hello: Hello) -> bool:
         """Dials the address, because a clone can advertise one that it does not have. Raises `BadRequest` if the member itself responds."""
@@ -96,7 +102,7 @@ class MemberRepair:
     def _check_groups(self, name: NodeId) -> None:
         if self._network.identity.commands_version < COMMANDS_VERSION:
             raise BadRequest(
-                f"The cluster's upgrade is not finished, so nothing is rebuilt automatically. Run `quorate member replace {name}`"
+                f"The cluster's upgrade is not finished, so nothing is rebuilt automatically. Run {self._command(f'member replace {name}')}"
             )
         for replica in self._node.replicas:
             members = replica.core.configuration

@@ -106,7 +106,12 @@ def view_local(record: ClusterRecord, credentials: "Credentials | None" = None) 
     nodes = {name: node for name, node in record.nodes.items() if node.running or not node.removed}
     addresses = {name: node.client for name, node in nodes.items()}
     views = _view_processes(addresses, lambda name: process_state(nodes[name]), credentials or record.credentials)
-    return View(views, is_local=True, is_proxy_down=record.is_proxy_down)
+    view = View(views, is_local=True, is_proxy_down=record.is_proxy_down)
+    for name, member in view.members.items():
+        if name not in record.nodes:  # This member was started with `quorate node`.
+            other = _query_node(credentials or record.credentials, member.client_address)
+            views.append(other if other.name == name else NodeView(name, member.client_address, None, "no answer"))
+    return view
 
 
 def view_target(target: "Target") -> View:

@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 from msgpack import packb
 
+from quorate.cli.cluster.seeding import create_from
+from quorate.cluster.local import LocalCluster
 from quorate.cluster.node.services import groups_of_services, make_machine
 from quorate.cluster.replica.group_machine import GroupMachine, create_group_envelope, version_mark
 from quorate.cluster.replicated_log import ACCESS_GROUP, COMMANDS_VERSION
@@ -68,6 +70,15 @@ def test_included_users_are_counted(quorate: Command, command: tuple[str, ...]) 
 
     assert "1 user and 0 roles" in ran.out and "lacks" not in ran.err
     assert (command == RESTORE) == ('access.mode is "open"' in ran.err)
+
+
+def test_a_local_cluster_from_a_backup_warns_that_its_users_are_not_enforced(tmp_path: Path, capsys, monkeypatch) -> None:
+    monkeypatch.setattr("quorate.cluster.local.cluster.free_ports", lambda count, _: list(range(7001, 7001 + count)))
+    write_backup(created_groups=(ACCESS_GROUP,), held=(ACCESS_GROUP,))
+
+    create_from(Path("file"), tmp_path / "new", lambda: LocalCluster.create(tmp_path / "new", nodes=1))
+
+    assert 'access.mode is "open"' in capsys.readouterr().err
 
 
 @READERS

@@ -15,6 +15,7 @@ import typer
 from quorate import Client
 from quorate.cli.dispatch import ROOT_SWITCHES, complete_application
 from quorate.cli.exits import run_and_report
+from quorate.cli.global_options import addressed
 from quorate.cli.invocation import Invocation
 from quorate.cluster.client import probe
 from quorate.cluster.local import LocalCluster
@@ -187,3 +188,11 @@ def test_a_command_says_that_it_acts_on_the_local_cluster_despite_the_endpoints_
         "acts on the local cluster"
         in quorate("logs", environment={"QUORATE_LOCAL": str(tmp_path / "local"), "QUORATE_ENDPOINTS": CHOSEN}).err
     )
+
+
+@pytest.mark.parametrize(
+    ("selection", "expected"),
+    [(["--endpoints", "n3:1"], "`quorate member replace n3 --endpoints n1:1`"), (["--compose"], "`quorate --compose member replace n3`")],
+)
+def test_the_advice_of_a_suspended_node_is_not_sent_to_that_node_alone(selection: list[str], expected: str) -> None:
+    assert expected == addressed("`quorate member replace n3 --endpoints n1:1`", [selection])

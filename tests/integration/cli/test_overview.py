@@ -7,8 +7,9 @@ import pytest
 
 from quorate.cli.cluster.overview import as_json, rows
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
+from quorate.cluster.local.directory import ClusterRecord, NodeRecord
 from quorate.cluster.overview.diagnosis import describe_state, other_groups
-from quorate.cluster.overview.polling import view_endpoints
+from quorate.cluster.overview.polling import view_endpoints, view_local
 from quorate.cluster.overview.view import NodeView, View
 from tests.support.cli.command import Command, Served
 
@@ -229,3 +230,10 @@ def test_nodes_with_different_engines_are_named_as_the_cause() -> None:
     nodes = [NodeView(name, "", NodeStatus(node=name, engine=engine)) for name, engine in (("n1", "zab"), ("n2", "raft"))]
 
     assert describe_state(View(nodes, is_local=True)).startswith("The nodes run different engines (n1: zab, n2: raft).")
+
+
+def test_a_local_cluster_shows_the_members_that_it_has_not_started(served) -> None:
+    first = served.cluster.endpoints.split(",")[0]
+    record = ClusterRecord("local", "raft", {"n1": NodeRecord(1, first, first, first)}, {})
+
+    assert ["n1", "n2", "n3"] == [each.name for each in view_local(record).nodes if each.reported]

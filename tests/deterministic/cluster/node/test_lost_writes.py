@@ -432,7 +432,7 @@ def test_a_node_at_another_address_is_rebuilt_only_after_the_move_is_recorded():
         damage(cluster, n2)
         pay(cluster)
         listen_at(n2, 8000)
-        stays_suspended(cluster, n2, "`quorate member move n2 --peer n2:8000 --client n2:8001`")
+        stays_suspended(cluster, n2, "`quorate member move n2 --peer n2:8000 --client n2:8001 --endpoints n")
         do(cluster, cluster.clients["c1"].move_member("n2", peer_address="n2:8000", client_address="n2:8001"))
 
         assert cluster.run_until(lambda: is_whole(cluster), LIMIT)

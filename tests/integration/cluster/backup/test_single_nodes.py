@@ -12,9 +12,12 @@ from quorate import embedded
 from quorate.clock import unix_ms
 from quorate.cluster.backup.rescue import Source, rescue, take_from_single
 from quorate.cluster.backup.restoring import restore_as_source
+from quorate.cluster.node.environment import Environment
+from quorate.cluster.node.node import Node
 from quorate.cluster.storage.errors import DamagedLog, DirectoryInUse
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.storage.high_water import HighWaterFile
+from tests.support.cluster.node.single_node import alone, running
 from tests.support.waiting import until
 
 
@@ -68,6 +71,21 @@ async def test_a_running_node_is_backed_up_and_a_leftover_backup_is_not_installe
     (new / "restored.backup").write_bytes(leftover)
 
     assert ([], [b"before", b"new"]) == (found.losses, await keys_in(new))
+
+
+async def test_a_restored_node_that_is_configured_to_join_names_the_setting(tmp_path: Path) -> None:
+    async with running(config := alone(tmp_path)):
+        backup, _ = take_from_single(Source(str(config.data)), None, taken_unix_ms=unix_ms())
+    shutil.rmtree(config.data)
+    restore_as_source(BytesIO(backup).read, "backup", config.data)
+    node = Node(alone(tmp_path, join=True), Environment(on_hosting=lambda: None))
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(node.run())
+        await until(lambda: "join = true: remove that setting" in node.waiting_reason)
+        node.stop()
+
+    async with running(alone(tmp_path)) as restored:
+        assert restored.node.replica("default").applier.index > 1 << 40
 
 
 async def test_a_directory_without_its_identity_is_rescued_and_stays_unchanged(tmp_path: Path) -> None:
