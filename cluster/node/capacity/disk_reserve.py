@@ -17,6 +17,7 @@ from pathlib import Path
 from quorate.cluster.config.settings import UNSAFE, NodeConfig
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replica.snapshotting import FILLER_COUNT
 from quorate.cluster.storage.background import DiskQueue
 from quorate.errors import Overloaded, QuorateError
 from quorate.logs import logger
@@ -142,15 +143,28 @@ class DiskReserve:
         return bool(successors)
 
     async def _keep_compacting(self) -> None:
-        """Takes snapshots periodically to reclaim disk space.
+        """Periodically deletes superseded snapshots, and takes new ones in the groups that refuse writes.
 
         Snapshots are normally triggered by log growth, but the log barely grows while writes are refused.
         """
         while True:
             await asyncio.sleep(SNAPSHOT_INTERVAL_S)
-            for replica in list(self._refusing):
+            for replica in list(self._node.replicas):
                 with suppress(QuorateError, OSError):
-                    await replica.snapshots.free_space(self._free_bytes() or 0)
+                    if replica in self._refusing:
+                        await replica.snapshots.free_space(self._free_bytes() or 0)
+                    await _drop_superseded_snapshots(replica)
+
+
+async def _drop_superseded_snapshots(replica: Replica) -> None:
+    snapshots = replica.snapshots
+    await asyncio.to_thread(snapshots.store.prune)
+    stored = await asyncio.to_thread(snapshots.store.list)
+    # Fast Paxos keeps older snapshots until the group advances, which it barely does while writes are refused. Advancing it causes another
+    # snapshot, so one older snapshot of the same size is tolerated.
+    if sum(older.size for older in stored[:-1]) > snapshots.size and replica.applier.index < snapshots.index + FILLER_COUNT:
+        snapshots.release_log("the disk is almost full")
+        await snapshots.compact_to(snapshots.index)
 
 
 def _refuse_new_data(replica: Replica, low: str, envelope: bytes) -> None:

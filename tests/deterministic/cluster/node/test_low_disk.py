@@ -74,6 +74,25 @@ def test_deletions_free_disk_space_while_writes_are_refused() -> None:
         assert next(cluster.replicas()).snapshots.newest.size < 1_000
 
 
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+@pytest.mark.parametrize("low_count", first_in_gate([1, 3]))
+def test_a_node_with_low_disk_space_deletes_a_larger_superseded_snapshot(engine: str, low_count: int) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine, reserve_mib=256)) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        do(cluster, client.put("large", bytes(1 << 20)))
+        do(cluster, client.snapshot())
+        leader = cluster.leader()
+        disk, folder = cluster.hosts[leader].disk, "/data/snapshots/default"
+        large = set(disk.list(folder))
+        do(cluster, client.delete("large"))
+        do(cluster, client.compact(2))
+        do(cluster, client.snapshot())
+        assert not large.isdisjoint(disk.list(folder))
+        leave_free(cluster, 100, *([leader] if low_count == 1 else cluster.hosts))
+
+        assert cluster.run_until(lambda: large.isdisjoint(disk.list(folder)), 30 * SECOND)
+
+
 def test_machines_distinguish_commands_that_add_data_from_those_that_do_not() -> None:
     put, delete = commands.put("k", "v"), commands.delete("k")
     keys, coordinator, topics = KeyValueMachine(), CoordinatorMachine(), TopicsMachine()
