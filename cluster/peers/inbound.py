@@ -4,7 +4,7 @@ import asyncio
 import zlib
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 from quorate.cluster.peers.dialing import HELLO_S_MAX, PEER_TIMEOUT_S
 from quorate.cluster.peers.handshake import PeerIdentity
@@ -18,6 +18,7 @@ from quorate.cluster.wire.codec import decode
 from quorate.cluster.wire.rpc import PEER_FRAME_MAX, RESPONSE, Stream, pack
 from quorate.cluster.wire.tcp import descriptor, set_keepalive
 from quorate.errors import BadRequest, ProtocolError, to_wire
+from quorate.logs import logger
 from quorate.protocols.core import Message, NodeId
 
 FRAME_TIMEOUT_S = 4.0
@@ -115,15 +116,13 @@ class PeerInbound(Stream):
             case [2, "m", [str() as group, int() as crc, bytes() as payload, *rest]]:
                 sequence = rest[0] if rest and isinstance(rest[0], int) else 0
                 if zlib.crc32(payload) ^ sequence != crc:
-                    self._network.corrupt_count += 1
-                    raise ProtocolError(f"a message of {len(payload)} bytes from {self.hello.source} has an invalid checksum")
+                    self._on_corrupt(self.hello.source, f"a message of {len(payload)} bytes")
                 if sequence > self._sequence:
                     self._sequence = sequence
                 self._receive(self.hello.source, group, decode(payload))
             case [2, "b", [int() as tag, int() as crc, bytes() as payload]]:
                 if zlib.crc32(payload) != crc:
-                    self._network.corrupt_count += 1
-                    raise ProtocolError(f"a heartbeat frame of {len(payload)} bytes from {self.hello.source} has an invalid checksum")
+                    self._on_corrupt(self.hello.source, f"a heartbeat frame of {len(payload)} bytes")
                 for group, message in unpack_heartbeats(tag, payload):
                     self._receive(self.hello.source, group, message)
             case [2, "mark", [bytes(mark)]]:
@@ -139,6 +138,11 @@ class PeerInbound(Stream):
                 self._network.on_slow_disk(self.hello.source, delay_ms)
             case _:
                 raise ProtocolError(f"expected a peer message on this connection, got {frame!r:.100}")
+
+    def _on_corrupt(self, source: NodeId, what: str) -> NoReturn:
+        self._network.corrupt_count += 1
+        logger().warning("corrupt frame", peer=source)
+        raise ProtocolError(f"{what} from {source} has an invalid checksum")
 
     def _receive(self, source: NodeId, group: str, message: Message) -> None:
         if group in self.unrecognized_in:
