@@ -25,6 +25,7 @@ WITHOUT_LINK_REPORTS = "7f293b63"
         ("drop 100%", "n2 gets no response from n3", ("n1", "n3")),
     ],
 )
+@pytest.mark.runbook("A link is broken")
 async def test_the_runbook_restores_fault_tolerance(tmp_path: Path, fault: str, symptom: str, older: tuple[str, ...]) -> None:
     with LocalCluster.create(tmp_path / "nodes", proxied=True) as cluster:
         if older:

@@ -2,100 +2,24 @@
 
 import asyncio
 import json
-import os
-import re
 import shutil
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from quorate import BadRequest, connect, embedded
-from quorate.cluster.local import LocalCluster
+from quorate import BadRequest, embedded
 from quorate.cluster.storage.errors import DamagedLog, DirectoryInUse, WrongDirectory
 from quorate.transactions import Coordinator
-from tests.support.cluster.small_logs import SMALL_LOGS, put_many, settled, state
-from tests.support.documentation.pages import blocks, page
-from tests.support.documentation.tours import Tour, exported
+from tests.support.cluster.small_logs import put_many
+from tests.support.documentation.runbooks import COUNT, Operator, damage, fill, operator
+from tests.support.documentation.tours import exported
 from tests.support.ports import reserved_port
-from tests.support.waiting import PATIENCE_S, until
 
+__all__ = ["operator"]
 pytestmark = [pytest.mark.timeout(600)]
-COUNT = 20
-
-
-class Operator(Tour):
-    cluster: LocalCluster
-
-    def follow(self, title: str, number: int = 0, *, node: str = "", answer: str = "", codes: tuple[int, ...] = (0,)) -> str:
-        """Runs a block of the manual on a terminal, on which `answer` is typed."""
-        text = page("docs/operations/runbooks.md") + page("docs/operations/backup.md")
-        block = list(blocks(text.partition(f"## {title}\n")[2].partition("\n##")[0]))[number]
-        if node:
-            directory = self.cluster.directory
-            self.environment |= {"NODE": node, "CONFIG": str(directory.config_path(node)), "DATA": str(directory.data_path(node))}
-        keyboard, terminal = os.openpty()
-        try:
-            os.write(keyboard, f"{answer}\n".encode())
-            return self.run(f"exec <{os.ttyname(terminal)}\nset -euo pipefail\n{block.body}", codes=codes)
-        finally:
-            os.close(keyboard)
-            os.close(terminal)
-
-    def take_advice(self, message: str, command: str, more: str = "") -> str:
-        return self.run(f"{re.search(f'`(quorate [^`]*{command}[^`]*)`', ' '.join(message.split()))[1]} {more}", codes=[0])
-
-    async def status_with(self, words: str) -> str:
-        seen = []
-
-        def is_shown() -> bool:
-            seen.append(" ".join(self.follow("A node has lost writes", codes=(0, 1, 3)).split()))
-            return words in seen[-1]
-
-        await until(is_shown, f"the status shows {words}", blocking=True)
-        return seen[-1]
-
-    async def create(self, engine: str, nodes: int = 3, *, tls: bool = False) -> LocalCluster:
-        cluster = self.cluster = LocalCluster.create(self.folder / "nodes", nodes=nodes, engine=engine, settings=SMALL_LOGS)
-        self.environment["QUORATE_ENDPOINTS"] = cluster.endpoints
-        if tls:
-            cluster.secure()
-            self.environment |= cluster.credentials.as_environment()
-        cluster.start()
-        cluster.wait_ready()
-        async with connect(cluster.endpoints, credentials=cluster.credentials, timeout=PATIENCE_S) as client:
-            await fill(client)
-        await settled(cluster)
-        return cluster
-
-    async def check_healthy(self, count: int = COUNT) -> None:
-        """Checks that every node is ready and has the keys, and that no old files remain."""
-        cluster = self.cluster
-        cluster.wait_ready()
-        self.run("quorate put healthy yes --timeout 30", codes=[0])
-        await until(lambda: not any((cluster.data_path(name) / "damaged").exists() for name in cluster.names), "old files are deleted")
-        await self.status_with(f"{len(cluster.names) // 2} more can fail")
-        assert {count} == {sum(key.startswith(b"key") for key in state(cluster, name)) for name in cluster.names}
-
-
-@pytest.fixture
-def operator(tmp_path: Path) -> Iterator[Operator]:
-    yield Operator(tmp_path)
-    for record in tmp_path.glob("*/cluster.json"):
-        LocalCluster.open(record.parent).kill()
-
-
-async def fill(client) -> None:
-    for number in range(COUNT):
-        await client.put(f"key{number}", f"<value {number}>")
-
-
-def damage(data: Path, number: int) -> None:
-    for segment in data.glob("wal/segment-*"):
-        segment.write_bytes(segment.read_bytes().replace(f"<value {number}>".encode(), f"=value {number}>".encode()))
 
 
 @pytest.mark.every_engine
+@pytest.mark.runbook("A majority is lost", "All data is lost")
 async def test_a_majority_is_lost(operator: Operator, engine: str) -> None:
     cluster = await operator.create(engine)
     cluster.stop()
@@ -138,6 +62,7 @@ async def test_directories_that_are_copied_in_two_passes_serve_all_keys(operator
 
 
 @pytest.mark.every_engine
+@pytest.mark.runbook("A node has lost writes", "One disk is lost")
 async def test_a_node_is_reverted_twice_then_moves_with_damage_and_then_exits(operator: Operator, engine: str) -> None:
     cluster = await operator.create(engine, tls=True)
     data = cluster.data_path("n2")
@@ -156,7 +81,8 @@ async def test_a_node_is_reverted_twice_then_moves_with_damage_and_then_exits(op
     damage(data, 5)
     cluster.configure("n2", {"peer": {"listen": f"127.0.0.1:{reserved_port()}"}})
     cluster.start("n2")
-    status = await operator.status_with("member move")
+    await operator.status_with("member move")
+    status = " ".join(operator.follow("A node has lost writes", codes=(0, 1, 3)).split())
     assert not (data / "damaged").exists() and "member replace" not in status
     operator.take_advice(status, "member move")
     await operator.check_healthy()
@@ -171,6 +97,7 @@ async def test_a_node_is_reverted_twice_then_moves_with_damage_and_then_exits(op
     await operator.check_healthy()
 
 
+@pytest.mark.runbook("A node is cloned")
 async def test_missing_files_are_put_back_and_a_clone_is_deleted(operator: Operator, engine: str) -> None:
     cluster = await operator.create(engine)
     cluster.stop()
@@ -215,6 +142,7 @@ async def test_a_sound_node_returns_after_a_disk_from_a_copy_of_the_cluster_has_
 
 
 @pytest.mark.every_engine
+@pytest.mark.runbook("The only node is damaged")
 async def test_the_only_node_is_damaged_and_then_restored(operator: Operator, engine: str) -> None:
     cluster = await operator.create(engine, nodes=1)
     operator.follow("Embedded and single nodes", node="n1")

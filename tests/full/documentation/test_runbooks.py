@@ -36,6 +36,9 @@ class Operator(Tour):
             "QUORATE_CERTIFICATE": f"{self.tls}/admin.pem",
             "TLS": str(self.tls),
             "HOST": "127.0.0.1",
+            "GROUP": "default",
+            "SUCCESSOR": "n2",
+            "CERTIFICATE": f"{self.tls}/admin.pem",
             "BACKUP": "recovered.backup",
         }
 
@@ -88,6 +91,7 @@ async def certificates_and_secrets(operator: Operator) -> None:
     operator.follow("A certificate expires")
     await operator.wait_for("quorate certificates show", "succeeded")
     operator.follow("Handshakes fail")
+    operator.follow("Handshakes fail", 1)
 
     operator.run("quorate user add shop", codes=[0])
     operator.follow("A secret has leaked")
@@ -134,9 +138,10 @@ async def nodes_fail(operator: Operator) -> None:
     await operator.wait_for("quorate status", "other disk")
     operator.follow("One disk is lost", again=5)
     await operator.wait_for("quorate status", "1 more can fail")
-    operator.follow("Low on disk")  # tests/full/cluster/test_low_disk.py uses disks that are really low
+    operator.follow("Low on disk")  # test_alarm_runbooks.py uses disks that are really low.
     operator.run("quorate put cache/1 x", codes=[0])
     operator.follow("Low on disk", 1)
+    operator.follow("Low on disk", 2)
     assert 'quorate_group_data_bytes{group="default"}' in operator.follow("The storage quota is exceeded")
     operator.run("quorate put cache/1 x", codes=[0])
     operator.follow("The storage quota is exceeded", 1, again=1)
@@ -197,6 +202,7 @@ def write_history(file: Path, *operations: tuple[str, str, str]) -> None:
     file.write_text("".join(json.dumps(line) + "\n" for line in lines))
 
 
+@pytest.mark.runbook("A secret has leaked", "An administrator's key has leaked")
 async def test_every_runbook_works_as_written(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "nodes") as cluster:
         cluster.secure()
