@@ -61,8 +61,8 @@ def describe_state(view: View) -> str:
         return f"No leader: {view.answering} of {total} {answer}. {by_hand}{_remedy(view)}"
     members = view.members
     voters = _voters(view, leader)
-    lost = [node.name for node in view.nodes if view.lost_disk(node) and not _awaits_rebuild(node)]
-    stopped = [node.name for node in view.nodes if node.role == "failed" and not (node.group and node.group.has_diverged)]
+    lost = [node.name for node in view.nodes if view.lost_disk(node) and not _has_alarm(node, AlarmKind.LOG_INCOMPLETE)]
+    stopped = [node for node in view.nodes if node.role == "failed" and not (node.group and node.group.has_diverged)]
     behind = {name: lag for name, lag in view.behind.items() if name not in view.stalled}
     text = f"{leader.name} is the leader; {len(voters.working)} of {voters.total_count} voters are up"
     if learners := [member.name for member in members.values() if not member.voter]:
@@ -73,10 +73,10 @@ def describe_state(view: View) -> str:
         text += f"; {_describe_tolerance(view, voters)}."
     if lost:
         text += f" {lost[0]} came back with a different disk: run `quorate member replace {lost[0]}`."
-    for name in stopped:
-        text += (
-            f" {name} is responding, but has stopped participating: restart it{f' with `quorate start {name}`' if view.is_local else ''}."
-        )
+    for node in stopped:
+        restart = f"restart it with `quorate start {node.name}`" if view.is_local else "restart it"
+        remedy = "follow its alarm" if _has_alarm(node, AlarmKind.FILE_DAMAGED) else restart
+        text += f" {node.name} is responding, but has stopped participating: {remedy}."
     for name, lag in behind.items():
         text += f" {name} is responding, but is {lag:,} entries behind, and does not count until it has caught up."
     for name in view.stalled:
@@ -95,9 +95,9 @@ def describe_state(view: View) -> str:
     return f"{text} {_remedy(view)}" if any(node.reported is None for node in view.nodes) else text
 
 
-def _awaits_rebuild(node: NodeView) -> bool:
-    """Returns True if the node has lost writes. Its alarm then says whether the operator has to act."""
-    return node.reported is not None and any(alarm.kind == AlarmKind.LOG_INCOMPLETE.label for alarm in node.reported.alarms)
+def _has_alarm(node: NodeView, kind: AlarmKind) -> bool:
+    """Returns True if the node has raised this alarm, whose advice then replaces the general one."""
+    return node.reported is not None and any(alarm.kind == kind.label for alarm in node.reported.alarms)
 
 
 def _uses_log_shipping(node: NodeView) -> bool:

@@ -59,6 +59,7 @@ def statuses(voters: str, faults: dict) -> dict[str, NodeStatus]:
         ("abc", {"b": STALLED}, 0, "its disk is stalled"),
         ("abc", {"b": STALLED, "c": STALLED}, -1, "waiting for a stalled disk"),
         ("abc", {"b": STALLED | BEHIND}, 0, "fail. b is responding, but its disk"),
+        ("abc", {"b": {"group": {"role": "failed"}, "alarms": (NodeAlarm("file_damaged"),)}}, 0, "participating: follow its alarm"),
         ("abc", {"b": BEHIND}, 0, "8 entries behind"),
         ("abc", {"b": {"groups": {}}}, 0, "not serving this group"),
         ("abc", {"b": UNELECTABLE}, 1, "fail."),
