@@ -6,6 +6,7 @@ from functools import partial
 from random import Random
 from textwrap import indent
 from traceback import format_exc
+from typing import Any
 
 from quorate.cluster.config.settings import EngineName, TimingConfig
 from quorate.cluster.node.engines import make_core
@@ -20,7 +21,7 @@ TIMING = TimingConfig(election_timeout_ms=300, heartbeat_ms=100, lease_ms=120)
 """Short timeouts and few heartbeats, because the cost of a run is that of its idle time."""
 REQUEST_TIMEOUT_MS = 10_000
 """Long enough for a commit on the slowest disks and links."""
-SMALL_WINDOWS = {"multipaxos": {"alpha": 32}, "fastpaxos": {"alpha": 32, "fast_window": 16}}
+SMALL_WINDOWS: dict[str, dict[str, Any]] = {"multipaxos": {"alpha": 32}, "fastpaxos": {"alpha": 32, "fast_window": 16}}
 """The options of most seeds. Paxos fills its window with no-ops at each membership change, which would be most of a run's cost."""
 DEFAULT_WINDOW_INTERVAL = 11
 """Seeds that are multiples of this number keep the default window. It is coprime with the number of engines."""
