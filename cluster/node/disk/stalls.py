@@ -5,7 +5,9 @@ the node wins no election, and it receives no entries that would pile up in memo
 
 A node withdraws from a group only while a majority of the voters is connected, has much faster disks, and can elect a leader. Disks that
 are all slow therefore cause no election. A node with a slow disk reports its delay to its peers, and a peer that reports nothing is assumed
-to be fast. Only the peers know the links between them, so a peer that reaches no fast majority answers the report with an objection.
+to be fast. Only the peers know the links between them, so each answers a report: it consents if it reaches a fast majority, and objects
+otherwise. Consent stands in for the voters that the slow node cannot reach. It does not prove that they reach each other, so it counts only
+once the disk hangs.
 
 Time is counted in checks, so a paused process or a clock jump is not mistaken for a stall.
 """
@@ -35,8 +37,8 @@ HUNG_CHECKS = 20
 """The delay at which a node becomes unready although no group can continue without it. Until then, slow service is better than none."""
 FASTER_FACTOR = 5
 """How many times shorter the delay of a peer must be for this node to leave the work to that peer."""
-OBJECTION_MS = 2**31
-"""The delay that stands for an objection. An older release takes it for a hung disk, which has the same effect."""
+CONSENT_MS, OBJECTION_MS = 0, 2**31
+"""The delays that stand for the answers to a report. An older release takes them for a fast and a hung disk."""
 
 
 class StallDetector:
@@ -68,18 +70,20 @@ class StallDetector:
         self._is_stalled = False
         self._reports: dict[NodeId, tuple[int, int]] = {}
         """The last delay that each peer reported in milliseconds, and the time of the report."""
-        self._objections: dict[NodeId, int] = {}
-        """The time at which each peer last objected to this node's withdrawal."""
+        self._answers: dict[NodeId, tuple[int, int]] = {}
+        """The last answer of each peer to this node's reports, and its time."""
         network.on_slow_disk = self._on_report
 
     def _on_report(self, peer: NodeId, delay_ms: int) -> None:
-        if delay_ms == OBJECTION_MS:
-            self._objections[peer] = self._now
+        if delay_ms in (CONSENT_MS, OBJECTION_MS):
+            self._answers[peer] = delay_ms, self._now
             return
         self._reports[peer] = delay_ms, self._now
         voters = self._network.identity.configuration().voters
         if len(voters & {self._node.name, *self._faster_peers(delay_ms)}) <= len(voters) // 2:
             self._network.notify_slow_disk(OBJECTION_MS, only=peer)
+        elif self._delay < REPORTED_CHECKS:
+            self._network.notify_slow_disk(CONSENT_MS, only=peer)
 
     async def watch(self) -> None:
         while True:
@@ -132,14 +136,20 @@ class StallDetector:
         slow = {peer for peer, (delay_ms, at) in self._reports.items() if self._is_recent(at) and delay_ms * FASTER_FACTOR > than_ms}
         return {peer for peer, problem in self._network.link_problems().items() if not problem} - slow
 
+    def _answering(self, answer_ms: int) -> set[NodeId]:
+        return {peer for peer, (given_ms, at) in self._answers.items() if given_ms == answer_ms and self._is_recent(at)}
+
     def _act(self) -> None:
         faster = self._faster_peers(self._delay * self._check_ms) if self._is_stalled and self._has_elections else set()
-        faster -= {peer for peer, at in self._objections.items() if self._is_recent(at)}
+        faster -= self._answering(OBJECTION_MS)
+        has_consent = self._delay >= HUNG_CHECKS and bool(faster & self._answering(CONSENT_MS))
         electable = {peer for peer, hello in self._network.hellos().items() if peer in faster and hello.priority != 0}
         has_withdrawn = False
         for replica in self._node.replicas:
             voters = replica.core.configuration.voters
-            withdraws = len(voters & faster) > len(voters) // 2 and (bool(voters & electable) or replica.group in self._with_own_priority)
+            is_vouched_for = has_consent and voters == self._network.identity.configuration().voters
+            has_majority = is_vouched_for or len(voters & faster) > len(voters) // 2
+            withdraws = has_majority and (bool(voters & electable) or replica.group in self._with_own_priority)
             replica.driver.withdraw(withdraws)
             has_withdrawn |= withdraws
         self.has_withdrawn = has_withdrawn

@@ -126,6 +126,20 @@ def test_a_stalled_node_stays_until_the_others_reach_each_other(engine: str, rol
         assert cluster.run_until(lambda: not host.node.health()[0] and cluster.leader() in (second.name, third.name), 20 * SECOND)
 
 
+@pytest.mark.parametrize("engine", RAFT_IN_THE_GATE)
+@pytest.mark.parametrize("is_up", first_in_gate([True, False]))
+def test_a_hung_leader_withdraws_if_a_follower_that_it_cannot_reach_is_up(engine: str, is_up: bool) -> None:
+    with serving(engine) as (cluster, _, host):
+        unreachable = follower(cluster)
+        cluster.cut([(host.name, unreachable.name), (unreachable.name, host.name)])
+        if not is_up:
+            unreachable.crash(power_loss=True)
+        cluster.run_for(8 * SECOND)
+        host.disk.is_stalled = True
+        assert is_up == cluster.run_until(lambda: not host.node.health()[0], 4 * SECOND)
+        assert is_up == cluster.run_until(lambda: cluster.leader() not in (None, host.name), 3 * SECOND)
+
+
 @pytest.mark.parametrize("priorities", [(1, 0, 0), (1, 1, 0)])
 def test_a_stalled_node_stays_if_no_other_can_be_elected(priorities: tuple[int, ...]) -> None:
     with SimulatedCluster(1) as cluster:
