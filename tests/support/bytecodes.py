@@ -13,7 +13,7 @@ import socket
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
-from functools import lru_cache, partial
+from functools import lru_cache
 from types import FrameType
 
 from quorate import Lock
@@ -37,7 +37,6 @@ SIMULATOR_MODULES = ("quorate.testkit.", "quorate.cluster.storage.memory_files")
 def take_the_paths_of_real_nodes() -> None:
     """Replaces the simulator's defaults, which force the paths of an overloaded node."""
     host.WORK_STEP_S = 1e-6
-    host.Environment = partial(host.Environment, timer_rests=True)
     TailGuard.check = lambda self: None  # A real node limits the check to 0.2 % of its time.
     caches = defaultdict(lambda: lru_cache(decoder.CACHED_COUNT)(decoder._command))  # Real nodes do not share this cache.
     decoder._small_command = lambda *arguments: caches[loop._PROCESS.get()](*arguments)
@@ -122,7 +121,7 @@ def main() -> None:
     socket.gethostname, os.getpid = lambda: "host", lambda: 1
     del globals()["__file__"]
     take_the_paths_of_real_nodes()
-    with quiet_cluster(1, RunSettings(timing=TimingConfig(), groups=0)) as cluster:
+    with quiet_cluster(1, RunSettings(timer_rests=True, timing=TimingConfig(), groups=0)) as cluster:
         cluster.run_for(4 * SECOND)
         costs = count_loads(cluster)
         assert not cluster.loop.problems, cluster.loop.problems
