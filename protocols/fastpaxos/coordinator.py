@@ -400,7 +400,7 @@ class Coordinator:
         """
         state = self.state
         node, voters = state.node, state.governing(closing.first).voters
-        if state.promise_durable and node not in closing.complete:
+        if state.stage_durable and node not in closing.complete:
             cast = (self.voting.cast(closing.stage, slot) for slot in range(closing.first, state.log.last + 1))
             closing.votes[node] = {entry.index: entry for entry in cast if entry is not None}
             closing.complete.add(node)

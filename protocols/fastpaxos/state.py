@@ -37,15 +37,27 @@ class FastState(PaxosState):
         """The lowest fast round of the current ballot in which this acceptor may vote. After a restart, the acceptor may vote only in
         higher rounds.
         """
+        self.stage_serial = 0
+        """The serial number of the write batch that contains `stage`."""
 
     def set_ballot(self, ballot: int) -> None:
         super().set_ballot(ballot)
         self.stage = 0
 
     def set_stage(self, stage: int) -> None:
+        """Saves the round number in the current batch.
+
+        Only votes and reports of votes depend on it, and they wait for their own sync. Heartbeat replies must not wait: on a slow disk,
+        every new round would silence the acceptor, and the leader would lose its quorum.
+        """
         if stage > self.stage:
-            self.stage = stage
-            self.unsaved = True
+            self.stage, self.stage_serial = stage, self.out.serial
+            self.save_due = True
+
+    @property
+    def stage_durable(self) -> bool:
+        """True if the round number would survive a crash."""
+        return self.stage_serial <= self.synced_serial
 
     def promise(self) -> Message:
         rules = self.fast_rules

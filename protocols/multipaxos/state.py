@@ -50,8 +50,10 @@ class PaxosState(ElectedState[Leader]):
         """This node's numeric member ID, or 0 while it is unknown. The ID changes when the node's disk is replaced."""
         self.seen = self.ballot
         """The highest ballot that this node has seen."""
-        self.known_due = False
-        """True if the commit index must be written to disk because a new configuration has taken effect."""
+        self.save_due = False
+        """True if the hard state must be written although `send_after_promise` need not wait for it. For example, the commit index is
+        written when a new configuration has taken effect.
+        """
         self.known_durable = base
         """The commit index that this node would still know after a crash."""
         self.known_pending: deque[tuple[int, int]] = deque()
@@ -63,7 +65,7 @@ class PaxosState(ElectedState[Leader]):
         """
         if promise is not None and promise.chosen > base:
             self.choose(min(promise.chosen, self.log.filled))
-            self.known_durable, self.known_due = self.commit, False
+            self.known_durable, self.save_due = self.commit, False
         self.role: Role = Follower(upto=self.commit)
 
     def __repr__(self) -> str:
@@ -128,7 +130,7 @@ class PaxosState(ElectedState[Leader]):
 
     def mark_known(self, serial: int) -> None:
         """Records that the current commit index is saved in the write batch with the given serial number."""
-        self.known_due = False
+        self.save_due = False
         self.known_pending.append((serial, self.commit))
 
     def synced(self, serial: int) -> list[Entry]:
@@ -147,7 +149,7 @@ class PaxosState(ElectedState[Leader]):
         if log.changes:
             self.adopt_configurations(log.slice(slot, slot)[0] for slot in sorted(log.changes) if before < slot <= commit)
         if self.present is not governing:
-            self.known_due = True
+            self.save_due = True
 
     def adopt_configurations(self, entries: Iterable[Entry]) -> None:
         """Adopts configurations that have been chosen, or that this node proposes as the leader."""

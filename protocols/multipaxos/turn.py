@@ -120,7 +120,7 @@ class Turn:
                 entry if entry.kind < FAST else original(entry) for entry in state.log.slice(state.delivered + 1, state.commit)
             ]
             state.delivered = state.commit
-        if state.unsaved or state.known_due or out.snapshot is not None:
+        if state.unsaved or state.save_due or out.snapshot is not None:
             out.promise = state.promise()
             state.mark_known(out.serial)
         if state.unsaved:

@@ -7,10 +7,10 @@ import pytest
 
 from quorate.protocols.core import FAST, Configuration, Entry, InvalidMessage, Kind, Member, Message, origin
 from quorate.protocols.fastpaxos import FastPaxos, FastPaxosOptions, FastPromised, FastRules, fastpaxos
-from quorate.protocols.fastpaxos.messages import Any, Close, Closed, Values, Voted
+from quorate.protocols.fastpaxos.messages import Any, Close, Closed, FastHeartbeatReply, Values, Voted
 from quorate.protocols.fastpaxos.picking import pick
 from quorate.protocols.fastpaxos.votes import CLASSIC, Value, Vote, classic_quorum_size, fast_quorum_size, fast_vote, intersect
-from quorate.protocols.multipaxos.messages import Accept
+from quorate.protocols.multipaxos.messages import Accept, Heartbeat
 from quorate.protocols.shared.log import pack, unpack
 
 MEMBERS = Configuration(tuple(Member(f"n{number}", number) for number in range(1, 4)))
@@ -152,6 +152,19 @@ def test_a_closed_round_gets_no_more_votes_and_its_earlier_votes_are_reported() 
     assert isinstance(report, Closed)
     assert [(1, W)] == [(entry.index, entry.origin) for entry in unpack(report.votes)]
     assert 1 == core.state.log.last
+
+
+@pytest.mark.parametrize(("message", "stage", "answer"), [(values(V, stage=4), 4, Voted), (Close(BALLOT, 2, 1), 3, Closed)])
+def test_votes_and_reports_wait_for_the_sync_of_a_round_number_but_heartbeat_replies_do_not(message, stage, answer) -> None:
+    core = acceptor()
+    core.receive("n1", Any(BALLOT, 2, 1, 100))
+    sent_to_leader(core)
+    core.receive("n1", message)
+    core.receive("n1", Heartbeat(ballot=BALLOT, commit=0, round=1, number=2))
+    effects = core.take()
+    assert stage == effects.promise.stage
+    assert {FastHeartbeatReply} == {type(send.message) for send in effects.sends}
+    assert {answer} == {type(send.message) for send in effects.sends_after_sync}
 
 
 def test_after_a_restart_there_is_no_vote_in_the_same_fast_round() -> None:
