@@ -139,18 +139,18 @@ ROWS: tuple[Row, ...] = (
     _row(StageNotPersisted, 0, "Fast Paxos 2.2", "an acceptor persists the last fast round in which it may no longer vote", *WRONG),
     _row(
         EntersAnyRound,
-        0,
+        3,
         "Fast Paxos 2.2",
         "an acceptor does not vote in a fast round that it has closed or that began before its restart",
         *WRONG,
     ),
     _row(VotesTwiceInASlot, 0, "Fast Paxos 2.2", "an acceptor votes once per slot in each fast round", *WRONG),
     _row(VotesForAnOriginTwice, 0, "protocols/fastpaxos", "an acceptor votes for a proposal at most once in each fast round", *WRONG),
-    _row(VotedBeforeSync, 0, "Fast Paxos 2.2", "a fast vote is reported only after it is durable", *WRONG),
+    _row(VotedBeforeSync, 1, "Fast Paxos 2.2", "a fast vote is reported only after it is durable", *WRONG),
     # The coordinator
     _row(
         AnyBeforeTakingOver,
-        0,
+        9,
         "Fast Paxos 2.2",
         "the Any message, which opens a fast round, covers only slots in which every value is safe",
         *WRONG,
