@@ -25,6 +25,7 @@ from quorate.backoff import Backoff
 from quorate.clock import Timing, to_ms
 from quorate.errors import BadRequest
 from quorate.loops import running_loop
+from quorate.primitives.streams import StreamWatch
 
 T = TypeVar("T")
 
@@ -161,7 +162,7 @@ class BlockCancellation:
         assert task is not None, "a block must run in a task"
         self._task = task
         self._cancelling = task.cancelling()
-        self._generator = _enclosing_generator(sys._getframe(1), getattr(task.get_coro(), "cr_frame", None)) if may_yield else None
+        self._generator = _enclosing_generator(task) if may_yield else None
         self._is_armed = True
 
     def interrupt(self, message: str | None = None) -> None:
@@ -253,10 +254,16 @@ async def resumed() -> None:
         await asyncio.sleep(0)
 
 
-def _enclosing_generator(frame: FrameType | None, root: FrameType | None) -> FrameType | None:
-    """Returns the innermost async generator frame on the stack between `frame` and the task's outermost frame (`root`). Generators that
-    implement context managers are ignored.
-    """
+def watch_stream() -> StreamWatch:
+    """Watches the async generator, if there is one, that contains the `async with` block that is being entered."""
+    task = asyncio.current_task()
+    return StreamWatch(is_stream=task is not None and _enclosing_generator(task) is not None)
+
+
+def _enclosing_generator(task: "asyncio.Task[object]") -> FrameType | None:
+    """Returns the innermost async generator frame of the running task. Generators that implement context managers are ignored."""
+    frame: FrameType | None = sys._getframe(2)
+    root = getattr(task.get_coro(), "cr_frame", None)
     while frame is not None and frame is not root:
         caller = frame.f_back
         if frame.f_code.co_flags & CO_ASYNC_GENERATOR and not _drives_context_manager(caller):

@@ -9,7 +9,7 @@ import inspect
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from enum import Enum
 from functools import cached_property, partial, wraps
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
@@ -18,6 +18,7 @@ from typing import Any, Generic, ParamSpec, TypeVar, cast
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
 from quorate.loops import running_loop, runs_coroutines
 from quorate.primitives.blocks import Blocks, resumed
+from quorate.primitives.endings import Stop
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -182,12 +183,15 @@ class PerCallPolicy(Policy):
 
 
 class AsyncBlockFactory(BlockPolicy, Generic[R]):
-    """An async context manager and decorator that calls `make` each time an `async with` block is entered."""
+    """An async context manager and decorator whose function `enter` fills an exit stack for each `async with` block.
 
-    def __init__(self, name: str, make: Callable[[], AbstractAsyncContextManager[R]]) -> None:
+    Use it instead of `@asynccontextmanager` around an application's code, because that decorator fails on immutable exceptions.
+    """
+
+    def __init__(self, name: str, enter: Callable[[AsyncExitStack], Awaitable[R]]) -> None:
         self._name = name
-        self._make = make
-        self._blocks: Blocks[AbstractAsyncContextManager[R]] = Blocks()
+        self._enter = enter
+        self._blocks: Blocks[AsyncExitStack] = Blocks()
 
     def __repr__(self) -> str:
         return self._name
@@ -195,9 +199,9 @@ class AsyncBlockFactory(BlockPolicy, Generic[R]):
     __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> R:
-        block = self._make()
-        value = await block.__aenter__()
-        self._blocks.begin(block)
+        async with AsyncExitStack() as entered:
+            value = await self._enter(entered)
+            self._blocks.begin(entered.pop_all())
         return value
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -280,8 +284,8 @@ def _named_like(original: Function, wrapper: Function) -> Function:
     return wrapper
 
 
-class _Lazy(BaseException):
-    """An exception that carries a lazy result, such as a coroutine, out through the enclosing policies. It is a BaseException so that the
+class _Lazy(Stop):
+    """An exception that carries a lazy result, such as a coroutine, out through the enclosing policies. It is a `Stop`, so that the
     policies record no outcome.
     """
 

@@ -171,6 +171,11 @@ base classes.
 """
 
 
+def add_note(error: BaseException, note: str) -> None:
+    """Adds a note to an application's exception. Unlike the method `add_note`, it also works if the exception is a frozen dataclass."""
+    vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), note]
+
+
 def to_wire(error: QuorateError) -> list[object]:
     details = dict(error.details)
     if type(error).__module__ != __name__:

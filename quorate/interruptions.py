@@ -10,9 +10,9 @@ Invariant: signal handlers are wrapped only while a function is being watched, a
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from types import FrameType
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from types import FrameType, TracebackType
 
 TIME_LIMITS = (("billiard.exceptions", "SoftTimeLimitExceeded"), ("rq.timeouts", "BaseTimeoutException"))
 """The modules and names of the time limits of Celery and RQ. They are recognized by class, because RQ can raise its limit without a signal.
@@ -27,47 +27,57 @@ def _signals(*names: str) -> tuple[int, ...]:
 
 
 TIMER_SIGNALS = _signals("SIGALRM", "SIGVTALRM", "SIGPROF", "SIGXCPU")
-STOP_SIGNALS = TIMER_SIGNALS + _signals("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGBREAK")
+SHUTDOWN_SIGNALS = _signals("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGBREAK")
+STOP_SIGNALS = TIMER_SIGNALS + SHUTDOWN_SIGNALS
 """The signals with which programs limit or stop their work. An event loop has its own use for those that are not timers."""
 
 
 def is_interruption(error: BaseException) -> bool:
-    """Returns True if a time limit or a signal handler caused the error of a function that ran under `watching_for_interruptions`."""
+    """Returns True if a time limit or a signal handler caused the error of a function that ran under `InterruptionWatch`."""
     return _MARK in vars(error) or any(isinstance(error, getattr(sys.modules.get(module), name, ())) for module, name in TIME_LIMITS)
 
 
-@contextmanager
-def watching_for_interruptions(signals: Sequence[int]) -> Iterator[None]:
+class InterruptionWatch:
     """Makes `is_interruption` recognize any exception of the `with` block once a handler of one of these signals has raised an exception.
 
     The block may have replaced the handler's exception with an unrelated one, so the chain of causes is not enough.
     """
-    handled_by_caller = sys.exception()
-    watched: dict[_WatchedHandler, int] = {}
-    if "billiard.pool" in sys.modules:  # In a Celery worker, this signal is the soft time limit.
-        signals = (*signals, *_signals("SIGUSR1"))
-    try:
-        if threading.current_thread() is threading.main_thread():  # Python runs signal handlers in no other thread.
-            for number in set(signals):
-                if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
-                    each = handler if isinstance(handler, _WatchedHandler) else _WatchedHandler(number, handler)
-                    watched[each] = each.raise_count
-                    each.acquire()
-        yield
-    except (Exception, SystemExit) as error:
-        if any(each.raise_count > count for each, count in watched.items()):
+
+    def __init__(self, signals: Sequence[int]) -> None:
+        self._signals = set(signals)
+        if "billiard.pool" in sys.modules:  # In a Celery worker, this signal is the soft time limit.
+            self._signals.update(_signals("SIGUSR1"))
+        self._handled_by_caller = sys.exception()
+        self._watched: dict[_WatchedHandler, int] = {}
+
+    def __enter__(self) -> None:
+        if threading.current_thread() is not threading.main_thread():  # Python runs signal handlers in no other thread.
+            return
+        for number in self._signals:
+            if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
+                each = handler if isinstance(handler, _WatchedHandler) else _WatchedHandler(number, handler)
+                self._watched[each] = each.raise_count
+                each.acquire()
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        if isinstance(error, Exception | SystemExit) and self._has_caused(error):
             vars(error)[_MARK] = True
-        cause: BaseException | None = error
+        self._release()
+
+    def _has_caused(self, error: BaseException | None) -> bool:
         for _ in range(CAUSE_COUNT_MAX):
-            if cause is None or cause is handled_by_caller:  # The caller may be cleaning up after an earlier interruption.
+            if error is None or error is self._handled_by_caller:  # The caller may be cleaning up after an earlier interruption.
                 break
-            if is_interruption(cause):
-                vars(error)[_MARK] = True
-            cause = cause.__cause__ or cause.__context__
-        raise
-    finally:
-        for each in watched:
-            each.release()
+            if is_interruption(error):
+                return True
+            error = error.__cause__ or error.__context__
+        return any(each.raise_count > count for each, count in self._watched.items())
+
+    def _release(self) -> None:
+        while self._watched:
+            self._watched.popitem()[0].release()
+
+    __del__ = _release  # A handler's exception can interrupt the entry or the exit.
 
 
 class _WatchedHandler:

@@ -12,6 +12,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+from quorate.loops import running_loop
+
 T = TypeVar("T")
 
 task_variables: list[ContextVar[Any]] = []
@@ -34,19 +36,20 @@ class _Timeout(asyncio.Timeout):  # type: ignore[misc]
         return cls(when)
 
     async def __aenter__(self) -> Self:
-        self._earlier_count = _cancellation_count()
+        self._earlier_count = cancellation_count()
         await super().__aenter__()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         with suppress(TimeoutError):  # It would lack its cause.
             await super().__aexit__(kind, error, trace)
-        if kind is asyncio.CancelledError and self.expired() and _cancellation_count() <= self._earlier_count:
+        if kind is asyncio.CancelledError and self.expired() and cancellation_count() <= self._earlier_count:
             raise TimeoutError from error
 
 
-def _cancellation_count() -> int:
-    task = asyncio.current_task()
+def cancellation_count() -> int:
+    """Returns the number of requests to cancel the current task, or 0 outside a task."""
+    task = asyncio.current_task() if running_loop() else None
     return task.cancelling() if task is not None else 0
 
 

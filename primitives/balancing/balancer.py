@@ -28,10 +28,10 @@ from quorate.primitives.arguments import check_exceptions, check_numbers, in_ran
 from quorate.primitives.balancing.instances import Instance, Member
 from quorate.primitives.balancing.policies import PolicyName, policy_of
 from quorate.primitives.balancing.pools import Pool
+from quorate.primitives.endings import has_failed
 from quorate.primitives.events import Events
 from quorate.primitives.hashing.nodes import check_weight
 from quorate.primitives.hashing.rendezvous import Rendezvous
-from quorate.primitives.resilience.timeouts import has_failed
 from quorate.primitives.threads import STATE_LOCK, ForkSafeRandom, drained
 
 R = TypeVar("R")

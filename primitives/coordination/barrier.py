@@ -36,10 +36,11 @@ from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.sessions import LeaseSession
 from quorate.primitives.backends.keys.store import final_range, wait_for_change
 from quorate.primitives.backends.waiter import this_process
-from quorate.primitives.blocks import BlockCancellation, Blocks, time_limit
+from quorate.primitives.blocks import BlockCancellation, Blocks, time_limit, watch_stream
 from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.coordination.turns import run_in_turn
 from quorate.primitives.errors import BarrierBroken, Busy
+from quorate.primitives.streams import StreamWatch
 
 SMALL_PARTIES_MAX = 16
 """The maximum number of parties for which every party watches the barrier's counter directly. In a larger barrier, each waiter watches only
@@ -88,7 +89,7 @@ class Barrier(RenamedMembers):
         self.timeout = timeout
         self.backend = key_backend(on)
         self.prefix = prefix_of("barrier", name)
-        self._blocks: Blocks[Party] = Blocks()
+        self._blocks: Blocks[tuple[Party, StreamWatch]] = Blocks()
 
     def __repr__(self) -> str:
         return f"<Barrier {self.name} parties={self.parties} on {self.backend!r}>"
@@ -98,11 +99,12 @@ class Barrier(RenamedMembers):
     async def __aenter__(self) -> int:
         party = Party(self)
         number = await party.begin()
-        self._blocks.begin(party)
+        self._blocks.begin((party, watch_stream()))
         return number
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        party = self._blocks.end()
+        party, stream = self._blocks.end()
+        stream.end()
         if error is None:
             await party.end()
         elif running_loop() is not None:  # After GeneratorExit, the event loop may have been closed.

@@ -7,21 +7,28 @@ a leader may have lost its leadership, its function is cancelled. A leader's fen
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
+from typing import Literal, get_args
 
+from quorate.backoff import Backoff
 from quorate.cluster.client import Client
-from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Forbidden, QuorateError, Unavailable
+from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Forbidden, QuorateError, Unavailable, add_note
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend, Contender, LockRequest
 from quorate.primitives.backends.keys.backend import backend_of
-from quorate.primitives.blocks import BlockCancellation
+from quorate.primitives.blocks import BlockCancellation, watch_stream
 from quorate.primitives.coordination.locks import TTL_S, Grant, GrantBlock
+from quorate.primitives.endings import Ending, ending_of
 from quorate.primitives.errors import LeadershipLost, LockLost
 from quorate.primitives.events import Events
-from quorate.tasks import BackgroundTasks, wait_until_done
+from quorate.primitives.streams import StreamWatch
+from quorate.tasks import BackgroundTasks, cancellation_count, wait_until_done
 
 BACKOFF_S = 0.5
 """The backoff after a backend error. It is short because the backend's client has already waited for a response."""
+FAILURE_BACKOFF_S = Backoff(0.5, 30.0)
+"""The backoff after a failure of the leader function. It starts over after a term that has lasted longer than its maximum."""
 NOTE_MAX = 1_000
 """The maximum length in characters of the note that a leader publishes. The limit is small because all candidates read the note."""
 
@@ -69,6 +76,7 @@ class LeaderTerm(Grant):
 
 
 LeaderFunction = Callable[[LeaderTerm], Awaitable[None]]
+OnError = Literal["raise", "retry"]
 
 
 class Election:
@@ -86,7 +94,7 @@ class Election:
                 await run_due_jobs(fence=term.token)
                 await asyncio.sleep(1)
 
-        async with Election("scheduler", on=client).leading(schedule):
+        async with Election("scheduler", on=client).leading(schedule, on_error="retry"):
             await serve()
         ```
     """
@@ -102,13 +110,14 @@ class Election:
         caveat = f", {self._backend.caveat}" if self._backend.caveat else ""
         return f"<Election {self._wanted.name} on {self._backend!r}{caveat}>"
 
-    def leading(self, function: LeaderFunction) -> "Candidacy":
+    def leading(self, function: LeaderFunction, *, on_error: OnError = "raise") -> "Candidacy":
         """Returns a context manager that makes this process a candidate while the `async with` block runs.
 
         Args:
             function: The coroutine function to run as the leader. It is called with a `LeaderTerm` each time this process is elected, and
-                is cancelled when leadership is lost. If the function returns, the process remains the leader. If the function raises an
-                exception, the `async with` block is cancelled and the exception propagates.
+                is cancelled when leadership is lost. If the function returns, the process remains the leader.
+            on_error: What to do after the function has failed and the process has resigned. "retry" campaigns again after a backoff,
+                which is what a server needs. "raise" cancels the `async with` block and raises the exception from it.
 
         Raises:
             LeadershipLost: The current term is found to have expired when the `async with` block exits, for example because code blocked
@@ -116,7 +125,9 @@ class Election:
         """
         if not callable(function):  # Otherwise the mistake would show only when this process becomes the leader.
             raise BadRequest(f"the leader function must be a function, got {function!r:.80}; pass it without calling it")
-        return Candidacy(self, function)
+        if on_error not in get_args(OnError):
+            raise BadRequest(f'on_error must be "raise" or "retry", got {on_error!r:.40}')
+        return Candidacy(self, function, on_error=on_error)
 
     async def observe(self) -> AsyncIterator[Contender | None]:
         """Yields the current leader, and then yields again whenever the leader or its note changes.
@@ -169,27 +180,27 @@ class Election:
                 application_logger().warning("cannot campaign for leadership", name=self._wanted.name, reason=str(error))
                 await asyncio.sleep(BACKOFF_S)
 
-    async def _lead(self, term: LeaderTerm, function: LeaderFunction, stopped: asyncio.Event) -> None:
-        """Runs the leader function and keeps the leadership until it is lost or given up. Exceptions from the function propagate."""
+    async def _lead(
+        self, term: LeaderTerm, function: LeaderFunction, stopped: asyncio.Event, on_failure: Callable[[BaseException], None]
+    ) -> None:
+        """Runs the leader function, and keeps the leadership until it is lost or given up, or until the function fails."""
         token = term.hold.token
         self._leading[token] = LeadershipStarted(term.name, token)
         self._events.publish(self._leading[token])
-        block = GrantBlock(term)
+        block, earlier_count = GrantBlock(term), cancellation_count()
         error: BaseException | None = None
         try:
             await function(term)
             if not stopped.is_set():
                 await term.lost.wait()
-        except (Exception, asyncio.CancelledError) as raised:
+        except GeneratorExit:
+            raise  # The event loop was closed without finishing this task, so nothing can be awaited.
+        except BaseException as raised:
             error = raised
-            if isinstance(raised, asyncio.CancelledError) and (task := asyncio.current_task()) and not task.cancelling():
-                error = RuntimeError(
-                    "the leader function raised CancelledError although it was not cancelled; it may have awaited a cancelled task"
-                )
-                error.__cause__ = raised
-        ended_by_loss = block.end(error) or (isinstance(error, LeadershipLost) and not term.hold.is_valid)
-        # Before Python 3.13, a TaskGroup that has failed can leave the task's cancellation count raised, which misleads `end`.
-        ended_by_loss |= isinstance(error, asyncio.CancelledError) and term.lost.is_set()
+        block.end(error)
+        ending = ending_of(error, is_lost=term._may_be_lost, earlier_cancellation_count=earlier_count)
+        if error is not None and ending is Ending.FAILED:
+            on_failure(error)  # This comes first, because the exit of the block can cancel the release.
         try:
             await term.release()
         finally:
@@ -198,14 +209,18 @@ class Election:
             self._events.publish(LeadershipEnded(term.name, token, reason))
             if reason:
                 application_logger().warning("leadership lost", reason=reason)
-            if error is not None and not ended_by_loss:
-                raise error  # The error propagates even if the exit of the block has cancelled the release.
+            # SystemExit ends the event loop, as it does from any task.
+            if error is not None and (ending is Ending.STOPPED or isinstance(error, SystemExit)):
+                raise error
 
 
 class Candidacy:
     """The context manager that `Election.leading` returns. While its `async with` block runs, this process is a candidate or the leader."""
 
-    def __init__(self, election: Election, function: LeaderFunction) -> None:
+    def __init__(self, election: Election, function: LeaderFunction, *, on_error: OnError = "raise") -> None:
+        self._on_error = on_error
+        self._failure_count = 0
+        self._backoff_s = 0.0
         self._election = election
         self._function = function
         self._tasks = BackgroundTasks()
@@ -213,6 +228,8 @@ class Candidacy:
         self._stopped = asyncio.Event()
         """Set when the current campaign must end. A cancellation is not enough, because the leader function can catch it."""
         self._has_exited = False
+        self._stream: StreamWatch | None = None
+        """The watch of the `async with` block, or None outside the block."""
         self._term: LeaderTerm | None = None
         """The current term of leadership. It is kept until the end of the term has been reported."""
         self._failure: BaseException | None = None
@@ -220,12 +237,17 @@ class Candidacy:
     __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> "Candidacy":
-        self._interruption = BlockCancellation()
+        if self._stream is not None:
+            raise BadRequest("this candidacy is already in use; exit its block first, or call `leading` again")
+        self._interruption, self._stream = BlockCancellation(), watch_stream()
         self._has_exited, self._failure = False, None
         self.resume()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        if self._stream is not None:
+            self._stream.end()
+        self._stream = None
         is_interrupted = self._interruption.end(error)
         term, self._has_exited = self._term, True
         for task in self._stop_campaigning():
@@ -237,7 +259,7 @@ class Candidacy:
             return
         if error is None or is_interrupted:
             raise self._failure
-        error.add_note(f"The leader function also failed: {self._failure!r}")
+        add_note(error, f"The leader function also failed: {self._failure!r}")
 
     async def resign(self) -> None:
         """Gives up leadership and withdraws from the election until `resume` is called.
@@ -264,14 +286,46 @@ class Candidacy:
     async def _campaign(self, stopped: asyncio.Event, earlier: "list[asyncio.Task[object]]") -> None:
         if earlier:
             await asyncio.wait(earlier)  # Two calls of the function must never overlap.
+        earlier_failure = self._failure  # A thread can resume after a failure, because its block is not cancelled.
         while not stopped.is_set():
             self._term = await self._election.campaign()
             try:
-                await self._election._lead(self._term, self._function, stopped)
+                await self._election._lead(
+                    self._term, self._function, stopped, partial(self._on_failure, asyncio.get_running_loop().time())
+                )
             finally:
                 self._term = None
+            if self._failure is not earlier_failure:
+                return
+            if self._backoff_s and not stopped.is_set():
+                delay_s, self._backoff_s = self._backoff_s, 0.0
+                await asyncio.sleep(delay_s)
+
+    def _on_failure(self, elected_at: float, error: BaseException) -> None:
+        if isinstance(error, asyncio.CancelledError):
+            cause, error = (
+                error,
+                RuntimeError(
+                    "the leader function raised CancelledError although it was not cancelled; it may have awaited a cancelled task"
+                ),
+            )
+            error.__cause__ = cause
+        if self._on_error == "raise":
+            self._failure, action = error, 'leaving the election; pass on_error="retry" to stay'
+        else:
+            if asyncio.get_running_loop().time() - elected_at > FAILURE_BACKOFF_S.longest:
+                self._failure_count = 0
+            self._backoff_s = FAILURE_BACKOFF_S.delay(self._failure_count)
+            self._failure_count += 1
+            action = f"campaigning again in {self._backoff_s:g} s"
+        application_logger().error(
+            "the leader function failed", name=self._election._wanted.name, reason=repr(error), action=action, exc_info=error
+        )
 
     def _on_ended(self, task: "asyncio.Task[object]") -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._failure = error
+        if not self._stopped.is_set() and not self._tasks.running:  # A server might never report the exception of the block.
+            application_logger().error("no longer a candidate", name=self._election._wanted.name, reason=repr(self._failure or "cancelled"))
+        if self._failure is not None:
             self._interruption.interrupt()

@@ -7,8 +7,8 @@ check by rejecting smaller tokens.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AsyncContextDecorator, AsyncExitStack, asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AsyncContextDecorator, AsyncExitStack
 from contextvars import ContextVar
 from dataclasses import replace
 from types import TracebackType
@@ -22,10 +22,11 @@ from quorate.loops import running_loop
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest, checked_count
 from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.backends.waiter import this_process
-from quorate.primitives.blocks import BlockCancellation, Blocks
+from quorate.primitives.blocks import BlockCancellation, Blocks, watch_stream
 from quorate.primitives.coordination.lock_names import named_by_arguments, warn_of_placeholders
 from quorate.primitives.decorators import AsyncBlockFactory, BlockPolicy, Function, Policy
 from quorate.primitives.errors import Busy, LockLost
+from quorate.primitives.streams import StreamWatch
 
 TTL_S = 10.0
 OnLoss = Literal["cancel", "event"]
@@ -186,7 +187,7 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
         self._backend._check(wanted)
         self._owner = owner
         self._on_loss: OnLoss = on_loss
-        self._blocks: Blocks[tuple[Grant, GrantBlock | None]] = Blocks()
+        self._blocks: Blocks[tuple[Grant, GrantBlock | None, StreamWatch]] = Blocks()
 
     def __repr__(self) -> str:
         caveat = f", {self._backend.caveat}" if self._backend.caveat else ""
@@ -250,13 +251,14 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
         else:
             await self._check_owner(grant)
             grant._inner_block_count += 1
-        self._blocks.begin((grant, GrantBlock(grant) if self._on_loss == "cancel" else None))
+        self._blocks.begin((grant, GrantBlock(grant) if self._on_loss == "cancel" else None, watch_stream()))
         if self._owner is None:
             grant._span.activate()
         return grant
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        grant, block = self._blocks.end()
+        grant, block, stream = self._blocks.end()
+        stream.end()
         was_cancelled = block is not None and block.end(error)
         if isinstance(error, GeneratorExit) and running_loop() is None:
             return  # The event loop was closed without finishing this task, so nothing can be awaited.
@@ -334,7 +336,7 @@ class AllLocks(AsyncBlockFactory[tuple[Grant, ...]]):
     """The context manager that `Lock.all` returns."""
 
     def __init__(self, names: tuple[str, ...], on: Client | Backend, ttl: float, timeout: float | None) -> None:
-        super().__init__("Lock.all", self._holding)
+        super().__init__("Lock.all", self._acquire_all)
         self._names, self._on, self._ttl, self._timeout = names, on, ttl, timeout
         for name in names:
             if isinstance(name, Iterable) and not isinstance(name, str | bytes):
@@ -350,16 +352,14 @@ class AllLocks(AsyncBlockFactory[tuple[Grant, ...]]):
     def _time_left(self, elapsed_s: float) -> float | None:
         return max(self._timeout - elapsed_s, 0.0) if isinstance(self._timeout, int | float) else self._timeout
 
-    @asynccontextmanager
-    async def _holding(self) -> AsyncIterator[tuple[Grant, ...]]:
+    async def _acquire_all(self, entered: AsyncExitStack) -> tuple[Grant, ...]:
         loop = asyncio.get_running_loop()
         began = loop.time()
         grants: dict[str, Grant] = {}
-        async with AsyncExitStack() as entered:
-            for name in sorted(set(self._names)):
-                lock = Lock(name, on=self._on, ttl=self._ttl, timeout=self._time_left(loop.time() - began))
-                grants[name] = await entered.enter_async_context(lock)
-            yield tuple(grants[name] for name in self._names)
+        for name in sorted(set(self._names)):
+            lock = Lock(name, on=self._on, ttl=self._ttl, timeout=self._time_left(loop.time() - began))
+            grants[name] = await entered.enter_async_context(lock)
+        return tuple(grants[name] for name in self._names)
 
 
 class Semaphore(BaseLock):

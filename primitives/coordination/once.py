@@ -8,18 +8,19 @@ Periods are compared for equality, never for order. A host with a wrong clock th
 
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack
 from datetime import UTC, datetime, tzinfo
 from functools import wraps
 from typing import Literal, NamedTuple, ParamSpec, TypeVar
 
+from quorate.clock import sleep, to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.client.transaction import exists
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import BadRequest, QuorateError
-from quorate.interruptions import STOP_SIGNALS, is_interruption, watching_for_interruptions
+from quorate.interruptions import STOP_SIGNALS, InterruptionWatch
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import PREFIX, Backend, prefix_of
 from quorate.primitives.backends.keys.backend import key_backend
@@ -30,7 +31,8 @@ from quorate.primitives.coordination.lock_names import JOB_NAME
 from quorate.primitives.coordination.locks import TTL_S, Grant, Lock, OnLoss
 from quorate.primitives.coordination.periods import Duration, Periods
 from quorate.primitives.coordination.queue.layout import now_ms
-from quorate.primitives.decorators import Kind, kind_of, name_of
+from quorate.primitives.decorators import AsyncBlockFactory, Kind, kind_of, name_of
+from quorate.primitives.endings import Ending, ending_of
 from quorate.primitives.errors import Busy
 from quorate.text import quoted
 
@@ -38,6 +40,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 KIND = "once"
+TIMER_MARGIN_MS = 20
+"""The time that is added to the wait for a period, because a timer can fire one tick of its clock early."""
 KEPT_PERIODS_MAX = 16
 """The number of periods in a job's record. With only one, two hosts whose clocks disagree would erase each other's runs."""
 
@@ -76,8 +80,8 @@ class OncePerPeriod:
         period: A duration such as "15min", "1d" or "1w", a number of seconds, a `timedelta`, or "month".
         on: A `Client` or an `InMemoryBackend`.
         timezone: The time zone of the schedule, such as "Europe/Berlin". Days begin at midnight in this zone, and weeks on Monday.
-        tolerance: A call that comes at most this long before a period begins counts for that period. The default is 30 seconds, or a
-            quarter of the period if that is less.
+        tolerance: A call that comes at most this long before a period begins counts for that period, and runs at once. By default,
+            a call that is at most 30 seconds early (or a quarter of the period, if that is less) waits for the period to begin.
         at_most_once: If true, a run that fails or is interrupted also uses up its period. By default, the next call runs the job again.
         ttl: The time in seconds after which the lock of a dead or disconnected process expires.
         timeout: The maximum time in seconds to wait for a running job, in order to take over if it fails. None waits forever.
@@ -116,6 +120,7 @@ class OncePerPeriod:
         Lock(name, on=on, ttl=ttl, timeout=timeout)  # Otherwise an invalid argument would be detected only when the job is due.
         self._name, self._key = name, prefix_of(KIND, name)
         self._periods = Periods(period, timezone, tolerance)
+        self._waits_for_period = tolerance is None
         self._backend = key_backend(on)
         self._at_most_once, self._ttl, self._timeout = at_most_once, ttl, timeout
 
@@ -137,7 +142,7 @@ class OncePerPeriod:
         @wraps(function)
         async def once(*args: P.args, **kwargs: P.kwargs) -> R | Skipped:
             async with self._attempt() as attempt:
-                with watching_for_interruptions(STOP_SIGNALS):
+                with InterruptionWatch(STOP_SIGNALS):
                     return attempt if isinstance(attempt, Skipped) else await function(*args, **kwargs)
 
         setattr(once, JOB_NAME, self._name)
@@ -155,49 +160,49 @@ class OncePerPeriod:
         """
         return await delete_runs(self._backend.store, self._name)
 
-    @asynccontextmanager
-    async def _attempt(self, on_loss: OnLoss = "cancel") -> AsyncIterator[Grant | Skipped]:
-        """Yields the lock's grant if the block is to run the job, and records the block's outcome."""
-        run = PeriodicRun(datetime.fromtimestamp(now_ms(self._backend.store.timing) / 1000, UTC), this_process(), "started")
-        period = self._periods.start_of(run.called_at)
-        async with AsyncExitStack() as held:
-            # A call for a finished period must not take the lock, because a concurrent call for the next period would be skipped.
-            if (skipped := self._skip_if_done(await self._read(), period)) is None:
-                try:
-                    lock = Lock(self._name, on=self._backend, ttl=self._ttl, timeout=self._timeout, on_loss=on_loss)
-                    lock._expects_busy = True
-                    grant = await held.enter_async_context(lock)
-                except Busy as busy:
-                    skipped = Skipped("busy", busy.message)
-                # This read also follows Busy, so that a wait that timed out during an outage raises an error.
-                runs = await self._read()
-                if skipped is None:
-                    skipped = self._skip_if_done(runs, period)
-            if skipped is not None:
-                application_logger().info("skipped a periodic job", reason=skipped.message)
-                yield skipped
-                return
-            others = [each for each in runs if self._periods.start_of(each.called_at) != period][: KEPT_PERIODS_MAX - 1]
-            await self._write(grant, [run, *others])
-            try:
-                yield grant
-            except GeneratorExit:
-                raise  # The event loop was closed without finishing this task, so nothing can be awaited.
-            except BaseException as error:
-                if isinstance(error, SystemExit) and error.code in (0, None) and not is_interruption(error):
-                    await self._write_success(grant, run, others)
-                else:
-                    with suppress(QuorateError):  # The job's own error matters more, and "started" has the same effect as "failed".
-                        await self._write(grant, [run._replace(state="failed"), *others])
-                raise
-            await self._write_success(grant, run, others)
+    def _attempt(self, on_loss: OnLoss = "cancel") -> AsyncBlockFactory[Grant | Skipped]:
+        """Returns a block whose target is the lock's grant if it is to run the job. The block's outcome is recorded."""
 
-    async def _write_success(self, grant: Grant, run: PeriodicRun, others: Sequence[PeriodicRun]) -> None:
+        async def enter(held: AsyncExitStack) -> Grant | Skipped:
+            if isinstance(attempt := await self._begin(held, on_loss), Skipped):
+                application_logger().info("skipped a periodic job", reason=attempt.message)
+            return attempt
+
+        return AsyncBlockFactory(self._name, enter)
+
+    async def _begin(self, held: AsyncExitStack, on_loss: OnLoss) -> Grant | Skipped:
+        timing = self._backend.store.timing
+        run = PeriodicRun(datetime.fromtimestamp(now_ms(timing) / 1000, UTC), this_process(), "started")
+        period = self._periods.start_of(run.called_at)
+        # A call for a finished period must not take the lock, because a concurrent call for the next period would be skipped.
+        if (skipped := self._skip_if_done(await self._read(), period)) is not None:
+            return skipped
+        if self._waits_for_period and run.called_at < period:  # The job may read the date.
+            await sleep(timing, to_ms((period - run.called_at).total_seconds()) + TIMER_MARGIN_MS)
+        lock = Lock(self._name, on=self._backend, ttl=self._ttl, timeout=self._timeout, on_loss=on_loss)
+        lock._expects_busy = True
         try:
-            await self._write(grant, [run._replace(state="succeeded"), *others])
-        except QuorateError as error:
-            error.add_note(f"The job {self._name} has run, but its success may not have been recorded.")
-            raise
+            grant = await held.enter_async_context(lock)
+        except Busy as busy:
+            await self._read()  # A wait that timed out during an outage must raise an error.
+            return Skipped("busy", busy.message)
+        if (skipped := self._skip_if_done(runs := await self._read(), period)) is not None:
+            return skipped
+        others = [each for each in runs if self._periods.start_of(each.called_at) != period][: KEPT_PERIODS_MAX - 1]
+        await self._write(grant, [run, *others])
+        held.push_async_exit(lambda kind, error, trace: self._record(error, grant, run, others))
+        return grant
+
+    async def _record(self, error: BaseException | None, grant: Grant, run: PeriodicRun, others: Sequence[PeriodicRun]) -> None:
+        if isinstance(error, GeneratorExit):
+            return  # The event loop was closed without finishing this task, so nothing can be awaited.
+        has_succeeded = ending_of(error, is_program=True) is Ending.SUCCEEDED
+        try:
+            await self._write(grant, [run._replace(state="succeeded" if has_succeeded else "failed"), *others])
+        except QuorateError as problem:
+            if has_succeeded:  # Otherwise the job's own error matters more, and "started" has the same effect as "failed".
+                problem.add_note(f"The job {self._name} has run, but its success may not have been recorded.")
+                raise
 
     def _skip_if_done(self, runs: Sequence[PeriodicRun], period: datetime) -> Skipped | None:
         for run in runs:

@@ -21,7 +21,7 @@ from aiohttp.tracing import Trace
 from quorate.clock import Timing
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.balancing.instances import Instance
-from quorate.primitives.resilience.timeouts import TimeoutMessage
+from quorate.primitives.endings import TimeoutMessage
 
 INTERRUPTIONS = (TimeoutError, asyncio.CancelledError, aiohttp.ClientConnectionError, aiohttp.ClientPayloadError)
 """The exceptions that end a request early. Any other exception comes from the code that uses the response."""

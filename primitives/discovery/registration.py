@@ -19,6 +19,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import LEASE_TTL_MS_MAX
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, LeaseNotFound, QuorateError, SessionExpired, Uncertain
+from quorate.interruptions import SHUTDOWN_SIGNALS, InterruptionWatch
 from quorate.logs import application_logger, warn_once
 from quorate.primitives.arguments import check_function, check_numbers
 from quorate.primitives.backends.interface import Backend
@@ -26,9 +27,12 @@ from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.sessions import LeaseSession, WriteBatch
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.balancing.instances import Instance
+from quorate.primitives.blocks import watch_stream
 from quorate.primitives.discovery.records import SERVICES, Record, check_address, check_service
+from quorate.primitives.endings import Ending, ending_of
 from quorate.primitives.hashing.nodes import check_weight
-from quorate.tasks import timeout_after
+from quorate.primitives.streams import StreamWatch
+from quorate.tasks import cancellation_count, timeout_after
 
 FAILURES_MAX = 2
 """The number of consecutive failed checks after which an instance is unhealthy. A single failure may be caused by a brief pause."""
@@ -108,6 +112,7 @@ class Registration(RenamedMembers):
         """The most recent batch in which the registration's key was written."""
         self._is_outdated = asyncio.Event()
         """Set when the record has to be written again."""
+        self._stream = StreamWatch(is_stream=False)
         self._tasks: list[asyncio.Task[None]] = []
 
     def __repr__(self) -> str:
@@ -132,9 +137,11 @@ class Registration(RenamedMembers):
         self._tasks.append(self._store.background.start(self._keep()))
         if self._check is not None:
             self._tasks.append(self._store.background.start(self._keep_checking(self._check)))
+        self._stream = watch_stream()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._stream.end()
         while self._tasks:
             self._tasks.pop().cancel()
         await self._remove()
@@ -182,9 +189,11 @@ class Registration(RenamedMembers):
                 failed_count += 1
 
     async def _keep_checking(self, check: Callable[[], Awaitable[bool]]) -> None:
-        failed_count = 0
+        key, failed_count = self._key, 0
         while True:
             failed_count = 0 if await check() else failed_count + 1
+            if key != self._key:  # The check has swallowed its cancellation.
+                return
             is_healthy = failed_count < (FAILURES_MAX if self.is_healthy else 1)
             if is_healthy != self.is_healthy:
                 self.is_healthy = is_healthy
@@ -226,13 +235,15 @@ def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]
     check_function("check", check)
 
     async def succeeds() -> bool:
+        earlier_count = cancellation_count()
         try:
             async with timeout_after(CHECK_TIMEOUT_S):
-                result = check()
-                result = await result if isawaitable(result) else result
-        except (Exception, asyncio.CancelledError) as error:
-            if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
-                raise  # Otherwise the check has only awaited something that was cancelled, and the checks must continue.
+                with InterruptionWatch(SHUTDOWN_SIGNALS):
+                    result = check()
+                    result = await result if isawaitable(result) else result
+        except BaseException as error:
+            if ending_of(error, earlier_cancellation_count=earlier_count) is Ending.STOPPED:
+                raise
             application_logger().debug("health check failed", reason=repr(error))
             return False
         with suppress(TypeError, ValueError):  # Some results, such as arrays, have no truth value.

@@ -24,9 +24,9 @@ from quorate.logs import warn_once
 from quorate.primitives.arguments import check_exceptions, check_function, check_name, check_numbers, in_range
 from quorate.primitives.blocks import Blocks
 from quorate.primitives.decorators import BlockPolicy, Function
+from quorate.primitives.endings import has_failed, is_timeout, was_never_sent
 from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.events import Events
-from quorate.primitives.resilience.timeouts import has_failed, is_timeout, was_never_sent
 from quorate.primitives.resilience.windows import CallWindow, TimeWindow, Window
 from quorate.primitives.threads import STATE_LOCK, drained
 

@@ -4,47 +4,26 @@ Invariant: whenever STATE_LOCK is not held, a call is waiting only if every slot
 """
 
 import asyncio
-import gc
 from collections import OrderedDict
 from dataclasses import dataclass
 from types import TracebackType
 
-from quorate.clock import boot_ns
 from quorate.errors import BadRequest
 from quorate.forks import call_in_forked_child
 from quorate.primitives.arguments import check_name, check_numbers
 from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.decorators import BlockPolicy
+from quorate.primitives.endings import mark_never_sent
 from quorate.primitives.errors import BulkheadFull
 from quorate.primitives.events import call_in_loop
-from quorate.primitives.resilience.timeouts import mark_never_sent
+from quorate.primitives.streams import collect_abandoned_streams
 from quorate.primitives.threads import STATE_LOCK
 
-COLLECTION_SHARE_MAX = 0.02
-"""The maximum fraction of time that all bulkheads and concurrency limiters together can spend on forced garbage collection."""
 CLOSING_TURN_COUNT = 3
 """The number of event loop iterations that asyncio needs to close a garbage-collected async generator.
 
 The first iteration schedules the task that closes the generator, the second starts that task, and the third runs it.
 """
-
-_collect_at_ns = 0
-
-
-def collect_abandoned_streams() -> bool:
-    """Runs the garbage collector to free the slots that abandoned generators hold. Returns False without doing so if the last collection
-    was too recent, and True otherwise.
-
-    When a client disconnects, Starlette leaves the generator of the streaming response suspended in a reference cycle. The generator holds
-    its slot until the next full collection, which may not happen for hours in a large process.
-    """
-    global _collect_at_ns
-    began_ns = boot_ns()
-    if began_ns < _collect_at_ns or not gc.isenabled():
-        return False
-    gc.collect()
-    _collect_at_ns = began_ns + round((boot_ns() - began_ns) / COLLECTION_SHARE_MAX)
-    return True
 
 
 @dataclass(slots=True, eq=False)

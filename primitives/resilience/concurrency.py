@@ -5,8 +5,7 @@ in use.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from math import log10
 from types import TracebackType
 from typing import Literal
@@ -17,11 +16,11 @@ from quorate.errors import BadRequest, Refused
 from quorate.forks import call_in_forked_child
 from quorate.isolation import resettable
 from quorate.primitives.arguments import check_name, check_numbers
-from quorate.primitives.blocks import is_entered_by_generator
+from quorate.primitives.blocks import Blocks, is_entered_by_generator
 from quorate.primitives.decorators import BlockPolicy, Function
+from quorate.primitives.endings import is_timeout
 from quorate.primitives.errors import BulkheadFull
-from quorate.primitives.resilience.bulkhead import collect_abandoned_streams
-from quorate.primitives.resilience.timeouts import is_timeout
+from quorate.primitives.streams import collect_abandoned_streams
 from quorate.primitives.threads import STATE_LOCK
 
 BACKOFF_RATIO = 0.9
@@ -117,7 +116,7 @@ class RequestBlock(BlockPolicy):
 
     def __init__(self, limiter: "ConcurrencyLimiter") -> None:
         self._limiter = limiter
-        self._counted = limiter._counted()
+        self._blocks: Blocks[tuple[LimitedRequest, int]] = Blocks()
 
     def __enter__(self) -> LimitedRequest:
         limiter = self._limiter
@@ -125,10 +124,12 @@ class RequestBlock(BlockPolicy):
             limiter._has_streams |= is_entered_by_generator()
         elif len(limiter._in_flight) >= limiter.limit:
             collect_abandoned_streams()
-        return self._counted.__enter__()
+        request = limiter._admit()
+        self._blocks.begin((request, limiter._now()))
+        return request
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._counted.__exit__(kind, error, trace)
+        self._limiter._finish(*self._blocks.end(), error)
 
     async def __aenter__(self) -> LimitedRequest:
         return self.__enter__()
@@ -221,30 +222,25 @@ class ConcurrencyLimiter(BlockPolicy):
     def _sync_blocks(self, function: Function) -> Callable[[], RequestBlock]:
         return self.request
 
-    @contextmanager
-    def _counted(self) -> Iterator[LimitedRequest]:
-        request, began = LimitedRequest(), self._now()
+    def _admit(self) -> LimitedRequest:
+        request = LimitedRequest()
         with STATE_LOCK:
             if (count := len(self._in_flight)) >= self.limit:
                 raise BulkheadFull(f"{self.name} has reached its current concurrency limit (requests in flight: {count})")
             self._in_flight.add(request)
-        has_completed = False
-        try:
-            yield request
-            has_completed = True
-        except BaseException as error:
-            if isinstance(error, TimeoutError | Refused) or is_timeout(error):
-                request.drop()
-            raise
-        finally:
-            latency_s = max(1, self._now() - began) / self._second
-            with STATE_LOCK:
-                count = len(self._in_flight)
-                self._in_flight.discard(request)
-                if request.is_dropped:
-                    self._set(self._limit * BACKOFF_RATIO)
-                elif has_completed and count * 2 >= self._limit:
-                    self._set(self._adaptation.next(self._limit, latency_s))
+        return request
+
+    def _finish(self, request: LimitedRequest, began: int, error: BaseException | None) -> None:
+        if isinstance(error, TimeoutError | Refused) or is_timeout(error):
+            request.drop()
+        latency_s = max(1, self._now() - began) / self._second
+        with STATE_LOCK:
+            count = len(self._in_flight)
+            self._in_flight.discard(request)
+            if request.is_dropped:
+                self._set(self._limit * BACKOFF_RATIO)
+            elif error is None and count * 2 >= self._limit:
+                self._set(self._adaptation.next(self._limit, latency_s))
 
     def _on_forked(self) -> None:
         """Forgets the requests in flight after a fork, because the parent's requests never finish in the child process."""

@@ -6,8 +6,8 @@ The rate limit is inside the retries because the callee counts every attempt. Th
 nothing about the callee. Both timeouts count as failures for the circuit breaker (see timeouts.py).
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from random import Random
 from types import TracebackType
 from typing import ParamSpec, TypeVar, cast
@@ -16,7 +16,7 @@ from quorate.clock import LoopTiming, Timing
 from quorate.errors import BadRequest
 from quorate.primitives.arguments import check_function, check_instance, check_name, check_numbers
 from quorate.primitives.blocks import Blocks
-from quorate.primitives.decorators import BlockPolicy, Function, Kind, Policy, kind_of, name_of
+from quorate.primitives.decorators import AsyncBlockFactory, BlockPolicy, Function, Kind, Policy, kind_of, name_of
 from quorate.primitives.ratelimit.limiter import RateLimiter
 from quorate.primitives.ratelimit.rate import Rate
 from quorate.primitives.resilience.breaker import CircuitBreaker
@@ -43,10 +43,8 @@ class RateLimitPolicy(Policy):
     def __repr__(self) -> str:
         return repr(self._limiter)
 
-    @asynccontextmanager
-    async def _block(self) -> AsyncIterator[None]:
-        await self._limiter.wait(timeout=self._timeout)
-        yield
+    def _block(self) -> AbstractAsyncContextManager[object]:
+        return AsyncBlockFactory("rate limit", lambda _: self._limiter.wait(timeout=self._timeout))
 
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         if kind_of(self._limiter.wait) is Kind.PLAIN:

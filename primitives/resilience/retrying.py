@@ -15,7 +15,7 @@ from typing import ParamSpec, TypeVar, cast, overload
 from quorate._renamed import renamed_arguments
 from quorate.backoff import Backoff
 from quorate.clock import LoopTiming, ManualClock, Timing, sleep, sleep_blocking
-from quorate.errors import BadRequest, Refused
+from quorate.errors import BadRequest, Refused, add_note
 from quorate.inputs.flags import flag
 from quorate.isolation import resettable
 from quorate.primitives.arguments import check_function, check_instance, check_numbers, in_range
@@ -198,7 +198,7 @@ class Retry(Policy):
                 return round(backoff_s * 1000)
             else:
                 reason = ": not retried because the retry budget is exhausted"
-        error.add_note(f"attempt {attempt} of {self._attempts}{reason}")
+        add_note(error, f"attempt {attempt} of {self._attempts}{reason}")
         return None
 
 

@@ -12,8 +12,8 @@ from quorate.errors import BadRequest
 from quorate.isolation import resettable
 from quorate.primitives.arguments import check_exceptions, check_name, check_numbers
 from quorate.primitives.decorators import BlockPolicy
+from quorate.primitives.endings import has_failed
 from quorate.primitives.errors import Throttled
-from quorate.primitives.resilience.timeouts import has_failed
 from quorate.primitives.resilience.windows import TimeWindow
 from quorate.primitives.threads import ForkSafeRandom
 

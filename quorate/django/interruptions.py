@@ -14,7 +14,7 @@ from typing import Any, cast
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from quorate.interruptions import STOP_SIGNALS, is_interruption, watching_for_interruptions
+from quorate.interruptions import STOP_SIGNALS, InterruptionWatch, is_interruption
 from quorate.sync.django_internals import forget_atomic_blocks
 
 
@@ -37,7 +37,7 @@ def discarding_if_interrupted(connection: BaseDatabaseWrapper) -> Iterator[None]
     """Discards the connection if the `with` block is interrupted, and raises the interruption if a database error has replaced it."""
     handled_by_caller = sys.exception()
     try:
-        with watching_for_interruptions(STOP_SIGNALS):
+        with InterruptionWatch(STOP_SIGNALS):
             yield
     except BaseException as error:
         original, wrappers = error, (Error, cast(Any, connection).Database.Error)

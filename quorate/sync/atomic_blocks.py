@@ -9,8 +9,8 @@ Invariant: an atomic block that has written under a lock commits while the lock 
 import asyncio
 import re
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from functools import partial
 from random import SystemRandom
 from typing import Any, TypeVar
@@ -19,6 +19,7 @@ from quorate.errors import QuorateError
 from quorate.logs import warn_once
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
 from quorate.primitives.coordination.locks import Grant, acquiring
+from quorate.primitives.decorators import AsyncBlockFactory
 from quorate.primitives.errors import LockLost
 from quorate.sync.bridge.calls import run_release
 from quorate.sync.bridge.runtime import current_runtime
@@ -71,12 +72,11 @@ async def acquire_for(transactions: list["_Transaction"], acquisition: Awaitable
 def tied_to_atomic_blocks(lock: AbstractAsyncContextManager[T]) -> AbstractAsyncContextManager[T]:
     """Returns a context manager that ties a lock to the calling thread's atomic blocks."""
 
-    async def holding() -> AsyncIterator[T]:
-        async with AsyncExitStack() as entered:
-            yield await acquire_for(transactions, entered.enter_async_context(lock))
+    async def hold(entered: AsyncExitStack) -> T:
+        return await acquire_for(transactions, entered.enter_async_context(lock))
 
     transactions = atomic_transactions()
-    return asynccontextmanager(holding)() if transactions else lock
+    return AsyncBlockFactory("lock", hold) if transactions else lock
 
 
 async def _acquire(transactions: list["_Transaction"], backend: Backend, wanted: LockRequest) -> Grant:

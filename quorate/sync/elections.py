@@ -12,6 +12,7 @@ from functools import partial
 from quorate.logs import application_logger
 from quorate.primitives.coordination import election as aio
 from quorate.primitives.coordination.locks import TTL_S
+from quorate.primitives.endings import Ending, ending_of
 from quorate.primitives.errors import LeadershipLost, LockLost
 from quorate.sync.backends import Backend, asyncio_backend, release_at_exit
 from quorate.sync.bridge.calls import call_in_thread, run, run_on_loop
@@ -52,8 +53,7 @@ class LeaderTerm(Grant):
 class Candidacy(BlockWrapper[aio.Candidacy, "Candidacy"]):
     """A context manager that campaigns for leadership while its `with` block runs. Use `Election.leading` to create one.
 
-    The end of the block resigns, and waits for the leader function to return. If the leader function raises an exception, the candidate
-    resigns and logs the exception at once, and the end of the block raises it.
+    The end of the block resigns, and waits for the leader function to return.
     """
 
     resume = on_loop(aio.Candidacy.resume)
@@ -82,7 +82,7 @@ class Election(Wrapper[aio.Election]):
             while not term.lost.wait(60):
                 send_reminders(fence=term.token)
 
-        with Election("scheduler", on=client).leading(schedule):
+        with Election("scheduler", on=client).leading(schedule, on_error="retry"):
             serve_forever()
         ```
     """
@@ -90,12 +90,14 @@ class Election(Wrapper[aio.Election]):
     def __init__(self, name: str, *, on: Client | Backend, ttl: float = TTL_S) -> None:
         super().__init__(lambda: aio.Election(name, on=asyncio_backend(on), ttl=ttl))
 
-    def leading(self, function: Callable[[LeaderTerm], object]) -> Candidacy:
+    def leading(self, function: Callable[[LeaderTerm], object], *, on_error: aio.OnError = "raise") -> Candidacy:
         """Returns a context manager that campaigns for leadership, and calls the function in a background thread for each term.
 
         Args:
             function: The leader function. A thread cannot be cancelled, so the function must return when `term.lost` is set. If it returns
                 earlier, this process remains the leader.
+            on_error: What to do after the function has failed and the process has resigned. "retry" campaigns again after a backoff,
+                which is what a server needs. "raise" leaves the election, and raises the exception at the end of the `with` block.
 
         Raises:
             BadRequest: The function is asynchronous.
@@ -106,7 +108,7 @@ class Election(Wrapper[aio.Election]):
             term = LeaderTerm(inner)
             await call_in_thread(partial(_call_leader_function, function, term, candidacy), in_worker=True, on_cancel=term._is_ending.set)
 
-        candidacy = Candidacy(lambda: self._inner.leading(lead))
+        candidacy = Candidacy(lambda: self._inner.leading(lead, on_error=on_error))
         return candidacy
 
     def campaign(self) -> LeaderTerm:
@@ -131,16 +133,12 @@ class Election(Wrapper[aio.Election]):
 def _call_leader_function(function: Callable[[LeaderTerm], object], term: LeaderTerm, candidacy: Candidacy) -> None:
     _leading_for.set(candidacy)
     try:
-        try:
-            function(term)
-        except (KeyboardInterrupt, SystemExit) as error:
-            # On the loop, these exceptions would bypass the resignation, and this process would remain the leader forever.
-            if not term._runtime.is_exiting:
-                raise RuntimeError(
-                    f"the leader function raised {error!r}, which cannot end the process from a background thread"
-                ) from error
-    except Exception as error:
-        if not (isinstance(error, LeadershipLost) and term.lost.is_set()):
-            # The exception is raised only when the `with` block ends, which in a server might be never.
-            application_logger().error("the leader function failed", name=term.name, reason=repr(error))
-        raise
+        function(term)
+    except BaseException as error:
+        if term.lost.is_set():  # The task has been cancelled, so it does not report this exception.
+            if ending_of(error, is_lost=True) is Ending.FAILED and not term._runtime.is_exiting:
+                application_logger().error("the leader function failed", name=term.name, reason=repr(error), exc_info=error)
+        elif isinstance(error, KeyboardInterrupt | SystemExit):
+            raise RuntimeError(f"the leader function raised {error!r}, which cannot end the process from a background thread") from error
+        else:
+            raise

@@ -7,7 +7,7 @@ from functools import wraps
 from typing import ParamSpec, TypeVar
 
 from quorate.errors import BadRequest
-from quorate.interruptions import STOP_SIGNALS, watching_for_interruptions
+from quorate.interruptions import STOP_SIGNALS, InterruptionWatch
 from quorate.primitives.coordination import once as aio
 from quorate.primitives.coordination.lock_names import JOB_NAME
 from quorate.primitives.coordination.locks import TTL_S
@@ -70,10 +70,10 @@ class OncePerPeriod(Wrapper[aio.OncePerPeriod]):
                     f"{name_of(function)} cannot run inside an atomic block, which could roll it back after its success has been recorded; "
                     "call it with `transaction.on_commit`, or exempt the view with @non_atomic_requests"
                 )
-            with watching_for_interruptions(STOP_SIGNALS), _Attempt(lambda: self._inner._attempt()) as attempt:
+            with InterruptionWatch(STOP_SIGNALS), _Attempt(lambda: self._inner._attempt()) as attempt:
                 if isinstance(attempt, Skipped):
                     return attempt
-                with watching_for_interruptions(STOP_SIGNALS):  # The job can replace the handler's exception.
+                with InterruptionWatch(STOP_SIGNALS):  # The job can replace the handler's exception.
                     result = function(*args, **kwargs)
                 if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
                     raise _deferred_work(function)

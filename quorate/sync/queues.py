@@ -5,7 +5,9 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
+from quorate.interruptions import SHUTDOWN_SIGNALS, InterruptionWatch
 from quorate.logs import warn_once
+from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.coordination import queue as aio
 from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.coordination.queue.queue import BACKOFF_S, BACKOFF_S_MAX, SIZE_MAX
@@ -46,10 +48,12 @@ class Job(Handle[aio.Job], HeldBlock):
         try:
             if atomic_transactions():
                 warn_once("a job ends before the enclosing atomic block commits, so a rollback loses it; put `atomic()` inside `with job:`")
-            block = Block()
+            block = Block(is_stream=is_entered_by_generator())
             self._on_missed_exit(partial(block.abandon, InterruptedError("a signal or a time limit interrupted the job")))
             block.enter(self._inner)
             self._block = block  # A second entry is refused, and must not disturb the first.
+            self._signals = InterruptionWatch(SHUTDOWN_SIGNALS)
+            self._signals.__enter__()
         except JobLost:
             raise
         except BaseException:
@@ -59,6 +63,7 @@ class Job(Handle[aio.Job], HeldBlock):
 
     def _exit(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         try:
+            self._signals.__exit__(kind, error, trace)
             self._block.exit(error)
         except BaseException:
             self._block.abandon()

@@ -19,7 +19,7 @@ from contextvars import ContextVar, copy_context
 from typing import Generic, ParamSpec, TypeVar
 
 from quorate.cluster.wire.request_limits import check_size
-from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
+from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, add_note
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
 from quorate.tasks import run_in_context, timeout_after
@@ -366,7 +366,7 @@ class SagaStep(CompensableAction[P, T]):
         scopes.fail_if_stranded()
         await scopes.wait_until(is_doomed, self._retries.delay_s(attempt))
         if scopes.failure not in (None, error):
-            error.add_note(f"{self.name} was not retried, because the transaction has failed: {scopes.failure}")
+            add_note(error, f"{self.name} was not retried, because the transaction has failed: {scopes.failure}")
         return not is_doomed()
 
     async def _on_refused(self, transaction: TransactionContext, branch: BranchId, writes: StepWrites) -> None:

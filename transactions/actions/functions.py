@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 from quorate.errors import BadRequest
-from quorate.interruptions import TIMER_SIGNALS, watching_for_interruptions
+from quorate.interruptions import TIMER_SIGNALS, InterruptionWatch
 from quorate.loops import is_missing_loop_error, needs_event_loop
 from quorate.tasks import timeout_after
 from quorate.transactions.arguments import advise
@@ -92,7 +92,7 @@ class Function(Generic[T]):
         if self._refusal:
             raise BadRequest(self._refusal)
         call = partial(self._function, *args, **kwargs)
-        with watching_for_interruptions(TIMER_SIGNALS):
+        with InterruptionWatch(TIMER_SIGNALS):
             result: object = call() if self._runs_on_loop else await self._call_in_thread(call)
             if inspect.isawaitable(result):
                 self._runs_on_loop = True

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import cast
 
 from quorate import tracing
-from quorate.errors import BadRequest, QuorateError
+from quorate.errors import BadRequest, QuorateError, add_note
 from quorate.loops import running_loop
 from quorate.tasks import run_to_completion, timeout_at
 from quorate.transactions.arguments import advise
@@ -156,7 +156,7 @@ class Transaction(TransactionContext):
         try:
             if self._block.take() is None:  # The block was already ended when the response started.
                 if error is not None and self._status is not Status.NESTED and self._note not in getattr(error, "__notes__", ()):
-                    error.add_note(self._note)
+                    add_note(error, self._note)
                 return
             if error is None:
                 self._block.warn_if_late()
@@ -302,16 +302,16 @@ class Transaction(TransactionContext):
         try:
             await run_to_completion(self._conclude("" if error is None else f"{type(error).__name__}: {error_text(error)}"))
         except asyncio.CancelledError as cancellation:
-            cancellation.add_note(self._note)
+            add_note(cancellation, self._note)
             raise
         except QuorateError:
             if self._protocol.interruption is None:
                 raise
         finally:
             if error is not None:
-                error.add_note(self._note)
+                add_note(error, self._note)
         if self._protocol.interruption is not None:
-            self._protocol.interruption.add_note(self._note)
+            add_note(self._protocol.interruption, self._note)
             raise self._protocol.interruption
         if self._flush_error is not None and self._flush_error is error:
             raise rollback_error(self, error_text(self._flush_error)) from error

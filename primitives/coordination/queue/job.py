@@ -12,14 +12,17 @@ from quorate._renamed import RenamedMembers
 from quorate.backoff import Backoff
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import QuorateError
+from quorate.interruptions import SHUTDOWN_SIGNALS, InterruptionWatch
 from quorate.logs import application_logger
 from quorate.loops import running_loop
 from quorate.primitives.backends.keys.store import KeyStore
-from quorate.primitives.blocks import BlockCancellation, time_limit
+from quorate.primitives.blocks import BlockCancellation, time_limit, watch_stream
 from quorate.primitives.coordination.queue.claim import Claim
 from quorate.primitives.coordination.queue.dead_letters import DEAD_MAX, DeadLetter, DeadLetters
 from quorate.primitives.coordination.queue.layout import Layout, due_ms_after, now_ms
+from quorate.primitives.endings import Ending, ending_of
 from quorate.primitives.errors import Busy, JobLost
+from quorate.tasks import cancellation_count
 from quorate.text import storable
 
 ERROR_LENGTH_MAX = 500
@@ -100,10 +103,15 @@ class Job(RenamedMembers):
             raise JobLost(f"queue {self._queue.name}: cannot process a job that is already running or has finished; enter each job once")
         _ = self.token  # Raises JobLost if the lease has expired.
         self._cancellation = BlockCancellation()
+        self._earlier_cancellation_count = cancellation_count()
+        self._stream, self._signals = watch_stream(), InterruptionWatch(SHUTDOWN_SIGNALS)
+        self._signals.__enter__()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         assert self._cancellation is not None, self
+        self._stream.end()
+        self._signals.__exit__(kind, error, trace)
         if self._cancellation.end(error):
             raise self._loss() from error
         if self._is_requeued:
@@ -115,7 +123,7 @@ class Job(RenamedMembers):
         if isinstance(error, GeneratorExit):  # A generator or the event loop was closed, so nothing may be awaited.
             if running_loop() is not None:
                 self.requeue()
-        elif isinstance(error, Exception) or _is_stray_cancellation(error):
+        elif ending_of(error, earlier_cancellation_count=self._earlier_cancellation_count) is Ending.FAILED:
             await self._wait_briefly(self._store.background.start(self._fail(error)))
         else:
             await self._wait_briefly(self._claim.release(is_failure=False))
@@ -189,9 +197,3 @@ class Job(RenamedMembers):
         return JobLost(
             f"queue {self._queue.name}: this process was disconnected for {self._queue.ttl:g} s; another worker may have taken the job"
         )
-
-
-def _is_stray_cancellation(error: BaseException) -> bool:
-    """Returns True if a job raised CancelledError although its task was not cancelled. Requeuing it would block the queue forever."""
-    task, was_raised = asyncio.current_task(), error.__traceback__ is not None  # The synchronous API passes one that was never raised.
-    return isinstance(error, asyncio.CancelledError) and was_raised and task is not None and not task.cancelling()

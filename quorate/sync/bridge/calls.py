@@ -24,8 +24,9 @@ from typing import Any, Generic, TypeVar
 
 from quorate import tracing
 from quorate.errors import QuorateError, Unavailable
-from quorate.interruptions import STOP_SIGNALS, is_interruption, watching_for_interruptions
+from quorate.interruptions import STOP_SIGNALS, InterruptionWatch, is_interruption
 from quorate.loops import running_loop
+from quorate.primitives.streams import StreamWatch
 from quorate.sync.bridge.runtime import Runtime, current_runtime
 from quorate.sync.bridge.uwsgi import PausingLoop
 from quorate.tasks import task_variables
@@ -361,7 +362,8 @@ class Block:
     By default, the block has a task of its own, so a cancellation of the block, for example after a lost lock, disturbs no other call.
     """
 
-    def __init__(self, channel: Channel | None = None, *, cancelled: MakeError = _cancelled) -> None:
+    def __init__(self, channel: Channel | None = None, *, cancelled: MakeError = _cancelled, is_stream: bool = False) -> None:
+        self._is_stream = is_stream
         self._channel = channel or Channel(current_runtime())
         self._cancelled = cancelled
         self._stack = AsyncExitStack()
@@ -376,6 +378,8 @@ class Block:
 
         async def enter() -> T:
             value = await self._stack.enter_async_context(manager)
+            if self._is_stream:
+                self._stack.callback(StreamWatch(is_stream=True, run=channel.runtime.threads.start_worker).end)
             channel.blocks.append(self)
             return value
 
@@ -447,7 +451,7 @@ class _Callback(Generic[T]):
         """Runs the function in the calling thread. In the thread that is waiting for the task, an interruption propagates."""
         error: BaseException | None = None
         try:
-            with watching_for_interruptions(STOP_SIGNALS):
+            with InterruptionWatch(STOP_SIGNALS):
                 try:
                     self.result = self.context.run(self._call)
                 except Exception as raised:

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from quorate.errors import BadRequest, WrongStatement
-from quorate.primitives.blocks import Blocks
+from quorate.primitives.blocks import Blocks, is_entered_by_generator
 from quorate.primitives.decorators import ASYNC_KINDS, BlockPolicy, Policy, kind_of, name_of
 from quorate.sync.bridge.calls import Block, clean_up, run, run_on_loop, without_await
 from quorate.sync.bridge.runtime import Runtime, current_runtime
@@ -199,7 +199,7 @@ class BlockWrapper(Wrapper[A], Generic[A, V]):
         self._blocks: Blocks[Block] = Blocks()
 
     def __enter__(self) -> V:
-        block = Block()
+        block = Block(is_stream=is_entered_by_generator())
         try:
             value = self._entered(block.enter(self._manager()))
             on_missed_exit(self, partial(self._abandon, block))

@@ -1,7 +1,7 @@
 """A job runs once per period, whatever the order of the calls, the hosts' clocks and the outcome of earlier runs."""
 
 import asyncio
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -29,6 +29,9 @@ class Hosts:
         self.backend = InMemoryBackend(clock=ManualClock())
         self.now_ms = 0
 
+    async def sleep(self, _, delay_ms: int) -> None:
+        self.now_ms += delay_ms
+
     def job(self, **options) -> OncePerPeriod:
         return OncePerPeriod(**{"name": "report", "period": "1d", "on": self.backend} | options)
 
@@ -42,6 +45,7 @@ class Hosts:
 def hosts(monkeypatch: pytest.MonkeyPatch) -> Hosts:
     hosts = Hosts()
     monkeypatch.setattr(once, "now_ms", lambda _: hosts.now_ms)
+    monkeypatch.setattr(once, "sleep", hosts.sleep)
     return hosts
 
 
@@ -177,3 +181,15 @@ def test_an_invalid_argument_is_refused_where_it_is_given(hosts: Hosts, options:
 def test_a_plain_function_is_refused(hosts: Hosts) -> None:
     with pytest.raises(BadRequest, match=r"quorate\.sync"):
         hosts.job()(lambda: None)
+
+
+@pytest.mark.parametrize(("tolerance", "month"), [(None, 2), ("1h", 1)])
+async def test_an_early_call_waits_for_its_period_unless_a_tolerance_is_given(hosts: Hosts, tolerance, month) -> None:
+    months = []
+
+    async def work() -> None:
+        months.append(datetime.fromtimestamp(hosts.now_ms / 1000, UTC).month)
+
+    for time in "2031-01-31 23:59:50", "2031-02-01 00:00:10":
+        await hosts.call(time, work, period="month", tolerance=tolerance)
+    assert [month] == months

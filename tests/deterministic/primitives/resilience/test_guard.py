@@ -127,7 +127,7 @@ def test_an_event_loop_that_was_closed_during_a_call_leaves_nothing_behind(order
 async def test_a_full_bulkhead_reclaims_the_slot_of_an_abandoned_stream_and_rations_its_collections(monkeypatch):
     collections, collect = [], gc.collect
     monkeypatch.setattr(gc, "collect", lambda: collections.append(collect()))
-    monkeypatch.setattr("quorate.primitives.resilience.bulkhead._collect_at_ns", 0)
+    monkeypatch.setattr("quorate.primitives.streams._collect_at_ns", 0)
     monkeypatch.setattr("quorate.primitives.resilience.bulkhead.boot_ns", itertools.count(step=1_000).__next__)
     bulkhead = Bulkhead("x", concurrency=1, queue=0)
     with bulkhead, pytest.raises(BulkheadFull), bulkhead:
@@ -395,7 +395,7 @@ def test_a_copy_of_a_guard_continues_with_its_own_state(clone):
 
 
 def test_a_full_concurrency_limiter_reclaims_the_slot_of_an_abandoned_stream(monkeypatch):
-    monkeypatch.setattr("quorate.primitives.resilience.bulkhead._collect_at_ns", 0)
+    monkeypatch.setattr("quorate.primitives.streams._collect_at_ns", 0)
     limiter = ConcurrencyLimiter("x", initial=1, minimum=1, maximum=1)
 
     @limiter

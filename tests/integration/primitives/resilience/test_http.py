@@ -35,7 +35,7 @@ async def serving(app):
 @pytest.fixture
 def without_garbage_collection(monkeypatch):
     """Leaves only the collections that a bulkhead asks for, and does not ration those."""
-    monkeypatch.setattr("quorate.primitives.resilience.bulkhead._collect_at_ns", 0)
+    monkeypatch.setattr("quorate.primitives.streams._collect_at_ns", 0)
     monkeypatch.setattr("quorate.primitives.resilience.bulkhead.COLLECTION_SHARE_MAX", 1)
     thresholds = gc.get_threshold()
     gc.set_threshold(0)
