@@ -30,7 +30,7 @@ from quorate.primitives.ratelimit.rate import Rate
 from quorate.primitives.resilience.breaker import CircuitBreaker
 from quorate.primitives.resilience.bulkhead import Bulkhead
 from quorate.primitives.resilience.guard import Guard
-from quorate.primitives.resilience.retrying import Retry, RetryBudget
+from quorate.primitives.resilience.retrying import Retry, default_budget
 from quorate.primitives.resilience.timeouts import TimeoutPolicy
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ class ServiceClient:
         self._timeout, self._attempt_timeout = timeout, attempt_timeout
         rate = RateLimiter(name, rate=rate, clock=clock) if isinstance(rate, str | Rate | int | float) else rate
         concurrency = Bulkhead(name, concurrency=concurrency) if isinstance(concurrency, int) else concurrency
-        budget = RetryBudget()
+        budget = default_budget(attempts, clock)
 
         def guard(*, idempotent: bool) -> Guard:
             retry = Retry(attempts=attempts, idempotent=idempotent, budget=budget, is_definite=nothing_sent, clock=clock, rng=rng)

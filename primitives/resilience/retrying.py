@@ -6,15 +6,16 @@
 - By default, retries are limited to 20% of the number of calls, so that retries do not prevent an overloaded service from recovering.
 """
 
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from random import Random
-from typing import ParamSpec, TypeVar, cast, overload
+from typing import NamedTuple, ParamSpec, TypeVar, cast, overload
 
 from quorate._renamed import renamed_arguments
 from quorate.backoff import Backoff
-from quorate.clock import LoopTiming, ManualClock, Timing, sleep, sleep_blocking
+from quorate.clock import Clock, LoopTiming, ManualClock, Timing, boot_ns, sleep, sleep_blocking
 from quorate.errors import BadRequest, Refused, add_note
 from quorate.inputs.flags import flag
 from quorate.isolation import resettable
@@ -29,41 +30,75 @@ RetryOn = type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], 
 
 BACKOFF_S_MAX = 5.0
 """The default upper bound of the backoff. A caller should not be kept waiting longer than this between attempts."""
+FREE_RETRY_COUNT = 10
+WINDOW_S = 10
+"""The time for which calls and retries count towards a budget, as in Finagle. A long healthy period must not pay for a retry storm."""
+
+
+class _Second(NamedTuple):
+    """The totals of a budget at the start of one second."""
+
+    time_s: int
+    call_count: int
+    retry_count: int
 
 
 @resettable
 class RetryBudget:
     """A retry budget, which limits retries to a fraction of all calls so that retries cannot overwhelm a struggling service.
 
-    Over any interval, the number of retries is at most `free + share * calls`. Several functions can share a budget.
+    A retry is allowed while the retries of the last 10 seconds stay within `free + share * calls`. Several functions can share a budget.
 
     Args:
         share: The number of retries that each call adds to the budget, usually a fraction.
-        free: The initial number of retries in the budget. This is also the maximum number that can accumulate.
+        free: The number of retries in 10 seconds that need no calls.
+        clock: The clock to use, for tests.
     """
 
-    def __init__(self, *, share: float = 0.2, free: int = 10) -> None:
-        share, free = in_range("share", share), in_range("free", free)
-        self._share = share
-        self._capacity = max(1, free)
-        self._left = float(free)
+    def __init__(self, *, share: float = 0.2, free: int = FREE_RETRY_COUNT, clock: Clock | None = None) -> None:
+        self._share, self._free = in_range("share", share), in_range("free", free)
+        self._clock = clock
+        self._reset()
+
+    def _reset(self) -> None:
+        self._call_count = self._retry_count = 0
+        self._seconds: deque[_Second] = deque()
 
     def __repr__(self) -> str:
-        return f"<RetryBudget {int(self._left)} retries left>"
+        with STATE_LOCK:
+            return f"<RetryBudget {max(0, self._left()) // 1:g} retries left>"
 
     def count_call(self) -> None:
         """Records a call, which adds `share` retries to the budget."""
-        if self._left < self._capacity:
-            with STATE_LOCK:
-                self._left = min(self._capacity, self._left + self._share)
+        with STATE_LOCK:
+            self._advance()
+            self._call_count += 1
 
     def spend(self) -> bool:
         """Takes one retry from the budget. Returns False if the budget is exhausted."""
         with STATE_LOCK:
-            if self._left < 1:
+            if self._left() < 1:
                 return False
-            self._left -= 1
+            self._retry_count += 1
             return True
+
+    def _left(self) -> float:
+        self._advance()
+        first = self._seconds[0]
+        return self._free + self._share * (self._call_count - first.call_count) - (self._retry_count - first.retry_count)
+
+    def _advance(self) -> None:
+        now_s = boot_ns() // 10**9 if self._clock is None else self._clock.now_ms() // 1000
+        if not self._seconds or self._seconds[-1].time_s != now_s:
+            self._seconds.append(_Second(now_s, self._call_count, self._retry_count))
+            while abs(now_s - self._seconds[0].time_s) > WINDOW_S:  # An unpickled budget can come from a machine with another clock.
+                self._seconds.popleft()
+
+
+def default_budget(attempts: int, clock: Clock | None) -> RetryBudget:
+    """Returns a budget that lets a single call make all its attempts."""
+    check_numbers(attempts=attempts)
+    return RetryBudget(free=max(FREE_RETRY_COUNT, attempts - 1), clock=clock)
 
 
 def is_definite(error: Exception) -> bool:
@@ -132,7 +167,7 @@ class Retry(Policy):
         self._attempts = attempts
         self._backoff = Backoff(backoff, in_range("backoff_max", backoff_max), jitter=1)
         self._is_idempotent = flag("idempotent", idempotent)
-        self._budget = budget or RetryBudget()
+        self._budget = budget or default_budget(attempts, clock)
         self._is_definite = is_definite
         self._timing: Timing = clock or LoopTiming()
         self._rng = rng or ForkSafeRandom()

@@ -220,7 +220,7 @@ async def test_a_refusal_is_retried_after_its_delay_or_not_at_all(clock):
 def test_retries_are_a_fifth_of_the_calls_and_the_first_ten_are_free(clock):
     calls = []
 
-    @retry(budget=RetryBudget(), clock=clock, rng=Random(1))
+    @retry(budget=RetryBudget(clock=ManualClock()), clock=clock, rng=Random(1))
     def fail():
         calls.append(1)
         raise ValueError
@@ -232,8 +232,19 @@ def test_retries_are_a_fifth_of_the_calls_and_the_first_ten_are_free(clock):
     assert pytest.approx(500 + 10 + 100, abs=1) == len(calls)
 
 
+@pytest.mark.parametrize(("pause_s", "retry_count"), [(0, 110), (9, 110), (11, 10)])
+def test_only_recent_calls_and_retries_count_towards_a_budget(clock, pause_s, retry_count):
+    budget = RetryBudget(clock=clock)
+    for _ in range(500):
+        budget.count_call()
+    clock.advance(pause_s)
+    assert retry_count == sum(budget.spend() for _ in range(500))
+    clock.advance(11)
+    assert 10 == sum(budget.spend() for _ in range(500))
+
+
 def test_a_budget_without_free_retries_still_has_its_share():
-    budget = RetryBudget(share=0.25, free=0)
+    budget = RetryBudget(share=0.25, free=0, clock=ManualClock())
     assert not budget.spend()
 
     retries = 0
@@ -247,7 +258,7 @@ def test_a_budget_without_free_retries_still_has_its_share():
 def test_the_number_of_attempts_can_be_arbitrarily_large(clock):
     calls = 0
 
-    @retry(attempts=1_100, budget=RetryBudget(free=2_000), clock=clock)
+    @retry(attempts=1_100, clock=clock)
     def fetch():
         nonlocal calls
         calls += 1

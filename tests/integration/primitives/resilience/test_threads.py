@@ -88,12 +88,12 @@ def test_two_threads_that_fail_together_open_a_circuit_breaker_once():
 
 
 def test_two_threads_never_both_get_the_last_retry_of_a_budget():
-    for _, spent in interleavings(lambda: RetryBudget(free=1), RetryBudget.spend):
+    for _, spent in interleavings(lambda: RetryBudget(free=1, clock=ManualClock()), RetryBudget.spend):
         assert [False, True] == sorted(spent)
 
 
 def test_a_retry_budget_counts_the_calls_of_both_threads():
-    for budget, _ in interleavings(lambda: RetryBudget(share=0.5, free=0), RetryBudget.count_call):
+    for budget, _ in interleavings(lambda: RetryBudget(share=0.5, free=0, clock=ManualClock()), RetryBudget.count_call):
         assert budget.spend()
 
 
@@ -172,7 +172,7 @@ async def test_the_changes_of_a_circuit_breaker_arrive_in_order_whichever_thread
 
 
 def test_a_retry_budget_is_never_overdrawn():
-    budget = RetryBudget(share=0.25, free=1_000)
+    budget = RetryBudget(share=0.25, free=1_000, clock=ManualClock())
     assert 1_000 == sum(in_threads(lambda _: sum(budget.spend() for _ in range(500))))
     in_threads(lambda _: [budget.count_call() for _ in range(500)])
 
