@@ -70,3 +70,8 @@ class Member:
     @property
     def load(self) -> float:
         return self.in_flight / self.instance.weight
+
+    @property
+    def next_load(self) -> float:
+        """The load with one more call."""
+        return (self.in_flight + 1) / self.instance.weight

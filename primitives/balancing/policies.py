@@ -78,13 +78,22 @@ class WeightedRandom(BalancingPolicy[WeightedPool]):
         return pool.draw(self._rng, excluded)
 
 
+def is_less_loaded(member: Member, drawn: Member) -> bool:
+    """Returns True if a call should go to `member` instead of the member that was drawn by weight.
+
+    The present load alone would favour small weights, because an idle member always wins. The next load alone would starve them.
+    """
+    return member.load < drawn.load and member.next_load < drawn.next_load
+
+
 class LeastConnections(BalancingPolicy[LoadPool]):
     """Chooses randomly among the members with the fewest calls in flight relative to their weight."""
 
     pool_type = LoadPool
 
     def choose(self, pool: LoadPool, key: str, excluded: Collection[Member]) -> Member:
-        return pool.draw_idlest(self._rng, excluded)
+        drawn, idlest = pool.draw(self._rng, excluded), pool.draw_idlest(self._rng, excluded)
+        return idlest if is_less_loaded(idlest, drawn) else drawn
 
 
 class PowerOfTwoChoices(BalancingPolicy[WeightedPool]):
@@ -99,10 +108,10 @@ class PowerOfTwoChoices(BalancingPolicy[WeightedPool]):
         one, other = pool.draw(self._rng, excluded), pool.draw(self._rng, excluded)
         if one is other and len(pool) > len(excluded) + 1:
             other = pool.draw(self._rng, [*excluded, one])
-        return other if self._cost(other) < self._cost(one) else one
+        return other if self._is_better(other, one) else one
 
-    def _cost(self, member: Member) -> float:
-        return member.load
+    def _is_better(self, member: Member, drawn: Member) -> bool:
+        return is_less_loaded(member, drawn)
 
 
 class PeakEwma(PowerOfTwoChoices):
@@ -112,12 +121,16 @@ class PeakEwma(PowerOfTwoChoices):
     The latency estimate is an exponentially weighted moving average that jumps immediately to any higher sample.
     """
 
+    def _is_better(self, member: Member, drawn: Member) -> bool:
+        # A smaller weight is a handicap. A larger one is no advantage, because the draw has already favoured it.
+        return self._cost(member) * max(1, drawn.instance.weight / member.instance.weight) < self._cost(drawn)
+
     def _cost(self, member: Member) -> float:
         if not member.cost_ns:
-            return UNKNOWN_LATENCY_NS * member.load
+            return UNKNOWN_LATENCY_NS * member.in_flight
         # The estimate decays while the member is idle, so that an instance that was slow gets another chance.
         latency_ns = member.cost_ns * exp((member.cost_at_ns - self._now()) / DECAY_NS)
-        return latency_ns * (member.in_flight + 1) / member.instance.weight
+        return latency_ns * (member.in_flight + 1)
 
     def record(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
         if succeeded is False:  # A fast failure must not lower the latency estimate.

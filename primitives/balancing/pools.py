@@ -99,8 +99,8 @@ def weight_bound(member: Member) -> float:
     return 2.0 ** ceil(log2(member.instance.weight))
 
 
-class LoadPool(Pool):
-    """A pool that groups its members by load, for finding the least loaded member."""
+class LoadPool(WeightedPool):
+    """A pool that groups its members by their `next_load`, for finding the least loaded member."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -112,10 +112,10 @@ class LoadPool(Pool):
 
     def remove(self, member: Member) -> None:
         super().remove(member)
-        self._unindex(member, member.load)
+        self._unindex(member, member.next_load)
 
     def on_load_changed(self, member: Member, change: int) -> None:
-        self._unindex(member, (member.in_flight - change) / member.instance.weight)
+        self._unindex(member, (member.in_flight + 1 - change) / member.instance.weight)
         self._index(member)
 
     def draw_idlest(self, rng: Random, excluded: Collection[Member]) -> Member:
@@ -127,7 +127,7 @@ class LoadPool(Pool):
         return drawn
 
     def _index(self, member: Member) -> None:
-        if (load := member.load) not in self._by_load:
+        if (load := member.next_load) not in self._by_load:
             self._by_load[load] = WeightedPool()
         self._by_load[load].add(member)
 

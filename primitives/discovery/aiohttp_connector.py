@@ -20,7 +20,9 @@ from aiohttp.tracing import Trace
 
 from quorate.clock import Timing
 from quorate.cluster.wire.tcp import split_address
+from quorate.loops import running_loop
 from quorate.primitives.balancing.instances import Instance
+from quorate.primitives.discovery.retries import record_status
 from quorate.primitives.endings import TimeoutMessage
 
 INTERRUPTIONS = (TimeoutError, asyncio.CancelledError, aiohttp.ClientConnectionError, aiohttp.ClientPayloadError)
@@ -60,7 +62,8 @@ class ServiceConnector(aiohttp.TCPConnector):
                     message = TimeoutMessage(f"{self._name} at {instance} timed out after {seconds:g} s")
                     left_ms = max(0, since_ms + round(seconds * 1000) - self._timing.now_ms())
                     held.callback(self._timing.call_later(left_ms, partial(expire, req, connection, message)).cancel)
-            connection.add_callback(partial(end_call, held.pop_all(), sys.exception()))
+            held.callback(lambda: record_status(held, getattr(req.response, "status", None)))
+            connection.add_callback(partial(end_call, req, held.pop_all(), sys.exception()))
             return connection
 
         return await self._call_held(connect_to, idempotent=True)
@@ -74,7 +77,7 @@ def expire(request: ClientRequest, connection: Connection, message: TimeoutMessa
         connection.protocol.set_exception(TimeoutError(message))
 
 
-def end_call(held: ExitStack, unrelated: BaseException | None) -> None:
+def end_call(request: ClientRequest, held: ExitStack, unrelated: BaseException | None) -> None:
     """Records the outcome of a request when its connection is released.
 
     aiohttp closes the connection while it is handling the request's exception, so `sys.exception()` is the only way for a connector to see
@@ -83,5 +86,7 @@ def end_call(held: ExitStack, unrelated: BaseException | None) -> None:
     error = sys.exception()
     if isinstance(error, INTERRUPTIONS) and error is not unrelated:
         held.__exit__(type(error), error, error.__traceback__)
+    elif getattr(request.response, "status", None) is None and (loop := running_loop()):
+        loop.call_soon(held.close)  # aiohttp releases the connection of a short response before it stores the status.
     else:
         held.close()

@@ -22,7 +22,7 @@ from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.backends.per_loop import is_running
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.blocks import time_limit
-from quorate.primitives.discovery.records import SERVICES, Record, by_service, check_address, check_service, decode
+from quorate.primitives.discovery.records import SERVICES, Record, by_service, check_address, check_service, decode, representative
 from quorate.primitives.gossip.gossip import Gossip
 from quorate.protocols.gossip import Peer
 
@@ -189,7 +189,7 @@ class KeyDirectory(Directory):
         if first_index < 0:
             return None
         changed = (address for addresses in list(self._changes)[first_index:] for address in addresses)
-        return {address: next(reversed(self._by_address.get(address, {}).values()), None) for address in changed}
+        return {address: representative(same.values()) if (same := self._by_address.get(address)) else None for address in changed}
 
     def _unknown(self) -> QuorateError:
         kind = Forbidden if isinstance(self._failure, Forbidden) else Unavailable

@@ -11,7 +11,7 @@ import httpx
 
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.balancing.instances import Instance
-from quorate.primitives.discovery.retries import IDEMPOTENT, RETRYABLE_STATUSES, RetryableResponse
+from quorate.primitives.discovery.retries import IDEMPOTENT, RETRYABLE_STATUSES, RetryableResponse, record_status
 
 
 class ResponseBody(httpx.AsyncByteStream):
@@ -89,6 +89,7 @@ class ServiceTransport(httpx.AsyncBaseTransport):
         async def send(instance: Instance, held: ExitStack) -> httpx.Response:
             await close_discarded()
             response = await self._transport.handle_async_request(request_to(instance, request))
+            record_status(held, response.status_code)
             if response.status_code in RETRYABLE_STATUSES:
                 discarded.append(response)
                 raise RetryableResponse(response.status_code)

@@ -74,9 +74,17 @@ def check_address(address: str) -> str:
     return address
 
 
+def representative(records: Iterable[Record]) -> Record:
+    """Returns the newest healthy record of an address, or else its newest record. The records must be in the order of writing.
+
+    The workers of a server share an address, so one that is starting must not hide the others.
+    """
+    return max(reversed(list(records)), key=lambda record: record.is_healthy)
+
+
 def by_service(records: Iterable[Record]) -> Mapping[str, tuple[Record, ...]]:
-    """Groups records by service. If an address has several records because its process was restarted, only the last record is kept."""
-    found: dict[str, dict[str, Record]] = {}
+    """Groups records by service, and keeps one for each address."""
+    found: dict[str, dict[str, list[Record]]] = {}
     for record in records:
-        found.setdefault(record.service, {})[record.instance.address] = record
-    return {service: tuple(records.values()) for service, records in sorted(found.items())}
+        found.setdefault(record.service, {}).setdefault(record.instance.address, []).append(record)
+    return {service: tuple(map(representative, addresses.values())) for service, addresses in sorted(found.items())}

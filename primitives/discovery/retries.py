@@ -3,6 +3,10 @@
 Exceptions are listed by name, because the libraries that define them are optional.
 """
 
+from contextlib import ExitStack
+
+from quorate.primitives.balancing.balancer import BalancerPick
+
 IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "PUT", "DELETE", "TRACE")
 """The idempotent HTTP methods (RFC 9110, section 9.2.2)."""
 RETRYABLE_STATUSES = (502, 503, 504)
@@ -30,6 +34,22 @@ class RetryableResponse(Exception):
 
     def __init__(self, status: int) -> None:
         super().__init__(f"HTTP {status}")
+
+
+class HeldCall(ExitStack):
+    """The exit stack that keeps one attempt in flight."""
+
+    pick: BalancerPick
+
+
+def record_status(held: ExitStack, status: int | None) -> None:
+    """Counts a server error against the instance in the load balancer, as Envoy's outlier detection does.
+
+    The circuit breaker does not count it, because one broken route would open the breakers of all instances.
+    """
+    assert isinstance(held, HeldCall), held
+    if status is not None and status >= 500:
+        held.pick.fail()
 
 
 def nothing_sent(error: Exception) -> bool:

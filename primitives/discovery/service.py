@@ -22,7 +22,7 @@ from quorate.primitives.balancing.balancer import Balancer
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.directory import Directory, StaticDirectory, directory_of
 from quorate.primitives.discovery.records import Record, check_service
-from quorate.primitives.discovery.retries import nothing_sent
+from quorate.primitives.discovery.retries import HeldCall, nothing_sent
 from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.gossip.gossip import Gossip
 from quorate.primitives.ratelimit.limiter import RateLimiter
@@ -172,7 +172,7 @@ class ServiceClient:
         tried = set[str]()
 
         async def attempt() -> R:
-            with ExitStack() as held:
+            with HeldCall() as held:
                 instance = self._enter(held, key, tried)
                 tried.add(instance.address)
                 async with self._time_limit(instance):
@@ -223,13 +223,14 @@ class ServiceClient:
     def _accepts(self, record: Record) -> bool:
         return record.is_healthy and (self._tag is None or self._tag in record.instance.tags)
 
-    def _enter(self, held: ExitStack, key: str | None, tried: set[str]) -> Instance:
+    def _enter(self, held: HeldCall, key: str | None, tried: set[str]) -> Instance:
         """Returns an instance whose circuit breaker admits the call. Raises BreakerOpen if the breakers of all instances are open."""
         closed = set[str]()
         while True:
             try:
                 with ExitStack() as entering:
-                    instance = entering.enter_context(self.balancer.pick(key, avoid=tried | closed))
+                    held.pick = self.balancer.pick(key, avoid=tried | closed)
+                    instance = entering.enter_context(held.pick)
                     breaker = self._breakers.get(instance.address)
                     if breaker is None:
                         breaker = self._breakers[instance.address] = self._make_breaker(f"{self.name}/{instance.address}")

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from quorate.primitives.balancing.instances import Instance
-from quorate.primitives.discovery.retries import RETRYABLE_STATUSES, RetryableResponse
+from quorate.primitives.discovery.retries import RETRYABLE_STATUSES, RetryableResponse, record_status
 from quorate.primitives.discovery.service import ServiceClient
 from quorate.sync.bridge.calls import call_in_thread, run
 from quorate.sync.bridge.wrappers import Wrapper
@@ -57,6 +57,7 @@ class Router:
 
         async def attempt(instance: Instance, held: ExitStack) -> ExitStack:
             status = await call_in_thread(partial(send_in_thread, instance))
+            record_status(held, status)
             if status in RETRYABLE_STATUSES:
                 raise RetryableResponse(status)
             return held.pop_all()

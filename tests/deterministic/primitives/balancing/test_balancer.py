@@ -413,3 +413,18 @@ def test_a_call_may_end_in_the_middle_of_a_choice_as_when_the_garbage_collector_
     assert "b" == call(balancer, avoid=["a", "c"])
     assert "0 calls in flight" in repr(balancer)
     assert set("abc") == set(shares(balancer, 50))
+
+
+@pytest.mark.parametrize("policy", [name for name in POLICIES if name not in BY_KEY])
+@pytest.mark.parametrize("in_flight", [1, 4, 40])
+@pytest.mark.parametrize("old_count", [1, 3])
+def test_a_canary_gets_about_its_share_at_any_concurrency(clock, policy, in_flight, old_count):
+    old = [Instance(f"old-{number}", weight=98 / old_count) for number in range(old_count)]
+    balancer, picks, chosen = make([*old, Instance("canary", weight=2)], clock, policy=policy), [], Counter()
+    for _ in range(1500):
+        picks.append(balancer.pick())
+        chosen[picks[-1].__enter__().address] += 1
+        clock.advance(0.001)
+        if len(picks) == in_flight:
+            picks.pop(0).__exit__(None, None, None)
+    assert 0.005 < chosen["canary"] / 1500 < 0.06
