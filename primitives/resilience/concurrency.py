@@ -16,9 +16,9 @@ from quorate.errors import BadRequest, Refused
 from quorate.forks import call_in_forked_child
 from quorate.isolation import resettable
 from quorate.primitives.arguments import check_name, check_numbers
-from quorate.primitives.blocks import Blocks, is_entered_by_generator
+from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.decorators import BlockPolicy, Function
-from quorate.primitives.endings import is_timeout
+from quorate.primitives.endings import Stop, is_timeout
 from quorate.primitives.errors import BulkheadFull
 from quorate.primitives.streams import collect_abandoned_streams
 from quorate.primitives.threads import STATE_LOCK
@@ -116,20 +116,26 @@ class RequestBlock(BlockPolicy):
 
     def __init__(self, limiter: "ConcurrencyLimiter") -> None:
         self._limiter = limiter
-        self._blocks: Blocks[tuple[LimitedRequest, int]] = Blocks()
+        self._request: LimitedRequest | None = None
 
     def __enter__(self) -> LimitedRequest:
+        if self._request is not None:
+            raise BadRequest("this request is already in flight; call `request()` for each block")
         limiter = self._limiter
         if not limiter._has_streams:
             limiter._has_streams |= is_entered_by_generator()
         elif len(limiter._in_flight) >= limiter.limit:
             collect_abandoned_streams()
-        request = limiter._admit()
-        self._blocks.begin((request, limiter._now()))
-        return request
+        self._began, self._request = limiter._now(), limiter._admit()
+        return self._request
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._limiter._finish(*self._blocks.end(), error)
+        request, self._request = self._request, None
+        if request is not None:
+            self._limiter._finish(request, self._began, error)
+
+    def __del__(self) -> None:
+        self.__exit__(Stop, Stop(), None)  # A block that was entered manually and then discarded frees its slot.
 
     async def __aenter__(self) -> LimitedRequest:
         return self.__enter__()

@@ -73,7 +73,8 @@ class World:
 
     def run(self, test):
         if not self.is_sync:
-            return asyncio.run(test())
+            asyncio.run(test())
+            return
         with pytest.raises(StopIteration):
             test().send(None)
 
@@ -266,7 +267,7 @@ def test_health_checks_continue_after_a_failure(w, ending):
 
 
 @pytest.mark.parametrize("api", APIS)
-@pytest.mark.parametrize("primitive", ["Job", "Candidacy", "Registration"])
+@pytest.mark.parametrize("primitive", ["Job", "Candidacy", "Registration", "ConcurrencyLimiter"])
 def test_a_second_entry_is_refused_without_disturbing_the_first(w, primitive):
     make, progress = BLOCKS[primitive]
 

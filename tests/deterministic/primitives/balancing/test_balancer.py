@@ -231,7 +231,7 @@ def test_the_only_instance_is_never_ejected():
 
 def test_only_failures_of_the_instance_count():
     balancer = make(["a", "b"], failures=(ConnectionError,))
-    for error in (ValueError(), BreakerOpen(), asyncio.CancelledError()):
+    for error in (ValueError(), BreakerOpen(), KeyboardInterrupt()):
         for _ in range(20):
             with suppress(BaseException), balancer.pick():
                 raise error

@@ -9,6 +9,7 @@ from threading import Barrier, Event, Thread
 import pytest
 
 from quorate import BadRequest, BreakerOpen, BulkheadFull, CircuitBreaker, CircuitBreakerStateChanged, ManualClock, Throttle
+from quorate.primitives.endings import Stop
 
 
 @pytest.fixture
@@ -133,7 +134,7 @@ def test_a_trial_is_admitted_exactly_when_the_open_period_expires(clock):
     assert "closed" == breaker.state
 
 
-@pytest.mark.parametrize("error", [asyncio.CancelledError(), KeyError(), BulkheadFull("full")])
+@pytest.mark.parametrize("error", [Stop(), KeyError(), BulkheadFull("full")])
 def test_a_trial_without_an_outcome_frees_its_slot(clock, error):
     breaker = opened(clock, ignored=KeyError)
     clock.advance(30)

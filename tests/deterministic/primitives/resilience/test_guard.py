@@ -128,7 +128,7 @@ async def test_a_full_bulkhead_reclaims_the_slot_of_an_abandoned_stream_and_rati
     collections, collect = [], gc.collect
     monkeypatch.setattr(gc, "collect", lambda: collections.append(collect()))
     monkeypatch.setattr("quorate.primitives.streams._collect_at_ns", 0)
-    monkeypatch.setattr("quorate.primitives.resilience.bulkhead.boot_ns", itertools.count(step=1_000).__next__)
+    monkeypatch.setattr("quorate.primitives.streams.boot_ns", itertools.count(step=1_000).__next__)
     bulkhead = Bulkhead("x", concurrency=1, queue=0)
     with bulkhead, pytest.raises(BulkheadFull), bulkhead:
         pass

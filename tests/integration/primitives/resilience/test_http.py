@@ -36,7 +36,7 @@ async def serving(app):
 def without_garbage_collection(monkeypatch):
     """Leaves only the collections that a bulkhead asks for, and does not ration those."""
     monkeypatch.setattr("quorate.primitives.streams._collect_at_ns", 0)
-    monkeypatch.setattr("quorate.primitives.resilience.bulkhead.COLLECTION_SHARE_MAX", 1)
+    monkeypatch.setattr("quorate.primitives.streams.COLLECTION_SHARE_MAX", 1)
     thresholds = gc.get_threshold()
     gc.set_threshold(0)
     gc.freeze()  # A collection then skips the objects of the test runner.
