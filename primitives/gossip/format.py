@@ -24,6 +24,7 @@ from quorate.protocols.gossip.messages import (
     Nack,
     Ping,
     PingRequest,
+    Recipient,
     Sync,
 )
 from quorate.protocols.gossip.store import Cell, Kind
@@ -40,6 +41,7 @@ MESSAGES: dict[int, type[Message]] = {
     8: Delta,
     9: Look,
     10: Heartbeat,
+    11: Recipient,
 }
 TAGS = {kind: tag for tag, kind in MESSAGES.items()}
 Value = str | bytes | int | float | bool

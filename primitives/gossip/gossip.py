@@ -4,15 +4,14 @@ The protocol logic is in protocols/gossip. This module connects that logic to a 
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from ipaddress import ip_address
 from os import PathLike
 from random import Random
 from types import TracebackType
 
-from quorate.clock import Cancellable, LoopTiming, Timing
+from quorate.clock import Cancellable, LoopTiming, Timing, unix_ms
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
 from quorate.logs import application_logger
@@ -25,8 +24,10 @@ from quorate.primitives.gossip.sockets import Network, Sockets
 from quorate.primitives.threads import ForkSafeRandom
 from quorate.protocols.gossip import TICK_MS, Event, GossipNode, GossipOptions, NameTaken, Peer, PeerChanged, PeerDied, PeerJoined, PeerLeft
 from quorate.protocols.gossip.messages import NAME_BYTES_MAX, TAGS_BYTES_MAX
-from quorate.tasks import timeout_after
+from quorate.tasks import wait_until_set
 
+JOIN_S_MAX = 1.0
+"""How long, in real time, the start waits for the data of another member. It is short, because that member may start later."""
 LEAVE_S_MAX = 2.0
 """How long, in real time, a node spends announcing its departure. A member that misses the announcement eventually declares the departed
 node dead.
@@ -54,6 +55,7 @@ class Gossip:
         name: The unique name of this member. A restarted process takes over its previous name.
         listen: The address to listen on, for both UDP and TCP. Port 0 chooses a free port.
         join: The addresses of other members. One reachable member is enough, and it may start later.
+        group: The name of the gossip group, such as "production". Members with different group names ignore each other.
         tags: Metadata that other members can read, up to 512 bytes in total.
         advertise: The address at which other members reach this one, if it differs from `listen`.
         key_file: A file with one key per line. The keys encrypt and authenticate all packets. The file is reloaded every second.
@@ -83,6 +85,7 @@ class Gossip:
         *,
         listen: str,
         join: Sequence[str] = (),
+        group: str = "",
         tags: Mapping[str, str] | None = None,
         advertise: str = "",
         key_file: str | PathLike[str] | None = None,
@@ -92,6 +95,7 @@ class Gossip:
         network: Network | None = None,
     ) -> None:
         check_instance("name", name, str, "a string")
+        check_instance("group", group, str, "a string")
         if options is not None:
             _check_options(options)
         if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
@@ -108,14 +112,14 @@ class Gossip:
         for address in (listen, *self._join, *([advertise] if advertise else [])):
             _check_address(address)
         self._tags = _pairs(tags or {})
-        self._options = options
+        self._options, self._group = options, group
         self._clock: Timing = clock or LoopTiming()
         self._rng = rng or ForkSafeRandom()
         self._network: Network = network or Sockets()
         self._events: Events[Event] = Events()
         self._node: GossipNode | None = None
         self._timer: Cancellable | None = None
-        self._has_left = asyncio.Event()
+        self._has_joined, self._has_left = asyncio.Event(), asyncio.Event()
 
     def __repr__(self) -> str:
         if self._node is None:
@@ -152,7 +156,12 @@ class Gossip:
 
     def events(self) -> AsyncIterator[Event]:
         """Returns an async iterator over membership events. It starts with a `PeerJoined` for each of the other live members."""
-        return self._events.read([PeerJoined(claim.peer) for claim in self._started.live()])
+        node = self._started
+
+        def present() -> Iterator[Event]:  # This runs when the reader subscribes, so no event falls in between.
+            yield from (PeerJoined(claim.peer) for claim in node.live())
+
+        return self._events.read(present())
 
     def retag(self, tags: Mapping[str, str]) -> None:
         """Replaces the tags of this member, and announces the change to the other members.
@@ -201,7 +210,7 @@ class Gossip:
         """
         if self._timer is not None:
             raise BadRequest("this Gossip is already running; exit its block first, or create another Gossip")
-        self._node, self._has_left = None, asyncio.Event()
+        self._node, self._has_joined, self._has_left = None, asyncio.Event(), asyncio.Event()
         host, port = split_address(self._listen)
         listen = join_address((await hosts_to_listen_on(host))[0], port)
         try:
@@ -214,8 +223,24 @@ class Gossip:
             raise
         if self._keyring is None and not ip_address(split_address(address)[0]).is_loopback:
             application_logger().warning("gossip is not encrypted or authenticated", address=address, remedy="give all members a key_file")
-        self._node = GossipNode(self.name, address, rng=self._rng, tags=self._tags, join=self._join, options=self._options)
+        self._node = GossipNode(
+            self.name,
+            address,
+            rng=self._rng,
+            tags=self._tags,
+            join=self._join,
+            options=self._options,
+            group=self._group,
+            wall_clock=self._wall_clock_us,
+        )
         self._tick()
+        try:
+            await wait_until_set(self._has_joined, JOIN_S_MAX)
+        except BaseException:
+            await self._close()
+            raise
+        if not self._node.has_joined:
+            application_logger().warning("no gossip member has responded yet; still trying", join=self._join)
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -224,14 +249,20 @@ class Gossip:
         try:
             node.leave()
             self._apply_effects()
-            with suppress(TimeoutError):
-                async with timeout_after(LEAVE_S_MAX):
-                    await self._has_left.wait()
+            await wait_until_set(self._has_left, LEAVE_S_MAX)
+            if not node.has_left and node.store.has_own_writes_beyond(()):
+                application_logger().warning("no gossip member has confirmed the last writes, so they may be lost", name=self.name)
         finally:
-            if self._timer is not None:
-                self._timer.cancel()
-                self._timer = None
-            await self._network.close()
+            await self._close()
+
+    async def _close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        await self._network.close()
+
+    def _wall_clock_us(self) -> int:
+        return 1000 * (unix_ms() if isinstance(self._clock, LoopTiming) else self._clock.now_ms())
 
     @property
     def _view(self) -> int:
@@ -285,6 +316,8 @@ class Gossip:
         for send in effects.sends:
             data = encode(send.packet)
             self._network.send(send.to, self._keyring.encrypt(data) if self._keyring else data, is_stream=send.is_stream)
+        if self._started.has_joined:
+            self._has_joined.set()
         if self._started.has_left:
             self._has_left.set()
 

@@ -5,13 +5,16 @@ request arrived. A connection that is idle for IDLE_S is closed, so a peer that 
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from errno import EACCES, EADDRINUSE
 from typing import Protocol, cast
 
-from quorate.cluster.wire.tcp import connect, join_address, resolve, split_address
+from quorate.cluster.wire.tcp import connect, hosts_to_listen_on, join_address, resolve, split_address
 from quorate.platforms import ignore_undeliverable_datagrams
+from quorate.primitives.gossip.format import is_reachable
+from quorate.primitives.threads import ForkSafeRandom
+from quorate.protocols.gossip.node import JOIN_COUNT_MAX
 from quorate.tasks import BackgroundTasks, timeout_after
 
 FRAME_BYTES_MAX = 16 << 20
@@ -87,14 +90,18 @@ class Sockets:
                 # The datagram is treated as lost. The standard asyncio event loop calls `error_received` instead of raising.
                 with suppress(OSError, ValueError):
                     self._datagrams.sendto(data, split_address(to))
-        elif to in self._streams:
+        else:
+            self._send_frame(to, data, self._dial if is_reachable(to) else self._send_by_name)
+
+    def _send_frame(self, to: str, data: bytes, deliver: Callable[[str], Coroutine[object, object, None]]) -> None:
+        if to in self._streams:
             self._streams[to].write(data)
         elif to in self._waiting:
             if len(self._waiting[to]) < FRAMES_WAITING_MAX:
                 self._waiting[to].append(data)
         else:
             self._waiting[to] = [data]
-            self._dialling.start(self._dial(to))
+            self._dialling.start(deliver(to))
 
     async def close(self) -> None:
         if self._server is not None:
@@ -109,6 +116,19 @@ class Sockets:
             await asyncio.wait([stream.closed for stream in streams], timeout=FLUSH_S)
         for stream in streams:
             stream.close()
+
+    async def _send_by_name(self, to: str) -> None:
+        """Sends to several addresses of a name, because resolvers list this host's own address first."""
+        try:
+            name, port = split_address(to)
+            hosts = await hosts_to_listen_on(name)
+        except (OSError, ValueError):
+            return  # A service's name may not exist before its first member is ready.
+        finally:
+            frames = self._waiting.pop(to)
+        for host in ForkSafeRandom().sample(hosts, min(len(hosts), JOIN_COUNT_MAX)):
+            for data in frames:
+                self._send_frame(join_address(host, port), data, self._dial)
 
     async def _dial(self, to: str) -> None:
         try:

@@ -30,6 +30,8 @@ A `Claim` is a statement about the state of one member, and a `Cell` is one item
         Carries the `cells` that the receiver is missing. `reached` is the digest that the receiver will have after merging them.
     Look (any process -> member)
         Requests the member list without joining the group. The response is a `Sync` that contains only the member list.
+    Recipient (in any packet)
+        Carries the `name_hash` and `group_hash` of the intended receiver. Any other receiver ignores the whole packet.
 
 `Claim` and `Cell` messages are piggybacked on the next outgoing packet, and each is retransmitted a limited number of times. A `Sync` is
 sent over a stream and repairs any update that was missed.

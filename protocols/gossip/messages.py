@@ -136,6 +136,14 @@ class Delta(Message):
 
 
 @dataclass(frozen=True, slots=True)
+class Recipient(Message):
+    """Says whom a packet is meant for, because a member of another group may have taken over the address. A field that is 0 matches all."""
+
+    name_hash: int
+    group_hash: int
+
+
+@dataclass(frozen=True, slots=True)
 class Packet(Message):
     """A group of messages that are sent together in one datagram or one stream frame."""
 

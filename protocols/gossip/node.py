@@ -4,9 +4,10 @@ A long gap between two ticks counts as only `TICK_MS_MAX`, so timeouts do not ex
 it can read the pending responses before it suspects any member.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
+from zlib import crc32
 
 from quorate.protocols.core import Message
 from quorate.protocols.gossip.broadcasts import BROADCAST_BYTES_MAX, BroadcastQueue
@@ -22,6 +23,7 @@ from quorate.protocols.gossip.messages import (
     Packet,
     Ping,
     PingRequest,
+    Recipient,
     Status,
     Sync,
     size_of,
@@ -52,6 +54,8 @@ SYNC_MEMBERS = 100
 Each exchange lists all members, so the longer interval keeps each member's traffic constant.
 """
 COLLECT_MS = 60_000
+JOIN_COUNT_MAX = 5
+"""The number of addresses that a starting node contacts at once, because some of them may be down."""
 LEAVE_SYNC_COUNT = 2
 """The number of members to which a node sends its state when it leaves. Several recipients are used because some might be dead."""
 
@@ -109,10 +113,15 @@ class GossipNode(Membership):
         tags: Sequence[tuple[str, str]] = (),
         join: Sequence[str] = (),
         options: GossipOptions | None = None,
+        group: str = "",
+        wall_clock: Callable[[], int] = int,
     ) -> None:
         super().__init__(name, address, rng=rng, tags=tags, options=options)
-        self.store = GossipStore(self.claim.boot)
+        self.store = GossipStore(self.claim.boot, wall_clock)
+        self._own = Recipient(crc32(name.encode()), crc32(group.encode()))
         self._join = [each for each in join if each != address]
+        self.has_joined = not self._join
+        """True once this node has received another member's data, or if it has no member to join."""
         self._cells = BroadcastQueue()
         self._heartbeats = BroadcastQueue()
         self._heartbeat_number = 0
@@ -147,16 +156,20 @@ class GossipNode(Membership):
     def leave(self) -> None:
         super().leave()
         for peer in self._sample_live(transmissions_max(self.options.transmissions, self.live_count)):
-            self._send(peer.address, self.claim)  # Sent immediately, because there may be no further tick.
+            self._send(peer, self.claim)  # Sent immediately, because there may be no further tick.
         for peer in self._sample_live(LEAVE_SYNC_COUNT):
-            self._sync(peer.address)
+            self._sync(peer)
+        if not self.has_joined:
+            self._reconnect()
 
     @property
     def has_left(self) -> bool:
-        """True once this node has finished leaving the group. Either another member has received this node's final state, or no other
-        member is alive.
+        """True once this node has finished leaving the group. Either another member has received this node's final state, or there
+        is no member to give it to.
         """
-        return self.is_leaving and (self._is_leave_synced or not self.live())
+        if not self.is_leaving or self._is_leave_synced:
+            return self.is_leaving
+        return not self.live() and (self.has_joined or not self.store.has_own_writes_beyond(()))
 
     def tick(self, now_ms: int) -> None:
         """Advances time and runs the timers that are due. `now_ms` may come from any monotonic clock."""
@@ -175,7 +188,7 @@ class GossipNode(Membership):
         if self.now_ms >= self._sync_due_ms:
             self._sync_due_ms = self.now_ms + self.options.sync_ms * max(SYNC_MEMBERS, len(self.members)) // SYNC_MEMBERS
             for peer in self._sample_live(1):
-                self._sync(peer.address)
+                self._sync(peer)
         if self.now_ms >= self._reunion_due_ms:
             self._reconnect()
         if self.now_ms >= self._collect_due_ms:
@@ -188,6 +201,8 @@ class GossipNode(Membership):
 
         The source address of a datagram may be forged, so large responses are sent only to requests that arrived over a stream.
         """
+        if any(map(self._is_for_another, packet.messages)):
+            return
         for message in packet.messages:
             match message:
                 case Claim():
@@ -216,6 +231,16 @@ class GossipNode(Membership):
                         self.store.merge(cell)
                     self.store.reach(message.reached)
 
+    def _is_for_another(self, message: Message) -> bool:
+        match message:
+            case Recipient(name_hash, group_hash):
+                return name_hash not in (0, self._own.name_hash) or len({0, group_hash, self._own.group_hash}) > 2
+            case Ping():
+                return message.name != self.name
+            case Sync(claims=[sender, *_]):
+                return sender.boot == self.claim.boot  # A name in `join` has led back to this node.
+        return False
+
     # --- Failure detection ---
 
     def _advance_probe(self) -> None:
@@ -238,7 +263,7 @@ class GossipNode(Membership):
         self._probe_due_ms = self.now_ms + self.awareness.stretch(self.options.probe_ms)
         # Every probe of a suspect includes the suspicion, so that the suspect can refute it immediately.
         suspicion = [peer] if peer.status is Status.SUSPECT else []
-        self._send(peer.address, Ping(self._probe.number, name, self._root), *suspicion)
+        self._send(peer, Ping(self._probe.number, name, self._root), *suspicion)
 
     def _forget(self, name: str) -> None:
         super()._forget(name)
@@ -278,8 +303,8 @@ class GossipNode(Membership):
         helpers = self._sample_live(self.options.helpers, other_than=probe.name)
         probe.is_indirect, probe.helpers = True, len(helpers)
         for helper in helpers:
-            self._send(helper.address, PingRequest(probe.number, probe.name, target.address))
-        self._send(target.address, Ping(probe.number, probe.name, self._root), is_stream=True)
+            self._send(helper, PingRequest(probe.number, probe.name, target.address))
+        self._send(target, Ping(probe.number, probe.name, self._root), is_stream=True)
 
     def _fail_probe(self, probe: Probe) -> None:
         self._probe = None
@@ -299,8 +324,6 @@ class GossipNode(Membership):
                 self._suspect(peer.name)
 
     def _on_ping(self, sender: str, ping: Ping, is_stream: bool) -> None:
-        if ping.name != self.name:
-            return  # The ping was meant for a member that previously had this address.
         self._send(sender, Ack(ping.number, self._root), is_stream=is_stream)
 
     def _on_ack(self, ack: Ack) -> None:
@@ -309,7 +332,7 @@ class GossipNode(Membership):
             self._send(relay.requester, Ack(relay.number, ack.root))
         elif self._probe is not None and self._probe.number == ack.number:
             if ack.root != self._root:
-                self._repair(self.members[self._probe.name].address)
+                self._repair(self.members[self._probe.name])
             self._probe = None
             self.awareness.change(-1)
 
@@ -332,15 +355,15 @@ class GossipNode(Membership):
         self._gather_cells()
         if len(self._claims) or len(self._cells) or len(self._heartbeats):
             for peer in self._sample_live(self.options.fanout):
-                self._send(peer.address)
+                self._send(peer)
 
     def _gather_cells(self) -> None:
         for cell in self.store.updates:
             self._cells.put((cell.kind, cell.name, cell.key, cell.owner), cell)
         self.store.updates.clear()
 
-    def _send(self, to: str, *messages: Message, is_stream: bool = False) -> None:
-        """Sends the messages, and piggybacks as many pending updates as fit."""
+    def _send(self, to: Claim | str, *messages: Message, is_stream: bool = False) -> None:
+        """Sends the messages to a member or an address, and piggybacks as many pending updates as fit."""
         count = transmissions_max(self.options.transmissions, self.live_count)
         room_bytes = BROADCAST_BYTES_MAX - sum(size_of(message) for message in messages if isinstance(message, Claim))
         updates: list[Broadcast] = []
@@ -348,14 +371,15 @@ class GossipNode(Membership):
             taken = queue.take(room_bytes, count)
             room_bytes -= sum(map(size_of, taken))
             updates += taken
-        packet = Packet((*messages, *updates))
-        if packet.messages:
-            self._sends.append(Send(to, packet, is_stream))
+        if messages or updates:
+            address, name_hash = (to, 0) if isinstance(to, str) else (to.address, crc32(to.name.encode()))
+            recipient = [Recipient(name_hash, self._own.group_hash)] if name_hash or self._own.group_hash else []
+            self._sends.append(Send(address, Packet((*messages, *updates, *recipient)), is_stream))
 
     # --- Anti-entropy ---
 
-    def _sync(self, address: str) -> None:
-        self._send(address, self._full_state(is_answer=False), is_stream=True)
+    def _sync(self, to: Claim | str) -> None:
+        self._send(to, self._full_state(is_answer=False), is_stream=True)
 
     def _full_state(self, *, is_answer: bool) -> Sync:
         return Sync(is_answer, (self.claim, *self.members.values()), self.store.digest(), self.store.hashes())
@@ -371,23 +395,29 @@ class GossipNode(Membership):
         answer = [] if sync.is_answer else [self._full_state(is_answer=True)]
         if answer or delta:
             self._send(sender, *answer, *delta, is_stream=True)
-        self._is_leave_synced |= self.is_leaving and sync.is_answer
+        self.has_joined |= sync.is_answer
+        if self.is_leaving and sync.is_answer:
+            if self.store.has_own_writes_beyond(sync.digest):
+                self._sync(sender)  # The next answer confirms the delta, which may be only one of several.
+            else:
+                self._is_leave_synced = True
 
-    def _repair(self, address: str) -> None:
+    def _repair(self, peer: Claim) -> None:
         """Starts a full state exchange with a member whose state differs, unless an exchange was started recently."""
         if self.now_ms >= self._repair_due_ms:
             self._repair_due_ms = self.now_ms + max(REPAIR_MS, REPAIR_MS_PER_MEMBER * len(self.members))
-            self._sync(address)
+            self._sync(peer)
 
     def _reconnect(self) -> None:
         """Contacts a dead member or a join address. Without this, the two sides of a healed partition would never find each other."""
         live = {peer.address for peer in self.live()}
         # A node without peers retries more often, because its first peer may be about to start.
         self._reunion_due_ms = self.now_ms + (self.options.reunion_ms if live else self.options.probe_ms)
-        lost = [claim.address for claim in self.members.values() if claim.status is Status.DEAD]
-        missing = [address for address in dict.fromkeys([*lost, *self._join]) if address not in live]
-        if missing:
-            self._sync(self.rng.choice(missing))
+        known = live.union(self._join)
+        lost = [claim for claim in self.members.values() if claim.status is Status.DEAD and claim.address not in known]
+        missing: list[Claim | str] = [*lost, *(address for address in self._join if address not in live)]
+        for each in self.rng.sample(missing, min(len(missing), 1 if self.has_joined or live else JOIN_COUNT_MAX)):
+            self._sync(each)
 
     # --- Helpers ---
 

@@ -10,8 +10,8 @@ There are three data types:
 - A set has one cell for each element and each writer that added it. The later addition wins, and a removal overrides only the additions
   that it has seen (OR-set).
 
-"Later" refers to a Lamport clock: the timestamp of a write is greater than every timestamp that the writer has seen. Wall clocks are not
-used.
+"Later" refers to a hybrid logical clock: the timestamp of a write is greater than every timestamp that the writer has seen, and at least
+the writer's wall clock. A replica that has just started, and has seen nothing, therefore still overrides earlier writes.
 
 Two stores are compared in two ways. A digest lists, for each writer, the timestamp up to which a store has all of that writer's writes, so
 the other store sends only newer writes (Scuttlebutt). A two-level Merkle tree with `LEAVES` leaves shows whether and where the stores
@@ -22,7 +22,7 @@ A cell without a value is a tombstone. It is kept for `TOMBSTONE_TTL_S` seconds,
 it.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from hashlib import blake2b
@@ -84,7 +84,8 @@ class Cell(Message):
 class GossipStore:
     """One replica of the store. `writer` must be a number that no other replica uses or has ever used."""
 
-    def __init__(self, writer: int) -> None:
+    def __init__(self, writer: int, wall_clock: Callable[[], int] = int) -> None:
+        self._wall_clock = wall_clock
         self.writer = writer
         self.updates: list[Cell] = []
         """The item versions that this replica has recently written or merged. The caller broadcasts them and clears the list."""
@@ -171,6 +172,10 @@ class GossipStore:
     def digest(self) -> Digest:
         return tuple(sorted(self._reached.items()))
 
+    def has_own_writes_beyond(self, digest: Digest) -> bool:
+        """Returns True if a store with this digest may lack a write that was made on this replica."""
+        return self._reached.get(self.writer, 0) > dict(digest).get(self.writer, 0)
+
     def merge(self, cell: Cell) -> bool:
         """Merges a `Cell` from another replica. Returns True if the store changed."""
         cell_id = cell.kind, cell.name, cell.key, cell.owner
@@ -253,7 +258,7 @@ class GossipStore:
         return self._tables.get((kind, name), {})
 
     def _next_stamp(self) -> int:
-        self._stamp += 1
+        self._stamp = max(self._stamp + 1, self._wall_clock())
         return self._stamp
 
     def _write(self, cell: Cell) -> None:
