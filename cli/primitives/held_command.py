@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from quorate.clock import BootClock
 from quorate.cluster.local.process import is_paused
-from quorate.primitives.backends.keys.recipe import KeyHandle
+from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.tasks import timeout_after
 
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)

@@ -358,7 +358,7 @@ def _run(
 async def _run_with_grant(grant: "Grant", command: list[str], ttl: float, task: str, signals: "SignalForwarder") -> int | None:
     """Returns the command's exit code, or None if the command was terminated because the lock was lost or about to expire."""
     from quorate.cli.primitives.held_command import run_held
-    from quorate.primitives.backends.keys.recipe import KeyHandle
+    from quorate.primitives.backends.keys.handle import KeyHandle
 
     assert isinstance(grant.hold, KeyHandle), grant
     environment = os.environ | {"QUORATE_FENCE": str(grant.hold.token), TASK_VARIABLE: task}

@@ -24,7 +24,7 @@ from quorate.interruptions import STOP_SIGNALS, InterruptionWatch
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import PREFIX, Backend, prefix_of
 from quorate.primitives.backends.keys.backend import key_backend
-from quorate.primitives.backends.keys.recipe import KeyHandle
+from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.coordination.lock_names import JOB_NAME

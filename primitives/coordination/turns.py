@@ -12,7 +12,7 @@ from quorate.clock import sleep
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import LockRequest, prefix_of
 from quorate.primitives.backends.keys.backend import KeyBackend
-from quorate.primitives.backends.keys.recipe import KeyHandle
+from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.keys.wait_queue import describe
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import LockLost

@@ -11,8 +11,8 @@ from quorate.errors import BadRequest, Compacted, TooLarge
 from quorate.forks import call_in_forked_child
 from quorate.primitives.backends.interface import Backend, Contender, LockHandle, LockRequest, prefix_of
 from quorate.primitives.backends.keys.entry import ID_BYTES, QueueEntry
-from quorate.primitives.backends.keys.handover.shortcuts import NotifiedWaiter
 from quorate.primitives.backends.keys.lock_delay import DelayedWaiter, MarkedEntry
+from quorate.primitives.backends.keys.recipe import KeyWaiter
 from quorate.primitives.backends.keys.sessions import LeaseSessionPool
 from quorate.primitives.backends.keys.store import ClientStore, KeyStore
 from quorate.primitives.backends.keys.wait_queue import describe, first_of, queue_of, read_queue
@@ -50,7 +50,7 @@ class KeyBackend(Backend):
             self.store.client._reopen_if_loop_closed()  # This refuses another thread's loop before the request joins a shared batch.
         if wanted.delay:
             return await DelayedWaiter(MarkedEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).acquire()
-        return await NotifiedWaiter(QueueEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).acquire()
+        return await KeyWaiter(QueueEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).acquire()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         return [contender for _, contender in queue_of(await read_queue(self.store, prefix_of(kind, name)))]

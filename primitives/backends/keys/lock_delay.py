@@ -11,7 +11,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Comparison, Operation
 from quorate.cluster.kv_api.results import RangeResult, TxnResult
 from quorate.primitives.backends.keys.entry import QueueEntry
-from quorate.primitives.backends.keys.handover.shortcuts import NotifiedWaiter
+from quorate.primitives.backends.keys.recipe import KeyWaiter
 
 MARKER = b"mark"
 """The suffix of the marker key. It is appended to the queue's prefix in place of a contender's ID."""
@@ -30,7 +30,7 @@ class MarkedEntry(QueueEntry):
         return self.store.transaction(self._removal_conditions, self.removal, super().removal)
 
 
-class DelayedWaiter(NotifiedWaiter):
+class DelayedWaiter(KeyWaiter):
     _may_have_mark = False
     """True if a marker key may exist. It is False if the queue was found empty when this waiter's key was written."""
     _is_delayed = False

@@ -1,4 +1,4 @@
-"""The basic lock algorithm, which follows ZooKeeper's lock recipe.
+"""The lock algorithm, which follows ZooKeeper's lock recipe.
 
 A contender writes a key that is attached to a lease, waits for the keys ahead of it, holds the lock, and finally deletes its key.
 
@@ -6,31 +6,55 @@ The revision that created a key is both the key's position in the queue and its 
 lock. For a semaphore, the oldest `permits` contenders are the holders. One deletion therefore both releases the lock and admits the next
 waiter. The keys of a dead process are deleted when its lease expires.
 
-Subclasses add faster handover (handover/shortcuts.py), lock delay (lock_delay.py) and force-release (force_release.py).
+A waiter avoids reads and watches where it can:
+
+- A contender with `timeout=0` reads first, and writes no key if the lock is held.
+- The reply to a contender's write contains the first few keys of the queue, which may show that the lock is free.
+- The leader notifies a waiter when the waiter acquires the lock. Nodes that run older versions send no notifications, and the waiter then
+  falls back to watching.
+- If the holder of an exclusive lock had to wait, it announces its release to the leader. The next waiter then acquires the lock before the
+  release is committed. This is safe because that waiter's key is committed and the previous holder never resumes. At worst, the released
+  key delays other waiters until it is deleted.
 """
 
-from collections.abc import Awaitable
+from contextlib import suppress
 
+from quorate.clock import to_ms, unix_ms
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
+from quorate.errors import QuorateError
 from quorate.logs import warn_once
-from quorate.primitives.backends.interface import LockHandle
+from quorate.primitives.backends.interface import DELETED, LockHandle, QueueState
 from quorate.primitives.backends.keys.entry import QueueEntry
-from quorate.primitives.backends.keys.wait_queue import blocking_keys, read_since, split_at, wait_for_one_of
-from quorate.primitives.backends.waiter import Waiter, contender_of
+from quorate.primitives.backends.keys.handle import KeyHandle
+from quorate.primitives.backends.keys.wait_queue import blocking_keys, describe, first_of, in_order, read_since, split_at, wait_for_one_of
+from quorate.primitives.backends.waiter import LONG_WAIT_MS, Waiter, contender_of
 
 
 class KeyWaiter(Waiter):
-    def __init__(self, entry: QueueEntry, process: str) -> None:
+    def __init__(self, entry: QueueEntry, process: str, settled_ms: int) -> None:
         super().__init__(entry.wanted, entry.store.timing, process)
         self.entry = entry
+        self._settled_ms = settled_ms
+        self._has_waited = False
         self._older: list[KeyValue] = []
         """The contenders that were ahead of this waiter when it last read the whole queue. The list is empty until the first such read."""
 
     async def _join_and_wait(self) -> LockHandle:
-        return self._hold(await self._acquire())
+        try:
+            token = await self._acquire()
+        finally:
+            if self.entry.has_session:
+                self.entry.session.turns.forget(self.entry.key)
+        if self._has_waited:
+            self.entered_ms = unix_ms()
+        return KeyHandle(self, self.entry, token, self._settled_ms)
 
     async def _acquire(self) -> int:
         """Joins the wait queue, waits until the lock is acquired, and returns the fencing token."""
+        if self.wanted.timeout == 0:
+            state = await self._describe()
+            if state.exclusive_count if self.wanted.is_shared else state.contender_count >= self.wanted.permits:
+                raise self.failure_error()
         before = await self.entry.put_on_lease(self)
         if self.wanted.kind == "semaphore" and before.items and before.items[0].value:
             permits = contender_of(before.items[0].value, 0).permits
@@ -40,6 +64,25 @@ class KeyWaiter(Waiter):
         return before.revision if is_free else await self._wait_for_turn(before)
 
     async def _wait_for_turn(self, before: RangeResult) -> int:
+        if before.more or self.entry.is_repeated:
+            self.record_queue(None, before.total)
+        else:
+            self._older = in_order(before)
+            if not blocking_keys(self._older, self.wanted):
+                return before.revision
+        if self.wanted.timeout == 0:
+            if token := (await self._describe()).token:
+                return token
+            raise self.failure_error()
+        self._has_waited = True
+        result = await self._notification(before.revision)
+        if result == DELETED:
+            raise self.entry.removed()
+        if result is not None and self.entry.session.lease.left_ms > 0:
+            return result
+        return await self._watch_queue(before)
+
+    async def _watch_queue(self, before: RangeResult) -> int:
         """Waits until no older key blocks this contender, and returns the fencing token.
 
         Safeguard: a contender never overtakes an older key, even if that key's owner seems to be dead.
@@ -53,44 +96,36 @@ class KeyWaiter(Waiter):
             found = await wait_for_one_of(store, prefix, blocking, found.revision)
         raise self.entry.removed()
 
-    def _hold(self, token: int) -> "KeyHandle":
-        return KeyHandle(self.entry, token)
-
     def _leave(self) -> None:
         """Deletes the key of a contender that has stopped waiting. Safeguard: an abandoned key must not block other contenders."""
         self.entry.withdraw()
 
-
-class KeyHandle(LockHandle):
-    def __init__(self, entry: QueueEntry, token: int) -> None:
-        super().__init__(token)
-        self.entry = entry
-        entry.attach(self)
-
-    @property
-    def left_ms(self) -> int:
-        return 0 if self.lost.is_set() else self.entry.session.lease.left_ms
-
-    @property
-    def is_valid(self) -> bool:
-        """True while the lease is valid according to this process's clock.
-
-        Safeguard: a holder that cannot renew its lease stops before the cluster admits the next holder.
+    async def _notification(self, revision: int) -> int | None:
+        """Waits for the leader's notification. When half of the timeout has elapsed, looks up the current holder so that a timeout error
+        can name it.
         """
-        return self.left_ms > 0
+        store = self.entry.store
 
-    def on_session_lost(self) -> None:
-        self.lose(f"was not renewed for {self.entry.wanted.ttl:g} s")
+        async def find_holder() -> None:
+            with suppress(QuorateError):
+                state = await describe(store, self.entry.prefix)
+                self.record_queue(first_of(state), min(self._ahead_count, state.contender_count - 1))
 
-    def end(self) -> None:
-        """Stops holding the lock locally. The caller is responsible for deleting the key."""
-        self.entry.detach()
+        timeout_ms = min(LONG_WAIT_MS, to_ms(self.wanted.timeout)) if self.wanted.timeout else LONG_WAIT_MS
+        is_needless = self._older or self.wanted.is_idle  # An idle worker reports neither a timeout nor a long wait.
+        timer = None if is_needless else store.timing.call_later(timeout_ms // 2, lambda: store.background.start(find_holder()))
+        try:
+            return await self.entry.session.turns.wait_for_turn(self.entry.key, revision)
+        finally:
+            if timer is not None:
+                timer.cancel()
 
-    async def release(self) -> None:
-        if self.entry.owner is self:
-            self.end()
-            if not self.lost.is_set():  # Otherwise the key is gone or will expire with the lease, and the cluster may be unreachable.
-                await self._delete()
+    async def _describe(self) -> QueueState:
+        state = await describe(self.entry.store, self.entry.prefix, self.entry.key)
+        self.record_queue(first_of(state), state.contender_count - (self.entry.writing is not None))
+        return state
 
-    def _delete(self) -> Awaitable[bool]:
-        return self.entry.delete()
+    def failure_error(self) -> QuorateError:
+        if self._older:
+            self.record_queue(contender_of(self._older[0].value, self._older[0].create_revision), len(self._older))
+        return super().failure_error()

@@ -20,7 +20,7 @@ from quorate.cluster.kv_api.results import GetResult
 from quorate.errors import QuorateError, Unavailable, Uncertain
 from quorate.isolation import resettable
 from quorate.primitives.backends.keys.backend import KeyBackend
-from quorate.primitives.backends.keys.recipe import KeyHandle
+from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.keys.store import final_range, wait_for_change
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.coordination.queue.layout import IDS_KEPT, Layout, Overview

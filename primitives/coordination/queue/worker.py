@@ -17,7 +17,7 @@ from quorate.cluster.kv_api.results import GetResult, KeyValue, TxnResult, Watch
 from quorate.errors import LeaseNotFound, SessionExpired, Uncertain
 from quorate.isolation import resettable
 from quorate.primitives.backends.keys.backend import KeyBackend
-from quorate.primitives.backends.keys.recipe import KeyHandle
+from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.keys.store import final_range, wait_for_change
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.blocks import time_limit

@@ -243,7 +243,7 @@ def test_a_waiter_is_notified_although_its_subscription_arrives_after_the_retry(
 async def test_a_waiter_that_arrives_as_an_idle_subscription_ends_is_notified(head_start, monkeypatch):
     """The basic algorithm, in which each waiter reads the whole queue, must not be needed. `head_start` counts event loop iterations."""
     backend = InMemoryBackend(clock=(clock := ManualClock()))
-    monkeypatch.delattr(KeyWaiter, "_wait_for_turn")
+    monkeypatch.delattr(KeyWaiter, "_watch_queue")
     first, second = await lock(backend).acquire(), asyncio.create_task(lock(backend).acquire())
     await spin(20)
     await first.release()

@@ -6,8 +6,7 @@ import pytest
 
 from quorate import Lock
 from quorate.cluster.kv_api.results import RangeResult
-from quorate.primitives.backends.keys import backend
-from quorate.primitives.backends.keys.handover import shortcuts
+from quorate.primitives.backends.keys import backend, recipe
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from tests.deterministic.primitives.coordination.simulated_locks import run_locks
 from tests.support.seeds import campaign_seeds
@@ -40,30 +39,29 @@ def test_holders_never_exceed_the_permits_on_other_engines(seed: int, engine: st
 
 
 def overtaking(patch: pytest.MonkeyPatch) -> None:
-    class Waiter(shortcuts.NotifiedWaiter):
+    class Waiter(recipe.KeyWaiter):
         async def _wait_for_turn(self, before: RangeResult) -> int:
             return before.revision
 
-    patch.setattr(backend, "NotifiedWaiter", Waiter)
+    patch.setattr(backend, "KeyWaiter", Waiter)
 
 
 def leaving_the_key_behind(patch: pytest.MonkeyPatch) -> None:
-    class Waiter(shortcuts.NotifiedWaiter):
+    class Waiter(recipe.KeyWaiter):
         def _leave(self) -> None:
             self.entry.detach()
 
-    patch.setattr(backend, "NotifiedWaiter", Waiter)
+    patch.setattr(backend, "KeyWaiter", Waiter)
 
 
 def ignoring_the_clock(patch: pytest.MonkeyPatch) -> None:
-    class NeverExpiring:
+    class NeverExpiring(recipe.KeyHandle):
         is_valid = True
 
         def on_session_lost(self) -> None:
             pass
 
-    for hold in (shortcuts.WatchedHandle, shortcuts.ContendedHandle):
-        patch.setattr(shortcuts, hold.__name__, type(hold.__name__, (NeverExpiring, hold), {}))
+    patch.setattr(recipe, "KeyHandle", NeverExpiring)
 
 
 @pytest.mark.full

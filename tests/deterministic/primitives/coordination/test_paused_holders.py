@@ -9,7 +9,7 @@ import pytest
 from quorate import Grant, Lease, QuorateError, ReadWriteLock
 from quorate.cluster.kv.keyvalue_rpc import KeepAlives
 from quorate.primitives.backends.keys.backend import backend_of
-from quorate.primitives.backends.keys.recipe import KeyHandle
+from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.keys.wait_queue import in_order
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster

@@ -1,6 +1,7 @@
-"""Detects that an operator has force-released a lock by deleting its key. This module also keeps the holder's description up to date."""
+"""The handle of a lock in the key-value store. It detects a force-release, and keeps the holder's description up to date."""
 
 import asyncio
+from contextlib import suppress
 from functools import cached_property
 
 from quorate.clock import sleep
@@ -8,38 +9,67 @@ from quorate.cluster.client.transaction import create_revision
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import TxnResult
 from quorate.errors import BadRequest, Forbidden, QuorateError
-from quorate.primitives.backends.keys.recipe import KeyHandle, KeyWaiter
-from quorate.primitives.backends.waiter import FORCE_RELEASED, SETTLED_MS
+from quorate.primitives.backends.interface import LockHandle
+from quorate.primitives.backends.keys.entry import QueueEntry
+from quorate.primitives.backends.keys.wait_queue import describe
+from quorate.primitives.backends.waiter import FORCE_RELEASED, SETTLED_MS, Waiter
 
 
-class WatchedHandle(KeyHandle):
+class KeyHandle(LockHandle):
     """A lock handle that watches its key to detect a force-release. The watch starts once the lock has been held for `settled_ms`.
 
     If the lock is held for less time than that, a force-release is detected only when the holder releases the lock.
     """
 
-    def __init__(self, waiter: KeyWaiter, token: int, settled_ms: int) -> None:
-        super().__init__(waiter.entry, token)
+    def __init__(self, waiter: Waiter, entry: QueueEntry, token: int, settled_ms: int) -> None:
+        super().__init__(token)
+        self.entry, wanted = entry, entry.wanted
+        entry.attach(self)
+        self._announces = bool(waiter.entered_ms) and wanted.kind == "lock" and not wanted.is_shared and not wanted.delay
+        """True if the release is announced (see recipe.py). That of a leader is not, because observers must see the current leader."""
         self._waiter = waiter
         self._settling = None if waiter.wanted.is_idle else self.entry.store.timing.call_later(settled_ms, self._settle)
         self._watching: asyncio.Task[None] | None = None
 
+    @property
+    def left_ms(self) -> int:
+        return 0 if self.lost.is_set() else self.entry.session.lease.left_ms
+
+    @property
+    def is_valid(self) -> bool:
+        """True while the lease is valid according to this process's clock.
+
+        Safeguard: a holder that cannot renew its lease stops before the cluster admits the next holder.
+        """
+        return self.left_ms > 0
+
+    def on_session_lost(self) -> None:
+        self.lose(f"was not renewed for {self.entry.wanted.ttl:g} s")
+
     def end(self) -> None:
-        super().end()
+        """Stops holding the lock locally. The caller is responsible for deleting the key."""
+        self.entry.detach()
         if self._settling is not None:
             self._settling.cancel()
         if self._watching is not None:
             self._watching.cancel()
 
-    async def _delete(self) -> bool:
+    async def release(self) -> None:
+        if self.entry.owner is self:
+            self.end()
+            if not self.lost.is_set():  # Otherwise the key is gone or will expire with the lease, and the cluster may be unreachable.
+                await self._delete()
+
+    async def _delete(self) -> None:
+        if self._announces:
+            self.entry.session.turns.announce(self.entry.key)
         timing = self.entry.store.timing
         began_ms = timing.now_ms()
-        was_gone = await super()._delete()
+        was_gone = await self.entry.delete()
         # During a slow release, a missing key does not prove a force-release. The key may have expired with its lease, or the next holder
-        # may have deleted it (see ContendedHandle).
+        # may have deleted it after the announcement.
         if was_gone and self.left_ms and timing.now_ms() - began_ms < SETTLED_MS:
             self.lose(FORCE_RELEASED)
-        return was_gone
 
     async def proclaim(self, note: str) -> None:
         self._waiter.note = note
@@ -78,6 +108,10 @@ class WatchedHandle(KeyHandle):
                 await sleep(self.entry.store.timing, SETTLED_MS)
 
     async def _wait_for_deletion(self, revision: int) -> None:
+        # A key whose release was announced but never committed would be shown as the holder until its lease expires.
+        with suppress(QuorateError):
+            while self._announces and 0 < (state := await describe(self.entry.store, self.entry.prefix)).first_token < self.token:
+                await self.entry.store.delete(state.first_key)
         key = self.entry.key
         async with self.entry.store.watch(start=key, end=key + b"\0", from_revision=revision + 1) as changes:
             async for event in changes:
