@@ -4,9 +4,8 @@ Invariant: outside tests, no hook is set and nothing reads the registry, which k
 """
 
 from collections.abc import Awaitable, Callable
-from functools import wraps
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 T = TypeVar("T")
@@ -20,6 +19,13 @@ is_in_outage = False
 database_ids: dict[object, str] = {}
 """The unique id of each database that was read while `redirect` was set. A database keeps it when a test empties all its tables."""
 
+
+class Resettable(Protocol):
+    def _reset_state(self) -> None:
+        """Returns to the state in which the object was declared."""
+
+
+_resettable: WeakValueDictionary[int, Resettable] = WeakValueDictionary()
 _tracked: WeakValueDictionary[int, object] = WeakValueDictionary()
 _numbers = count()
 
@@ -34,30 +40,12 @@ def tracked(kind: type[T]) -> list[T]:
     return [instance for reference in _tracked.valuerefs() if isinstance(instance := reference(), kind) and instance is not None]
 
 
-def resettable(kind: type[T]) -> type[T]:
-    """Decorates a class whose instances return to their initial state between tests, by running their constructor again.
-
-    The constructors of subclasses do not run again, because an application's subclass might have side effects.
-    """
-    initialize = kind.__init__
-
-    @wraps(initialize)
-    def remember(self: Any, *args: object, **kwargs: object) -> None:
-        initialize(self, *args, **kwargs)
-        if not hasattr(self, "_constructed_with"):
-            self._constructed_with = kind, args, kwargs
-            track(self)
-
-    kind.__init__ = remember  # type: ignore[method-assign]
-    return kind
+def reset_between_tests(instance: Resettable) -> None:
+    """Registers an object for `reset_all`."""
+    _resettable[next(_numbers)] = instance
 
 
 def reset_all() -> None:
-    """Returns every instance of a `resettable` class to its initial state."""
-    for instance in tracked(object):
-        if construction := getattr(instance, "_constructed_with", None):
-            kind, args, kwargs = construction
-            name = vars(instance).get("name")
-            kind.__init__(instance, *args, **kwargs)
-            if name:  # An unnamed policy has taken the name of the function that it decorates.
-                vars(instance)["name"] = name
+    for reference in _resettable.valuerefs():
+        if (instance := reference()) is not None:
+            instance._reset_state()

@@ -23,6 +23,7 @@ from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import call_in_forked_child, detect_fork
 from quorate.inputs.flags import flag
+from quorate.isolation import reset_between_tests
 from quorate.logs import warn_once
 from quorate.primitives.arguments import check_exceptions, check_numbers, in_range
 from quorate.primitives.balancing.instances import Instance, Member
@@ -240,6 +241,17 @@ class Balancer:
         self.replace(instances)
         for member in self._members.values():
             member.warm_at_ns = 0  # Slow start is pointless while all instances are cold.
+        reset_between_tests(self)
+
+    def _reset_state(self) -> None:
+        """Forgets ejections and latencies, but keeps the instances and the application's own health marks."""
+        with STATE_LOCK:
+            self._ejected.clear()
+            for member in self._members.values():
+                member.begin(member.instance, 0, is_healthy=member.is_healthy)
+                member.cost_ns = 0.0
+                self._update_available(member)
+            self._update_panic()
 
     def __repr__(self) -> str:
         with STATE_LOCK:

@@ -22,7 +22,7 @@ from quorate.clock import LoopTiming, Timing, boot_ns, sleep
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded
 from quorate.forks import call_in_forked_child
 from quorate.inputs.flags import flag
-from quorate.isolation import resettable
+from quorate.isolation import reset_between_tests
 from quorate.primitives.arguments import check_name, check_numbers
 from quorate.primitives.decorators import Policy
 from quorate.primitives.errors import RateLimited
@@ -157,7 +157,6 @@ class WaitingLimiter(Policy):
         return limited
 
 
-@resettable
 class RateLimiter(WaitingLimiter):
     """An in-process rate limiter, which applies a rate to each key separately.
 
@@ -238,6 +237,12 @@ class RateLimiter(WaitingLimiter):
             self._algorithm = WarmUp(self.rate.count, period, burst, round(warm_up * self._second))
         self._max_keys = max_keys
         self._lock = RLock()  # The lock is reentrant, because the garbage collector may finalize an abandoned waiter while it is held.
+        self._events: Events[LimitingStarted | LimitingEnded] = Events()
+        call_in_forked_child(self, only_at_once=True)
+        self._reset_state()
+        reset_between_tests(self)
+
+    def _reset_state(self) -> None:
         self._recent: dict[str, Any] = {}
         self._older: dict[str, Any] = {}
         """The keys that have not been used since `_recent` was last reset. They are all dropped at the time `_drop_at`."""
@@ -245,10 +250,8 @@ class RateLimiter(WaitingLimiter):
         self._warned_of_drop_at = -1
         self._wait_queues: dict[str, OrderedDict[Turn, None]] = {}
         self._refused: dict[str, int] = {}
-        self._events: Events[LimitingStarted | LimitingEnded] = Events()
         self._unlogged: list[tuple[int, object]] = []
         """The pending log levels and messages. They are logged after the lock is released, because a log handler may use a limiter."""
-        call_in_forked_child(self, only_at_once=True)
 
     def __repr__(self) -> str:
         burst = f" burst={self._algorithm.burst}" if self.algorithm in WITH_BURST else ""

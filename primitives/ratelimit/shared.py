@@ -15,7 +15,7 @@ from quorate.clock import sleep
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge, Unavailable
 from quorate.inputs.flags import flag
-from quorate.isolation import resettable
+from quorate.isolation import reset_between_tests, track
 from quorate.logs import application_logger
 from quorate.primitives.arguments import check_instance, check_numbers
 from quorate.primitives.backends.interface import Backend, prefix_of
@@ -88,7 +88,6 @@ class PendingDecision(Coroutine[Any, Any, bool]):
         self._coroutine.close()
 
 
-@resettable
 class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
     """A rate limiter that is shared by all processes that use the same name on a cluster. It applies the rate to each key separately.
 
@@ -167,13 +166,21 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         """The clients that "owner" mode sends requests to, keyed by group name."""
         self._hashing = Rendezvous(list(self._owners))
         self._burst = burst or self.rate.count
+        self._events: Events[LimiterDisconnected | LimiterReconnected] = Events()
+        self._client, self._groups, self._timeout = client, list(groups), timeout
+        self._reset_state()
+        reset_between_tests(self)
+        track(self)
+
+    def _reset_state(self) -> None:
+        name, client, timeout = self.name, self._client, self._timeout
         self._share = LocalShare(name, self.rate, self._burst, self._timing)
         self._monitor = OutageMonitor(self._timing, timeout, [client] if client else [])
-        self._group_monitors = {group: OutageMonitor(self._timing, timeout, [self._owners[group]]) for group in groups}
+        self._group_monitors = {group: OutageMonitor(self._timing, timeout, [self._owners[group]]) for group in self._groups}
         """One outage monitor per group, because a response from one group's leader says nothing about the other groups."""
         self._members = ShareMembership(self._backend, name, self._share, self._monitor)
-        prefix, recorded = (b"burst/", Rate(ceil(self._burst), self.rate.period_s)) if mode == "local" else (b"", self.rate)
-        self._quota = Quota(store, prefix_of("limit", name) + prefix, recorded, self._monitor)
+        prefix, recorded = (b"burst/", Rate(ceil(self._burst), self.rate.period_s)) if self.mode == "local" else (b"", self.rate)
+        self._quota = Quota(self._backend.store, prefix_of("limit", name) + prefix, recorded, self._monitor)
         """The usage that the cluster records. In "local" mode, it covers only the initial bursts of new processes."""
         self._uses = self._quota.uses
         self._turns = KeyedLocks()
@@ -183,7 +190,6 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         self._warning_due_ms = 0
         self._outages: dict[OutageMonitor, int] = {}
         """The monitors that have detected an outage, each with the time at which to query the cluster again."""
-        self._events: Events[LimiterDisconnected | LimiterReconnected] = Events()
 
     def __repr__(self) -> str:
         bound = f"at most {self.max_per_period} in any {self.rate.period}"

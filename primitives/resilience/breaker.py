@@ -19,7 +19,7 @@ from typing import Literal, ParamSpec, Protocol, TypeVar, get_args
 
 from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest
-from quorate.isolation import resettable
+from quorate.isolation import reset_between_tests
 from quorate.logs import warn_once
 from quorate.primitives.arguments import check_exceptions, check_function, check_name, check_numbers, in_range
 from quorate.primitives.blocks import Blocks
@@ -70,7 +70,6 @@ observer: CircuitBreakerObserver | None = None
 """The observer that is notified of the rejections and state changes of all circuit breakers in this process."""
 
 
-@resettable
 class CircuitBreaker(BlockPolicy):
     """A circuit breaker, which rejects calls while too many recent calls have failed or were slow.
 
@@ -157,6 +156,12 @@ class CircuitBreaker(BlockPolicy):
         self._half_open_for = half_open_for
         self._failures, self._ignored = failures, ignored
         self._now = ns_reader(clock)
+        self._events: Events[CircuitBreakerStateChanged] = Events()
+        self._blocks: Blocks[CallStart] = Blocks()
+        self._reset_state()
+        reset_between_tests(self)
+
+    def _reset_state(self) -> None:
         self._state: State = "closed"
         self._reason = ""
         """The reason why the breaker is open."""
@@ -166,10 +171,8 @@ class CircuitBreaker(BlockPolicy):
         self._until_ns = 0
         """In the open state, the time of the next trial. In the half-open state, the time at which the trials time out."""
         self._free_trials = 0
-        self._events: Events[CircuitBreakerStateChanged] = Events()
         self._unreported = deque[CircuitBreakerStateChanged]()
         """The state changes that are logged once the state lock is released."""
-        self._blocks: Blocks[CallStart] = Blocks()
         self._begin("closed")
 
     def _begin(self, state: State) -> None:

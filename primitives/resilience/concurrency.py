@@ -14,7 +14,7 @@ from quorate._renamed import renamed_arguments
 from quorate.clock import Timing, boot_ns
 from quorate.errors import BadRequest, Refused
 from quorate.forks import call_in_forked_child
-from quorate.isolation import resettable
+from quorate.isolation import reset_between_tests
 from quorate.primitives.arguments import check_name, check_numbers
 from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.decorators import BlockPolicy, Function
@@ -147,7 +147,6 @@ class RequestBlock(BlockPolicy):
         return (self._limiter,)
 
 
-@resettable
 class ConcurrencyLimiter(BlockPolicy):
     """An adaptive concurrency limiter, which adjusts its limit to the observed latency and rejects requests above the limit.
 
@@ -197,14 +196,19 @@ class ConcurrencyLimiter(BlockPolicy):
                 f"the limits must satisfy 1 <= minimum <= initial <= maximum, got minimum={minimum}, initial={initial}, maximum={maximum}"
             )
         self.name = name
-        self._adaptation = ALGORITHMS[algorithm]()
-        self._limit = float(initial)
         self._minimum, self._maximum = minimum, maximum
         self._now, self._second = (boot_ns, 1_000_000_000) if clock is None else (clock.now_ms, 1_000)
-        self._in_flight: set[LimitedRequest] = set()
         self._has_streams = False
         """True once the limiter has been entered from inside a generator."""
         call_in_forked_child(self, only_at_once=True)
+        self._algorithm, self._initial = algorithm, initial
+        self._reset_state()
+        reset_between_tests(self)
+
+    def _reset_state(self) -> None:
+        self._adaptation = ALGORITHMS[self._algorithm]()
+        self._limit = float(self._initial)
+        self._in_flight: set[LimitedRequest] = set()
 
     def __repr__(self) -> str:
         return f"<ConcurrencyLimiter {self.name} {len(self._in_flight)} of {self.limit} in flight, in this process>"

@@ -18,7 +18,7 @@ from quorate.backoff import Backoff
 from quorate.clock import Clock, LoopTiming, ManualClock, Timing, boot_ns, sleep, sleep_blocking
 from quorate.errors import BadRequest, Refused, add_note
 from quorate.inputs.flags import flag
-from quorate.isolation import resettable
+from quorate.isolation import reset_between_tests
 from quorate.primitives.arguments import check_function, check_instance, check_numbers, in_range
 from quorate.primitives.decorators import Kind, Policy, kind_of
 from quorate.primitives.threads import STATE_LOCK, ForkSafeRandom
@@ -43,7 +43,6 @@ class _Second(NamedTuple):
     retry_count: int
 
 
-@resettable
 class RetryBudget:
     """A retry budget, which limits retries to a fraction of all calls so that retries cannot overwhelm a struggling service.
 
@@ -58,9 +57,10 @@ class RetryBudget:
     def __init__(self, *, share: float = 0.2, free: int = FREE_RETRY_COUNT, clock: Clock | None = None) -> None:
         self._share, self._free = in_range("share", share), in_range("free", free)
         self._clock = clock
-        self._reset()
+        self._reset_state()
+        reset_between_tests(self)
 
-    def _reset(self) -> None:
+    def _reset_state(self) -> None:
         self._call_count = self._retry_count = 0
         self._seconds: deque[_Second] = deque()
 

@@ -9,7 +9,7 @@ from types import TracebackType
 
 from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest
-from quorate.isolation import resettable
+from quorate.isolation import reset_between_tests
 from quorate.primitives.arguments import check_exceptions, check_name, check_numbers
 from quorate.primitives.decorators import BlockPolicy
 from quorate.primitives.endings import has_failed
@@ -18,7 +18,6 @@ from quorate.primitives.resilience.windows import TimeWindow
 from quorate.primitives.threads import ForkSafeRandom
 
 
-@resettable
 class Throttle(BlockPolicy):
     """A client-side adaptive throttle, which rejects a growing fraction of calls locally as the server rejects more of them.
 
@@ -59,8 +58,13 @@ class Throttle(BlockPolicy):
         self.name = name
         self._surplus = surplus
         self._refusals = refusals
-        self._window = TimeWindow(round(period * 1e9), ns_reader(clock))
         self._rng = rng or ForkSafeRandom()
+        self._period_ns, self._now = round(period * 1e9), ns_reader(clock)
+        self._reset_state()
+        reset_between_tests(self)
+
+    def _reset_state(self) -> None:
+        self._window = TimeWindow(self._period_ns, self._now)
 
     def __repr__(self) -> str:
         return f"<Throttle {self.name} refuses {self.refused_share:.0%}>"

@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from quorate import clock, isolation
 from quorate.cluster.client.client import Client
+from quorate.loops import running_loop
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.ratelimit.shared import DistributedRateLimiter
 from quorate.sync.bridge.runtime import current_runtime
@@ -72,12 +73,6 @@ def call_on(loop: asyncio.AbstractEventLoop | None, function: Callable[[], objec
                 mailbox.get(timeout=POLL_S)
     call()
     outcome.result()
-
-
-def running_loop() -> asyncio.AbstractEventLoop | None:
-    with suppress(RuntimeError):
-        return asyncio.get_running_loop()
-    return None
 
 
 def adopt_running_loop() -> None:

@@ -16,6 +16,7 @@ from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Network
 from quorate.cluster.kv_api import commands
 from quorate.errors import BadRequest
+from quorate.loops import running_loop
 from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.waiter import FORCE_RELEASED
 from quorate.sync.bridge.runtime import current_runtime
@@ -26,7 +27,6 @@ from quorate.testing.application import (
     call_on,
     end_fallbacks,
     reset,
-    running_loop,
     settle,
     submit,
     wait,

@@ -30,16 +30,21 @@ def quorate_cluster(request: pytest.FixtureRequest) -> Iterator["InProcessCluste
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Redirects the connections that imports open, if all tests use the fixture."""
     if FIXTURE in early_config.getini("usefixtures"):
-        isolation.redirect = _connect_between_tests
+        _redirect()
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Redirects the connections that fixtures of a wider scope open on behalf of a test that uses the fixture."""
     if isolation.redirect in (None, _connect_between_tests):
-        isolation.redirect = _connect_between_tests if FIXTURE in getattr(item, "fixturenames", ()) else None
-        if isolation.redirect is not None:
-            import_module("quorate.testing.connections")  # Importing the node must not use up the timeout of a fixture's first request.
+        isolation.redirect = None
+        if FIXTURE in getattr(item, "fixturenames", ()):
+            _redirect()
+
+
+def _redirect() -> None:
+    import_module("quorate.testing.connections")  # Importing the node must not use up the timeout of the first request.
+    isolation.redirect = _connect_between_tests
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, absent, single
 from quorate.cluster.kv_api.results import GetResult
 from quorate.errors import QuorateError, Unavailable, Uncertain
-from quorate.isolation import resettable
+from quorate.isolation import reset_between_tests
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.keys.store import final_range, wait_for_change
@@ -57,7 +57,6 @@ class Put:
     is_sent: bool = False
 
 
-@resettable
 class Producer:
     """Batches the puts of all `Queue` objects that share a client, a name, a `maxsize` and a TTL."""
 
@@ -67,6 +66,10 @@ class Producer:
         self._layout = layout
         self._maxsize = maxsize
         self._ttl = ttl
+        self._reset_state()
+        reset_between_tests(self)
+
+    def _reset_state(self) -> None:
         self._waiting: OrderedDict[Put, None] = OrderedDict()
         self._call_count = 0
         self._covered_count = 0

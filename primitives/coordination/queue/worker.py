@@ -15,7 +15,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import absent, prefix
 from quorate.cluster.kv_api.results import GetResult, KeyValue, TxnResult, WatchEvent
 from quorate.errors import LeaseNotFound, SessionExpired, Uncertain
-from quorate.isolation import resettable
+from quorate.isolation import reset_between_tests
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.keys.store import final_range, wait_for_change
@@ -54,7 +54,6 @@ class Candidate(NamedTuple):
     """The job's index entry, if the job was delayed and is now due."""
 
 
-@resettable
 class Worker:
     """Takes jobs for the tasks that share one Queue object."""
 
@@ -63,6 +62,10 @@ class Worker:
         self._store = backend.store
         self._layout = layout
         self._ttl = ttl
+        self._reset_state()
+        reset_between_tests(self)
+
+    def _reset_state(self) -> None:
         self._turn = PerLoop(asyncio.Lock)
         self._first_delayed: KeyValue | None = None
         self._delayed_revision = 0
