@@ -85,6 +85,7 @@ from .primitives.coordination.election import (
     LeadershipStarted as LeadershipStarted,
     LeaderTerm as LeaderTerm,
 )
+from .primitives.coordination.fencing import claim_token as claim_token
 from .primitives.coordination.locks import (
     BaseLock as BaseLock,
     Grant as Grant,

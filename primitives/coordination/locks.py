@@ -67,8 +67,8 @@ class Grant:
     def token(self) -> int:
         """The fencing token, which is larger than all earlier tokens of this lock.
 
-        Send the token with each write, and make the resource reject smaller tokens. Each access checks the lock's expiry against the clock,
-        because timers fire late after a machine has been suspended.
+        Store it in the resource before you read, as `claim_token` does for SQL rows. Each access checks the lock's expiry against the
+        clock, because timers fire late after a machine has been suspended.
 
         Raises:
             LockLost: Another holder may have acquired the lock.
@@ -295,8 +295,9 @@ class Lock(BaseLock):
 
     Example:
         ```python
-        async with Lock("invoice/42", on=client, ttl=10, timeout=2) as grant:
-            await db.execute("UPDATE invoice SET paid = true, fence = $1 WHERE id = 42 AND fence <= $1", grant.token)
+        async with Lock("invoice/42", on=client, ttl=10, timeout=2) as grant, session.begin():
+            await claim_token(select(Invoice).where(Invoice.id == 42), token=grant.token, on=session)
+            await pay(await session.get(Invoice, 42))
         ```
     """
 

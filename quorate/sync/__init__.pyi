@@ -25,7 +25,14 @@ from quorate.sync.elections import Candidacy as Candidacy, Election as Election,
 from quorate.sync.gossip import Gossip as Gossip, GossipCounter as GossipCounter, GossipMap as GossipMap, GossipSet as GossipSet
 from quorate.sync.http.ratelimit import RateLimitMiddleware as RateLimitMiddleware, client_host as client_host
 from quorate.sync.limiters import DistributedRateLimiter as DistributedRateLimiter, RateLimiter as RateLimiter
-from quorate.sync.locks import BaseLock as BaseLock, Grant as Grant, Lock as Lock, ReadWriteLock as ReadWriteLock, Semaphore as Semaphore
+from quorate.sync.locks import (
+    BaseLock as BaseLock,
+    Grant as Grant,
+    Lock as Lock,
+    ReadWriteLock as ReadWriteLock,
+    Semaphore as Semaphore,
+    claim_token as claim_token,
+)
 from quorate.sync.queues import Job as Job, Queue as Queue
 
 # Errors, records and the primitives that need no event loop are the same objects in both APIs.

@@ -6,11 +6,12 @@ end and then raises LockLost. Until then, `grant.lost` and the fencing token are
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from typing import cast
+from typing import Any, cast
 
 from quorate.errors import BadRequest
 from quorate.logs import warn_once
 from quorate.primitives.backends.interface import LockRequest
+from quorate.primitives.coordination import fencing
 from quorate.primitives.coordination import locks as aio
 from quorate.primitives.coordination.lock_names import named_by_arguments
 from quorate.primitives.coordination.locks import TTL_S, OnLoss
@@ -38,7 +39,7 @@ class Grant(Handle[aio.Grant]):
     def token(self) -> int:
         """The fencing token, which is larger than all earlier tokens of this lock.
 
-        Send the token with each write, and make the resource reject smaller tokens.
+        Store it in the resource before you read, as `claim_token` does for SQL rows.
 
         Raises:
             LockLost: Another holder may have acquired the lock.
@@ -236,3 +237,8 @@ class ReadWriteLock(Wrapper[aio.ReadWriteLock]):
         lock = Lock.__new__(Lock)
         BaseLock.__init__(lock, lambda held: self._inner.write(owner=held), owner)
         return lock
+
+
+@documented_like(fencing.claim_token)
+def claim_token(rows: Any, *, token: int, on: Any = None, column: str = "fence") -> None:
+    fencing.claim(rows, token, on, column)

@@ -1,8 +1,8 @@
 """Shows why a lock needs fencing tokens: a holder is paused, loses its lock, and still writes. The script takes about ten seconds.
 
-Two processes write to two stores under one lock. The first process is paused with SIGSTOP between its last check of the lock and its write.
-Garbage collection, a full disk or a suspended laptop can cause the same pause. One store accepts every write. The other rejects any token
-that is lower than the highest token it has seen.
+Two processes each add 10 to a balance under one lock. The first is paused with SIGSTOP after its read, as garbage collection or a suspended
+laptop could pause it. It continues between the second one's read and write. An update is lost unless the store has recorded the second
+token before that read.
 
     python scripts/primitives/fencing.py
 """
@@ -12,6 +12,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 
 from quorate import Lock, LockLost, connect
 from quorate.testkit.demo import temporary_cluster
@@ -21,35 +22,39 @@ LONG_TTL_S = 60.0
 """The TTL of the second process, which must keep its lock even on a busy machine."""
 
 
-class Cell:
-    def __init__(self) -> None:
-        self.value = ""
+class Unfenced:
+    """A balance that accepts every write."""
 
-    def write(self, token: int, value: str) -> str:
-        self.value = value
+    balance = highest = accepted_count = 0
+
+    def read(self, token: int) -> int:
+        return self.balance
+
+    def write(self, token: int, balance: int) -> str:
+        self.balance, self.highest = balance, token
+        self.accepted_count += 1
         return "accepted"
 
 
-class FencedCell(Cell):
-    def __init__(self) -> None:
-        super().__init__()
-        self.highest = 0
+class FencedWrites(Unfenced):
+    def write(self, token: int, balance: int) -> str:
+        return f"rejected: saw token {self.highest}" if token < self.highest else super().write(token, balance)
 
-    def write(self, token: int, value: str) -> str:
-        if token < self.highest:
-            return f"rejected: saw token {self.highest}"
-        self.highest = token
-        return super().write(token, value)
+
+class ClaimedFirst(FencedWrites):
+    def read(self, token: int) -> int:
+        self.highest = max(self.highest, token)
+        return self.balance
 
 
 async def work(endpoints: str, stops: bool) -> None:
-    """Runs one of the two worker processes. The worker prints its fencing token, and the parent process performs the write with
-    that token.
+    """Runs one of the two worker processes. The worker prints its fencing token for its read and again for its write, which the parent
+    process performs.
     """
     async with connect(endpoints) as client:
         try:
             async with Lock("cells", on=client, ttl=TTL_S if stops else LONG_TTL_S) as grant:
-                token = grant.token
+                print(token := grant.token, flush=True)
                 if stops:
                     os.kill(os.getpid(), signal.SIGSTOP)
                 print(token, flush=True)
@@ -65,21 +70,29 @@ def begin(endpoints: str, *words: str) -> "subprocess.Popen[str]":
 
 
 def show(endpoints: str) -> None:
-    fenced, unfenced = FencedCell(), Cell()
+    stores = Unfenced(), FencedWrites(), ClaimedFirst()
 
-    def write(name: str, worker: "subprocess.Popen[str]") -> None:
-        assert worker.stdout is not None
-        token = int(worker.stdout.readline())
-        row(f"{name} writes, token {token}", fenced.write(token, name), unfenced.write(token, name))
+    def deposit(name: str, worker: "subprocess.Popen[str]") -> Callable[[], None]:
+        """Reads the balances, and returns a function that writes them."""
+        lines = worker.stdout
+        assert lines is not None
+        token = int(lines.readline())
+        balances = [store.read(token) for store in stores]
+        row(f"{name} reads, token {token}", *map(str, balances))
 
-    first = begin(endpoints, "stops")
-    os.waitid(os.P_PID, first.pid, os.WSTOPPED)
-    second = begin(endpoints)
-    row("", "FENCED CELL", "UNFENCED CELL")
-    write("second", second)
+        def write() -> None:
+            token = int(lines.readline())
+            row(f"{name} writes, token {token}", *(store.write(token, balance + 10) for store, balance in zip(stores, balances)))
+
+        return write
+
+    row("", "UNFENCED", "FENCED WRITES", "CLAIMED BEFORE THE READ")
+    write_first = deposit("first", first := begin(endpoints, "stops"))
+    write_second = deposit("second", second := begin(endpoints))
     first.send_signal(signal.SIGCONT)
-    write("first", first)
-    row("final value", f"the {fenced.value}'s", f"the {unfenced.value}'s")
+    write_first()
+    write_second()
+    row("lost updates", *(str(store.accepted_count - store.balance // 10) for store in stores))
     for name, worker in (("second", second), ("first", first)):
         output, _ = worker.communicate()
         print(f"\nThe {name} process: {output.strip()}", end="")

@@ -10,16 +10,16 @@ from tests.support.paths import ROOT
 
 
 @pytest.mark.full
-def test_the_write_of_a_paused_holder_is_refused_only_by_the_fenced_cell() -> None:
+def test_the_write_of_a_paused_holder_is_refused_only_if_the_next_holder_has_claimed_its_token() -> None:
     done = subprocess.run(
         [sys.executable, str(ROOT / "scripts" / "primitives" / "fencing.py")], capture_output=True, text=True, timeout=120
     )
 
     assert 0 == done.returncode, done.stdout + done.stderr
-    rows = [re.split(r" {2,}", line.strip()) for line in done.stdout.splitlines()[1:4]]
+    rows = [re.split(r" {2,}", line.strip()) for line in done.stdout.splitlines()[3:6]]
     # Tokens are revisions, and the end of the first one's lease takes one too: before the second has joined, or after.
-    second, first = map(int, re.findall(r"writes, token (\d+)", done.stdout))
+    first, second = map(int, re.findall(r"writes, token (\d+)", done.stdout))
     assert first < second
-    expected = [["accepted", "accepted"], [f"rejected: saw token {second}", "accepted"], ["the second's", "the first's"]]
+    expected = [["accepted", "accepted", f"rejected: saw token {second}"], ["accepted"] * 3, ["1", "1", "0"]]
     assert expected == [row[1:] for row in rows]
     assert "The first process: LockLost: " in done.stdout

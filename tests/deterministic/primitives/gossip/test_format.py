@@ -10,7 +10,7 @@ from msgpack import packb
 
 from quorate.primitives.gossip.format import FORMAT, MESSAGES, decode, encode, encode_value
 from quorate.protocols.gossip import Cell, Claim, GossipNode, Kind, Packet, Status
-from quorate.protocols.gossip.messages import Ack, Broadcast, Delta, Heartbeat, Look, Nack, Ping, PingRequest, Sync, size_of
+from quorate.protocols.gossip.messages import Ack, Broadcast, Delta, Heartbeat, Look, Nack, Ping, PingRequest, Recipient, Sync, size_of
 
 NUMBERS = st.integers(0, (1 << 62) - 1)
 TEXT = st.text(min_size=1, max_size=20)
@@ -49,6 +49,7 @@ EACH = (
     Delta(((1, 2),), (CELL,)),
     Look(),
     Heartbeat("a", 1, 2),
+    Recipient(1, 2),
 )
 
 

@@ -1,0 +1,66 @@
+"""A claimed fencing token loses no update on any database, wherever an earlier holder is paused."""
+
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from quorate import BadRequest, LockLost, claim_token
+from tests.support.databases import mariadb, postgresql
+from tests.support.primitives import depositor
+from tests.support.primitives.depositor import ROW, Account
+
+__all__ = ["mariadb", "postgresql"]
+
+TOKEN = 1 << 40
+
+
+@pytest.fixture(params=["sqlite", "postgresql", "mariadb"])
+def server(request):
+    return request.param != "sqlite" and request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+async def engine(server, tmp_path):
+    url = server.url(await server.new_database(), server.drivers[0]) if server else f"sqlite+aiosqlite:///{tmp_path}/bank.db"
+    engine = create_async_engine(url, poolclass=sa.NullPool)
+    async with engine.begin() as db:
+        await db.run_sync(Account.metadata.create_all)
+        await db.execute(sa.insert(Account).values(id=1, cents=0))
+    return engine
+
+
+async def test_only_the_newest_token_can_be_claimed_and_a_claim_that_protects_nothing_is_refused(engine):
+    async def claim(token, rows=ROW, **options):
+        async with engine.execution_options(**options).begin() as db:
+            await claim_token(rows, token=token, on=db)
+
+    for token in TOKEN - 1, TOKEN, TOKEN:
+        await claim(token)
+    with pytest.raises(LockLost, match=f"with token {TOKEN}"):
+        await claim(TOKEN - 1)
+    with pytest.raises(BadRequest, match="no row"):
+        await claim(TOKEN, ROW.where(Account.id == 2))
+    with pytest.raises(BadRequest, match="AUTOCOMMIT"):
+        await claim(TOKEN, isolation_level="AUTOCOMMIT")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("api", ["sqlalchemy", "django"])
+async def test_a_holder_that_is_paused_before_its_claim_fails_and_one_that_is_paused_after_its_read_counts(engine, api):
+    command = [sys.executable, "-m", depositor.__name__, api, engine.url.render_as_string(hide_password=False)]
+    with ExitStack() as stack:
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+        first, second, third = holders = [stack.enter_context(subprocess.Popen([*command, str(TOKEN + n)], **pipes)) for n in range(3)]
+        for each in holders:
+            stack.callback(each.kill)
+            assert "ready\n" == each.stdout.readline()
+        second.stdin.write("\n")
+        assert "read\n" == second.stdout.readline()
+        third.stdin.write("\n")
+        assert ["", "read\n", "stale\n"] == [each.communicate("\n")[0] for each in (second, third, first)]
+    async with engine.connect() as db:
+        assert [(1, 20, TOKEN + 2)] == list(await db.execute(ROW))
