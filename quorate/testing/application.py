@@ -129,6 +129,7 @@ def disconnect(client: Client) -> None:
                 session.forget()
                 for dependent in list(session.dependents):
                     dependent.on_session_lost()
+    client._network.closed_because = "this operation began outside the current test; give the fixture that started it the function scope"
     client.abort()
     for task in list(client._network.tasks.running):
         with suppress(RuntimeError):

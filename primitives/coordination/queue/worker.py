@@ -14,11 +14,11 @@ from quorate.cluster.client.transaction import exists
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import absent, prefix
 from quorate.cluster.kv_api.results import GetResult, KeyValue, TxnResult, WatchEvent
-from quorate.errors import LeaseNotFound, SessionExpired, Uncertain
+from quorate.errors import BadRequest, LeaseNotFound, SessionExpired, Uncertain
 from quorate.isolation import reset_between_tests
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.keys.handle import KeyHandle
-from quorate.primitives.backends.keys.store import final_range, wait_for_change
+from quorate.primitives.backends.keys.store import ClientStore, final_range, wait_for_change
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.blocks import time_limit
 from quorate.primitives.coordination.queue.claim import Claim
@@ -80,7 +80,17 @@ class Worker:
         if not waits:
             return await self._take(waits=False)
         async with self._turn.get():  # Tasks in the same process take jobs one at a time, so that they do not compete.
-            return await self._take(waits=True)
+            while True:
+                network = self._network
+                try:
+                    return await self._take(waits=True)
+                except BadRequest:
+                    if self._network is network:  # Otherwise the client was closed but is open again, as happens between tests.
+                        raise
+
+    @property
+    def _network(self) -> object:
+        return self._store.client._network if isinstance(self._store, ClientStore) else None
 
     async def _take(self, *, waits: bool) -> ClaimedJob | None:
         candidate = await self._choose(await self._layout.read_overview(self._store))

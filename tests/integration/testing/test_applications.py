@@ -35,7 +35,9 @@ def run_pytest(folder: Path, *words: str, plugins: tuple[str, ...] = ("asyncio",
 
 
 def test_the_central_cases_pass() -> None:
-    run_pytest(SUITE, "sync_cases.py", "asyncio_cases.py::TestWithOneLoopForEachTest", "-k", "not (survive or label or 86400)")
+    run_pytest(
+        SUITE, "sync_cases.py", "shared_cases.py", "asyncio_cases.py::TestWithOneLoopForEachTest", "-k", "not (survive or label or 86400)"
+    )
 
 
 @pytest.mark.full
