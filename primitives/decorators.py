@@ -229,6 +229,12 @@ def kind_of(function: Function) -> Kind:
     return _KINDS_BY_CODE.get(getattr(function, "__code__", cast(Any, None)), Kind.PLAIN)
 
 
+def check_function(argument: str, value: object, *, plain: bool = False) -> None:
+    """Requires a function. With `plain`, it must return its result directly, because a coroutine or a generator is always true."""
+    if not callable(value) or (plain and kind_of(value) is not Kind.PLAIN):
+        raise BadRequest(f"{argument} must be a {'synchronous ' if plain else ''}function, got {value!r:.80}")
+
+
 def _wrapped_kind(function: Any) -> Kind:
     """Returns the `Kind` of the function inside a plain wrapper. The result is only a hint, because the wrapper can return anything."""
     while function is not None and (kind := kind_of(function)) is Kind.PLAIN:

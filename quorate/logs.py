@@ -8,7 +8,6 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import lru_cache
 from typing import Any, Protocol
 
 from quorate.text import escape_controls
@@ -98,10 +97,18 @@ def application_logger() -> Logger:
     return _ApplicationLogger({})
 
 
-@lru_cache(maxsize=1024)
-def warn_once(message: str) -> None:
-    """Logs a warning about a mistake in the application, unless the same warning has been logged recently."""
-    application_logger().warning(message)
+WARNINGS_MAX = 1024
+"""The number of remembered warnings. A message can contain an application's values, so the number of messages has no limit."""
+_warned: set[str] = set()
+
+
+def warn_once(message: str, **fields: object) -> None:
+    """Logs a warning about a mistake in the application, unless the same message has been logged recently."""
+    if message not in _warned:
+        if len(_warned) >= WARNINGS_MAX:
+            _warned.clear()
+        _warned.add(message)
+        application_logger().warning(message, **fields)
 
 
 class _ApplicationLogger:

@@ -24,12 +24,66 @@ PAUSE_S = 5.0
 
 A leader refuses batches if it runs an older release, if an upgrade is unfinished, or if it is short of storage.
 """
+OPEN_MIN = 5
+"""The minimum number of open transactions that is required for group commit to be used.
+
+With fewer transactions, a second command is unlikely to arrive in time to share the batch.
+"""
+LOOP_ITERATIONS = 12
+"""The number of event loop iterations that a batch waits for more commands.
+
+With 16 transactions in flight, waiting longer does not reduce the number of replication round trips any further.
+"""
+WAIT_S_MAX = 0.02
+"""The maximum time that a batch waits for more commands. It is short, because rows stay locked in the meantime."""
 
 _array_header = Packer().pack_array_header
 
 
 Answer = list[Any] | None
 """The decoded result of a command, or None if the caller must send the command separately."""
+
+
+class GroupCommit:
+    """Batches the log commands of one process's concurrent transactions, so that they share one replication round trip.
+
+    Replicating twenty commands together costs nearly the same as replicating one. A command that registers branches therefore waits for
+    other commands, as with PostgreSQL's `commit_delay` and `commit_siblings`. The wait is measured in event loop iterations instead of
+    time. An idle loop completes the iterations in microseconds, and a busy loop runs other transactions in the meantime.
+
+    A command that requests a decision never waits, and it flushes the waiting commands. If decisions also waited, all transactions would
+    soon be waiting for the same response while the process sat idle.
+    """
+
+    def __init__(self) -> None:
+        self.open_count = 0
+        """The number of open transactions in this process. The transactions update it themselves."""
+        self._over: asyncio.Event | None = None
+
+    async def wait(self) -> None:
+        """Waits for the batch to be flushed. All waiters resume in the same loop iteration, so their commands share a log entry."""
+        if self._over is None:
+            if self.open_count < OPEN_MIN:
+                return
+            self._over = asyncio.Event()
+            loop = asyncio.get_running_loop()
+            loop.call_soon(self._on_turn, self._over, LOOP_ITERATIONS, loop.time() + WAIT_S_MAX)
+        await self._over.wait()
+
+    def end(self) -> None:
+        """Releases all waiters immediately."""
+        if self._over is not None:
+            self._over.set()
+            self._over = None
+
+    def _on_turn(self, over: asyncio.Event, left_count: int, until: float) -> None:
+        if over.is_set():
+            return
+        loop = asyncio.get_running_loop()
+        if left_count > 1 and loop.time() < until:
+            loop.call_soon(self._on_turn, over, left_count - 1, until)
+        else:
+            self.end()
 
 
 class Batches:

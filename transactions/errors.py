@@ -4,7 +4,7 @@ from enum import Enum
 
 from quorate.errors import BadRequest, QuorateError, Uncertain
 from quorate.errors import Refused as Refused
-from quorate.transactions.arguments import advise
+from quorate.inputs.arguments import advise
 
 
 class Outcome(Enum):

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from quorate.errors import BadRequest
-from quorate.transactions.arguments import check_number
+from quorate.inputs.arguments import check_number
 from quorate.transactions.records import is_gid
 
 HEADER = "Quorate-Transaction"

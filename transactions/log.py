@@ -19,7 +19,7 @@ from quorate.isolation import track
 from quorate.protocols.shared.sessions import Status
 from quorate.tasks import BackgroundTasks
 from quorate.text import storable
-from quorate.transactions.batches import Batches
+from quorate.transactions.batches import Batches, GroupCommit
 from quorate.transactions.commands import (
     AlreadyDecided,
     Begin,
@@ -74,18 +74,6 @@ TEXT_LENGTH_MAX = 1_000
 REPORTS_MAX = 500
 """The maximum number of branch reports in one command."""
 CALL_TIMEOUT_S = 5.0
-OPEN_MIN = 5
-"""The minimum number of open transactions that is required for group commit to be used.
-
-With fewer transactions, a second command is unlikely to arrive in time to share the batch.
-"""
-LOOP_ITERATIONS = 12
-"""The number of event loop iterations that a batch waits for more commands.
-
-With 16 transactions in flight, waiting longer does not reduce the number of replication round trips any further.
-"""
-WAIT_S_MAX = 0.02
-"""The maximum time that a batch waits for more commands. It is short, because rows stay locked in the meantime."""
 STALE_AFTER_S = 5.0
 """The age at which the response to a heartbeat is too old for a new transaction, for example after this process has been paused."""
 OWN_OUTCOMES_MAX = 10_000
@@ -101,48 +89,6 @@ class Opening(NamedTuple):
     recorded_count: int
     label: str
     idempotency_key: str
-
-
-class GroupCommit:
-    """Batches the log commands of one process's concurrent transactions, so that they share one replication round trip.
-
-    Replicating twenty commands together costs nearly the same as replicating one. A command that registers branches therefore waits for
-    other commands, as with PostgreSQL's `commit_delay` and `commit_siblings`. The wait is measured in event loop iterations instead of
-    time. An idle loop completes the iterations in microseconds, and a busy loop runs other transactions in the meantime.
-
-    A command that requests a decision never waits, and it flushes the waiting commands. If decisions also waited, all transactions would
-    soon be waiting for the same response while the process sat idle.
-    """
-
-    def __init__(self) -> None:
-        self.open_count = 0
-        """The number of open transactions in this process. The transactions update it themselves."""
-        self._over: asyncio.Event | None = None
-
-    async def wait(self) -> None:
-        """Waits for the batch to be flushed. All waiters resume in the same loop iteration, so their commands share a log entry."""
-        if self._over is None:
-            if self.open_count < OPEN_MIN:
-                return
-            self._over = asyncio.Event()
-            loop = asyncio.get_running_loop()
-            loop.call_soon(self._on_turn, self._over, LOOP_ITERATIONS, loop.time() + WAIT_S_MAX)
-        await self._over.wait()
-
-    def end(self) -> None:
-        """Releases all waiters immediately."""
-        if self._over is not None:
-            self._over.set()
-            self._over = None
-
-    def _on_turn(self, over: asyncio.Event, left_count: int, until: float) -> None:
-        if over.is_set():
-            return
-        loop = asyncio.get_running_loop()
-        if left_count > 1 and loop.time() < until:
-            loop.call_soon(self._on_turn, over, left_count - 1, until)
-        else:
-            self.end()
 
 
 class CoordinatorLog:
@@ -349,12 +295,14 @@ class CoordinatorLog:
     async def alive(self) -> bool:
         """Sends a heartbeat to the leader, and learns its time. Returns False if this process must subscribe again."""
         loop = asyncio.get_running_loop()
-        match await self._call_if_supported("transactions_heartbeat", self.worker):
+        match await self._call_if_supported("transactions_heartbeat", self.worker, urgent=True):
             case [is_registered, int(now_ms), int() | None as recorded_count, *_]:
                 self._ahead_ms, self._recorded_count = now_ms - int(loop.time() * 1000), recorded_count
             case _:
                 self._recorded_count = None
-                is_registered = await self._client.call("transactions_alive", self.worker, timeout=CALL_TIMEOUT_S, repeatable=True)
+                is_registered = await self._client.call(
+                    "transactions_alive", self.worker, timeout=CALL_TIMEOUT_S, repeatable=True, urgent=True
+                )
         self._stale_at = loop.time() + STALE_AFTER_S
         return bool(is_registered)
 
@@ -368,10 +316,10 @@ class CoordinatorLog:
         horizon_ms = await self._call_if_supported("transactions_horizon")
         return horizon_ms if isinstance(horizon_ms, int) else 0
 
-    async def _call_if_supported(self, method: str, *params: object, timeout: float = CALL_TIMEOUT_S) -> object:
+    async def _call_if_supported(self, method: str, *params: object, timeout: float = CALL_TIMEOUT_S, urgent: bool = False) -> object:
         """Calls an idempotent method of the leader. Returns None if the leader runs an older release that lacks the method."""
         try:
-            return await self._client.call(method, *params, timeout=timeout, repeatable=True)
+            return await self._client.call(method, *params, timeout=timeout, repeatable=True, urgent=urgent)
         except BadRequest as error:
             if repr(method) not in error.message:  # Those releases have no error code for an unknown method, but they quote its name.
                 raise

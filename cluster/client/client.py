@@ -26,7 +26,7 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded, Unavailable
 from quorate.forks import call_in_forked_child, detect_fork
-from quorate.inputs.flags import flag
+from quorate.inputs.arguments import flag
 from quorate.isolation import track
 from quorate.tasks import BackgroundTasks, timeout_after
 

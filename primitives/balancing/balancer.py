@@ -22,10 +22,9 @@ from typing import Protocol, TypeVar, TypeVarTuple, cast
 from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import call_in_forked_child, detect_fork
-from quorate.inputs.flags import flag
+from quorate.inputs.arguments import check_exceptions, check_numbers, flag, in_range
 from quorate.isolation import reset_between_tests
 from quorate.logs import warn_once
-from quorate.primitives.arguments import check_exceptions, check_numbers, in_range
 from quorate.primitives.balancing.instances import Instance, Member
 from quorate.primitives.balancing.policies import PolicyName, policy_of
 from quorate.primitives.balancing.pools import Pool

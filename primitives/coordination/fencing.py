@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from quorate.errors import BadRequest
-from quorate.primitives.arguments import check_instance
+from quorate.inputs.arguments import check_instance
 from quorate.primitives.errors import LockLost
 
 if TYPE_CHECKING:

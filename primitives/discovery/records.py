@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import BadRequest
-from quorate.primitives.arguments import check_instance
+from quorate.inputs.arguments import check_instance
 from quorate.primitives.backends.interface import PREFIX
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.hashing.nodes import check_weight

@@ -19,15 +19,16 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import LEASE_TTL_MS_MAX
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, LeaseNotFound, QuorateError, SessionExpired, Uncertain
+from quorate.inputs.arguments import check_numbers
 from quorate.interruptions import SHUTDOWN_SIGNALS, InterruptionWatch
 from quorate.logs import application_logger, warn_once
-from quorate.primitives.arguments import check_function, check_numbers
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.sessions import LeaseSession, WriteBatch
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.blocks import watch_stream
+from quorate.primitives.decorators import check_function
 from quorate.primitives.discovery.records import SERVICES, Record, check_address, check_service
 from quorate.primitives.endings import Ending, ending_of
 from quorate.primitives.hashing.nodes import check_weight

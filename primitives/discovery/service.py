@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, TypeVar
 from quorate.clock import LoopTiming, Timing, to_ms
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest
-from quorate.inputs.flags import flag
-from quorate.primitives.arguments import check_function, check_instance, check_numbers
+from quorate.inputs.arguments import check_instance, check_numbers, flag
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.balancing.balancer import Balancer
 from quorate.primitives.balancing.instances import Instance
+from quorate.primitives.decorators import check_function
 from quorate.primitives.discovery.directory import Directory, StaticDirectory, directory_of
 from quorate.primitives.discovery.records import Record, check_service
 from quorate.primitives.discovery.retries import HeldCall, nothing_sent

@@ -7,7 +7,7 @@ numbers or booleans. Structured values must be serialized, for example as JSON.
 from collections.abc import Iterable, Iterator, MutableMapping, MutableSet
 
 from quorate.errors import BadRequest, TooLarge
-from quorate.primitives.arguments import check_instance
+from quorate.inputs.arguments import check_instance
 from quorate.primitives.gossip.format import Value, decode_value, encode_value
 from quorate.protocols.gossip import GossipStore
 

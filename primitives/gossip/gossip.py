@@ -14,8 +14,8 @@ from types import TracebackType
 from quorate.clock import Cancellable, LoopTiming, Timing, unix_ms
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
+from quorate.inputs.arguments import check_instance, check_numbers
 from quorate.logs import application_logger
-from quorate.primitives.arguments import check_instance, check_numbers
 from quorate.primitives.events import Events
 from quorate.primitives.gossip.collections import GossipCounter, GossipMap, GossipSet
 from quorate.primitives.gossip.format import decode, encode, is_reachable, tags_bytes

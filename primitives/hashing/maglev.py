@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from xxhash import xxh64_intdigest
 
 from quorate.errors import BadRequest
-from quorate.primitives.arguments import check_instance
+from quorate.inputs.arguments import check_instance
 from quorate.primitives.hashing.nodes import check_node, no_nodes, weights_of
 
 SIZE = 65_537

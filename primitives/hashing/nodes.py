@@ -5,7 +5,7 @@ from itertools import chain
 from math import inf
 
 from quorate.errors import BadRequest, Unavailable
-from quorate.primitives.arguments import check_instance, check_numbers, in_range
+from quorate.inputs.arguments import check_instance, check_numbers, in_range
 
 Nodes = Iterable[str] | Mapping[str, float]
 """The names of the nodes, or a mapping from names to weights."""

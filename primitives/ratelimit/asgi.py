@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from inspect import isawaitable, iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
-from quorate.inputs.flags import flag
-from quorate.primitives.arguments import check_function
+from quorate.inputs.arguments import flag
+from quorate.primitives.decorators import check_function
 from quorate.primitives.ratelimit.http import Headers, check_limiter, host_key, rate_limit_headers, rejection
 from quorate.primitives.ratelimit.limiter import RateLimitDecision, RateLimiter
 

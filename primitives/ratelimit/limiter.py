@@ -21,9 +21,8 @@ from typing import Any, Literal, NamedTuple, ParamSpec, Protocol, Self, TypeVar,
 from quorate.clock import LoopTiming, Timing, boot_ns, sleep
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded
 from quorate.forks import call_in_forked_child
-from quorate.inputs.flags import flag
+from quorate.inputs.arguments import check_name, check_numbers, flag
 from quorate.isolation import reset_between_tests
-from quorate.primitives.arguments import check_name, check_numbers
 from quorate.primitives.decorators import Policy
 from quorate.primitives.errors import RateLimited
 from quorate.primitives.events import Events, call_in_loop

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 
 from quorate.errors import BadRequest
-from quorate.primitives.arguments import check_numbers
+from quorate.inputs.arguments import check_numbers
 from quorate.units import SECONDS
 
 PERIODS_S = {unit: int(SECONDS[unit]) for unit in ("day", "h", "min", "s")}

@@ -14,10 +14,9 @@ from quorate._renamed import RenamedMembers
 from quorate.clock import sleep
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge, Unavailable
-from quorate.inputs.flags import flag
+from quorate.inputs.arguments import check_instance, check_numbers, flag
 from quorate.isolation import reset_between_tests, track
 from quorate.logs import application_logger
-from quorate.primitives.arguments import check_instance, check_numbers
 from quorate.primitives.backends.interface import Backend, prefix_of
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.store import ClientStore

@@ -19,11 +19,11 @@ from typing import Literal, ParamSpec, Protocol, TypeVar, get_args
 
 from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest
+from quorate.inputs.arguments import check_exceptions, check_name, check_numbers, in_range
 from quorate.isolation import reset_between_tests
 from quorate.logs import warn_once
-from quorate.primitives.arguments import check_exceptions, check_function, check_name, check_numbers, in_range
 from quorate.primitives.blocks import Blocks
-from quorate.primitives.decorators import BlockPolicy, Function
+from quorate.primitives.decorators import BlockPolicy, Function, check_function
 from quorate.primitives.endings import has_failed, is_timeout, was_never_sent
 from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.events import Events

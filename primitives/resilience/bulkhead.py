@@ -10,7 +10,7 @@ from types import TracebackType
 
 from quorate.errors import BadRequest
 from quorate.forks import call_in_forked_child
-from quorate.primitives.arguments import check_name, check_numbers
+from quorate.inputs.arguments import check_name, check_numbers
 from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.decorators import BlockPolicy
 from quorate.primitives.endings import mark_never_sent

@@ -14,8 +14,8 @@ from quorate._renamed import renamed_arguments
 from quorate.clock import Timing, boot_ns
 from quorate.errors import BadRequest, Refused
 from quorate.forks import call_in_forked_child
+from quorate.inputs.arguments import check_name, check_numbers
 from quorate.isolation import reset_between_tests
-from quorate.primitives.arguments import check_name, check_numbers
 from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.decorators import BlockPolicy, Function
 from quorate.primitives.endings import Stop, is_timeout

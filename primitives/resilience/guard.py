@@ -14,9 +14,9 @@ from typing import ParamSpec, TypeVar, cast
 
 from quorate.clock import LoopTiming, Timing
 from quorate.errors import BadRequest
-from quorate.primitives.arguments import check_function, check_instance, check_name, check_numbers
+from quorate.inputs.arguments import check_instance, check_name, check_numbers
 from quorate.primitives.blocks import Blocks
-from quorate.primitives.decorators import AsyncBlockFactory, BlockPolicy, Function, Kind, Policy, kind_of, name_of
+from quorate.primitives.decorators import AsyncBlockFactory, BlockPolicy, Function, Kind, Policy, check_function, kind_of, name_of
 from quorate.primitives.ratelimit.limiter import RateLimiter
 from quorate.primitives.ratelimit.rate import Rate
 from quorate.primitives.resilience.breaker import CircuitBreaker

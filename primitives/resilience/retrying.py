@@ -17,10 +17,9 @@ from quorate._renamed import renamed_arguments
 from quorate.backoff import Backoff
 from quorate.clock import Clock, LoopTiming, ManualClock, Timing, boot_ns, sleep, sleep_blocking
 from quorate.errors import BadRequest, Refused, add_note
-from quorate.inputs.flags import flag
+from quorate.inputs.arguments import check_instance, check_numbers, flag, in_range
 from quorate.isolation import reset_between_tests
-from quorate.primitives.arguments import check_function, check_instance, check_numbers, in_range
-from quorate.primitives.decorators import Kind, Policy, kind_of
+from quorate.primitives.decorators import Kind, Policy, check_function, kind_of
 from quorate.primitives.threads import STATE_LOCK, ForkSafeRandom
 
 P = ParamSpec("P")

@@ -9,8 +9,8 @@ from types import TracebackType
 
 from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest
+from quorate.inputs.arguments import check_exceptions, check_name, check_numbers
 from quorate.isolation import reset_between_tests
-from quorate.primitives.arguments import check_exceptions, check_name, check_numbers
 from quorate.primitives.decorators import BlockPolicy
 from quorate.primitives.endings import has_failed
 from quorate.primitives.errors import Throttled

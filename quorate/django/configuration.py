@@ -21,7 +21,7 @@ from django.utils.module_loading import import_string
 from quorate.cluster.client import Client, connect
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import BadRequest
-from quorate.primitives.arguments import check_numbers
+from quorate.inputs.arguments import check_numbers
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.django_internals import is_testing
 from quorate.transactions.outbox.publisher import Publish, Publisher

@@ -11,8 +11,7 @@ from django.http.response import HttpResponseBase
 
 from quorate.django.project import coordinator
 from quorate.errors import BadRequest
-from quorate.primitives.arguments import check_function
-from quorate.primitives.decorators import Kind, kind_of
+from quorate.primitives.decorators import Kind, check_function, kind_of
 from quorate.primitives.ratelimit.http import host_key, rejection
 from quorate.primitives.ratelimit.shared import Key
 from quorate.sync.limiters import DistributedRateLimiter, RateLimiter

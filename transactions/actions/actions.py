@@ -20,6 +20,7 @@ from typing import Generic, ParamSpec, TypeVar
 
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, add_note
+from quorate.inputs.arguments import advise, require
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
 from quorate.tasks import run_in_context, timeout_after
@@ -27,7 +28,6 @@ from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryPolicy
 from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
 from quorate.transactions.actions.writes import StepWrites, WriteOutsideAction, running_step
-from quorate.transactions.arguments import advise, require
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import detached
 from quorate.transactions.client.origins import origin_of, source_checksum

@@ -14,10 +14,10 @@ from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 from quorate.errors import BadRequest
+from quorate.inputs.arguments import advise
 from quorate.interruptions import TIMER_SIGNALS, InterruptionWatch
 from quorate.loops import is_missing_loop_error, needs_event_loop
 from quorate.tasks import timeout_after
-from quorate.transactions.arguments import advise
 
 T = TypeVar("T")
 

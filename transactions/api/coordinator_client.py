@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Literal, ParamSpec, Protocol, TypeVar, Unpack,
 from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, QuorateError, Unavailable
+from quorate.inputs.arguments import advise, check_number, require
 from quorate.tasks import timeout_after
 from quorate.transactions.actions.actions import SagaStep
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
 from quorate.transactions.administration import Administration
-from quorate.transactions.arguments import advise, check_number, require
 from quorate.transactions.client.context import SUFFIX_BYTES, TransactionContext
 from quorate.transactions.client.current import current_context, decided_owner, owning_transaction
 from quorate.transactions.client.events import Observer, TransactionEvent

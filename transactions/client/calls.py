@@ -10,8 +10,8 @@ from functools import partial
 
 from quorate import tracing
 from quorate.errors import BadRequest, Unavailable
+from quorate.inputs.arguments import advise, require
 from quorate.loops import running_loop
-from quorate.transactions.arguments import advise, require
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.scopes import Child, Effect
 from quorate.transactions.errors import Closed, NotJoined, RolledBack

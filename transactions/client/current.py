@@ -8,8 +8,8 @@ import asyncio
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 
+from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
-from quorate.transactions.arguments import advise
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.responses import is_ending
 from quorate.transactions.client.scopes import Stage

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from quorate import tracing
 from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.arguments import advise, require
+from quorate.inputs.arguments import advise, require
 from quorate.transactions.client.calls import invite, invite_from_thread, record_vote
 from quorate.transactions.client.current import current, detached, forget_ended_transaction, open_transaction, owning_transaction
 from quorate.transactions.client.joining import JoinedTransaction

@@ -20,7 +20,7 @@ from quorate.cluster.kv_api.results import BranchOutcome, KeyChanged, KeyLocked,
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import too_large
 from quorate.errors import BadRequest, QuorateError, Refused, TooLarge
-from quorate.transactions.arguments import advise, check_flag, require
+from quorate.inputs.arguments import advise, check_flag, require
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.scopes import Effect, ScopeTree
 from quorate.transactions.records import began_ms

@@ -10,9 +10,9 @@ from typing import cast
 
 from quorate import tracing
 from quorate.errors import BadRequest, QuorateError, add_note
+from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
 from quorate.tasks import run_to_completion, timeout_at
-from quorate.transactions.arguments import advise
 from quorate.transactions.client.calls import invite, require_yes_vote
 from quorate.transactions.client.context import Status, TransactionContext
 from quorate.transactions.client.current import current, decided_owner

@@ -12,8 +12,8 @@ from sqlalchemy import Connection, select, tuple_
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
+from quorate.inputs.arguments import check_column_text
 from quorate.transactions.actions.writes import admit_inbox_record
-from quorate.transactions.arguments import check_column_text
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX
 from quorate.transactions.outbox.outbox import own_connection
 from quorate.transactions.outbox.privileges import with_privilege_advice

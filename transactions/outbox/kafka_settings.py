@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from quorate.errors import BadRequest
-from quorate.transactions.arguments import require
+from quorate.inputs.arguments import require
 from quorate.transactions.outbox.message import SIZE_MAX
 
 DEFAULTS: Mapping[str, object] = {

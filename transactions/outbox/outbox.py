@@ -14,8 +14,8 @@ from quorate import tracing
 from quorate._renamed import RenamedMembers
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, Unavailable
+from quorate.inputs.arguments import advise, check_column_text, check_number, require
 from quorate.logs import application_logger
-from quorate.transactions.arguments import advise, check_column_text, check_number, require
 from quorate.transactions.client.participants import BackgroundService
 from quorate.transactions.outbox.administration import OutboxAdministration, OutboxStatus
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX, OutboxMessage, encode, encode_headers

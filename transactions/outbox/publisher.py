@@ -13,9 +13,9 @@ from typing import Generic, TypeVar
 from quorate import tracing
 from quorate.errors import Overloaded, Unavailable, Uncertain
 from quorate.forks import call_in_forked_child
+from quorate.inputs.arguments import advise, require
 from quorate.tasks import timeout_after
 from quorate.transactions.actions.functions import THREAD_COUNT_MAX, Function, as_function
-from quorate.transactions.arguments import advise, require
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
 
 C = TypeVar("C")

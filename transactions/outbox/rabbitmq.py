@@ -5,7 +5,7 @@ the outbox.
 from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.errors import Unavailable
-from quorate.transactions.arguments import require
+from quorate.inputs.arguments import require
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
 from quorate.transactions.outbox.publisher import Broker
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from quorate.errors import Unavailable
-from quorate.transactions.arguments import require
+from quorate.inputs.arguments import require
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
 from quorate.transactions.outbox.publisher import Broker
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from quorate.inputs.arguments import require
 from quorate.logs import application_logger
-from quorate.transactions.arguments import require
 from quorate.transactions.sql.witnesses import CONTENTS
 
 if TYPE_CHECKING:

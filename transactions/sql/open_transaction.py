@@ -22,9 +22,9 @@ from sqlalchemy.orm import Session
 from sqlalchemy.sql.expression import RollbackToSavepointClause
 
 from quorate.errors import BadRequest, Refused
+from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
 from quorate.tasks import timeout_after
-from quorate.transactions.arguments import advise
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.connection_user import ConnectionUser
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send, first_line

@@ -10,15 +10,18 @@ from quorate.cluster.wire.request_limits import check_size
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.errors import Uncertain
 
-HEARTBEATS = ("transactions_heartbeat", "transactions_alive", "topics_alive")
-"""The methods that pass the client's backlog, because the leader presumes a process dead if they are late."""
-
 
 class ServiceOperations(Operations):
     """The methods of `Client` that reach a custom service or its state machine."""
 
     async def call(
-        self, method: str, *params: object, timeout: float | None = None, repeatable: bool = False, read_only: bool = False
+        self,
+        method: str,
+        *params: object,
+        timeout: float | None = None,
+        repeatable: bool = False,
+        read_only: bool = False,
+        urgent: bool = False,
     ) -> object:
         """Calls an RPC method of a service on the leader of this group.
 
@@ -29,6 +32,7 @@ class ServiceOperations(Operations):
             repeatable: Whether the method is idempotent. If true, the call is retried until the timeout expires. Otherwise it is retried
                 only if the previous attempt definitely had no effect.
             read_only: Whether the method changes nothing. Such a call is repeatable, and raises `Unavailable` instead of `Uncertain`.
+            urgent: Whether a repeatable call passes the client's backlog of requests, as a heartbeat must.
 
         Returns:
             The result of the method.
@@ -41,11 +45,11 @@ class ServiceOperations(Operations):
         deadline_ms = self._deadline_ms(timeout)
         if read_only:
             try:
-                return await self._requests.to_leader(method, params, deadline_ms)
+                return await self._requests.to_leader(method, params, deadline_ms, is_urgent=urgent)
             except Uncertain:
                 raise self._requests.timeout_error() from None
         if repeatable:
-            return await self._requests.to_leader(method, params, deadline_ms, is_urgent=method in HEARTBEATS, may_write=True)
+            return await self._requests.to_leader(method, params, deadline_ms, is_urgent=urgent, may_write=True)
         return await self._requests.to_leader_once(method, params, deadline_ms, advice="check whether it took effect")
 
     def notify(self, method: str, *params: object) -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 from quorate.cluster.security.tls.connecting import Connector
 from quorate.cluster.security.tls.contexts import FileReloader, TlsFiles
 from quorate.errors import BadRequest
+from quorate.inputs.arguments import flag
 from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, expand_path, read_text
-from quorate.inputs.flags import flag
 
 TOKEN_PREFIX = "quorate_"
 """The prefix of every token. It lets secret scanners recognize leaked tokens."""

@@ -28,9 +28,9 @@ from quorate.clock import LoopTiming, Timing, sleep
 from quorate.cluster.client import Client
 from quorate.cluster.wire.tcp import join_address, split_address
 from quorate.errors import BadRequest, QuorateError
+from quorate.inputs.arguments import check_instance, check_numbers
 from quorate.logs import application_logger
 from quorate.platforms import ignore_undeliverable_datagrams
-from quorate.primitives.arguments import check_instance, check_numbers
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.discovery.directory import directory_of

@@ -6,7 +6,7 @@ from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from quorate.errors import BadRequest
-from quorate.inputs.flags import flag
+from quorate.inputs.arguments import flag
 from quorate.primitives.ratelimit.http import Headers, check_limiter, host_key, rate_limit_headers, rejection
 from quorate.sync.bridge.wrappers import check_plain
 from quorate.sync.limiters import DistributedRateLimiter, RateLimiter

@@ -17,8 +17,8 @@ from urllib3.exceptions import HTTPError
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import BadRequest
 from quorate.forks import call_in_forked_child, detect_fork
+from quorate.inputs.arguments import check_instance
 from quorate.logs import warn_once
-from quorate.primitives.arguments import check_instance
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.retries import IDEMPOTENT
 from quorate.sync.http.routing import Router, shorter

@@ -22,8 +22,8 @@ from quorate import (
     Instance,
     RateLimiter,
     Uncertain,
+    logs,
 )
-from quorate.logs import warn_once
 from quorate.primitives.discovery.registration import check_of
 
 
@@ -82,7 +82,7 @@ def create(name: str, /, **arguments: object):
 
 @contextmanager
 def warns(text):
-    warn_once.cache_clear()
+    logs._warned.clear()
     with TestCase().assertLogs("quorate", "WARNING") as logged:
         yield
     assert text in " ".join(logged.output)
@@ -98,7 +98,7 @@ def test_no_wrong_argument_is_accepted_silently(name: str, caplog) -> None:
                 wrong += [(argument, value) for value in values]
     accepted = []
     for argument, value in wrong:
-        warn_once.cache_clear()
+        logs._warned.clear()
         caplog.clear()
         with suppress(BadRequest):
             create(name, **{argument: value})

@@ -29,11 +29,11 @@ async def with_sqlalchemy(url, token):
     async with AsyncSession(create_async_engine(url, poolclass=sa.NullPool), expire_on_commit=False) as session:
         async with session.begin():
             account = await session.get(Account, 1)  # The claim must make the session forget this.
-        input("ready\n")
+        await asyncio.to_thread(input, "ready\n")
         async with session.begin():
             await quorate.claim_token(ROW, token=token, on=session)
             account = await session.get(Account, 1)
-            input("read\n")
+            await asyncio.to_thread(input, "read\n")
             account.cents += 10
 
 

@@ -6,8 +6,9 @@ from functools import wraps
 
 import pytest
 
+from quorate import logs
 from quorate.testkit.node_simulator.cluster import quiet_cluster
-from quorate.transactions import Coordinator, Refused, arguments
+from quorate.transactions import Coordinator, Refused
 
 
 class Shop:
@@ -50,7 +51,7 @@ class Shop:
 
 @pytest.fixture
 def shop(monkeypatch):
-    monkeypatch.setattr(arguments, "_warned", set())
+    monkeypatch.setattr(logs, "_warned", set())
     with quiet_cluster(1) as cluster:
         client, process = cluster.client("application")
         shop = Shop(client)
@@ -66,4 +67,4 @@ def simulated(test):
 
 
 def has_warned(text: str) -> bool:
-    return any(text in warning for warning in arguments._warned)
+    return any(text in warning for warning in logs._warned)

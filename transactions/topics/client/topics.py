@@ -18,11 +18,11 @@ from quorate._renamed import RenamedMembers
 from quorate.cluster.client import Client, Subscription
 from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
+from quorate.inputs.arguments import advise, check_number, check_text, require
 from quorate.logs import application_logger
 from quorate.protocols.shared.sessions import Status
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_done
 from quorate.text import storable
-from quorate.transactions.arguments import advise, check_number, check_text, require
 from quorate.transactions.encoding import R, Request, Unknown
 from quorate.transactions.records import State, pack
 from quorate.transactions.resources import TOPICS
@@ -555,7 +555,7 @@ class Topics:
 
     async def is_known(self) -> bool:
         """Sends a heartbeat to the leader. Returns False if this process must subscribe again."""
-        return bool(await self._client.call("topics_alive", self.worker, timeout=CALL_TIMEOUT_S, repeatable=True))
+        return bool(await self._client.call("topics_alive", self.worker, timeout=CALL_TIMEOUT_S, repeatable=True, urgent=True))
 
     def status_checks(self, databases: Iterable[str]) -> Subscription:
         """Subscribes to status checks for transactions in these databases. Each notification is [id, database]."""

@@ -22,15 +22,15 @@ from quorate import (
     Semaphore,
     TooLarge,
     connect,
+    logs,
 )
 from quorate.cluster.client.transaction import exists, get
-from quorate.logs import warn_once
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 
 
 @pytest.fixture
 def on():
-    warn_once.cache_clear()
+    logs._warned.clear()
     return InMemoryBackend()
 
 

@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 import sqlalchemy as sa
@@ -53,8 +54,8 @@ async def test_only_the_newest_token_can_be_claimed_and_a_claim_that_protects_no
 async def test_a_holder_that_is_paused_before_its_claim_fails_and_one_that_is_paused_after_its_read_counts(engine, api):
     command = [sys.executable, "-m", depositor.__name__, api, engine.url.render_as_string(hide_password=False)]
     with ExitStack() as stack:
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
-        first, second, third = holders = [stack.enter_context(subprocess.Popen([*command, str(TOKEN + n)], **pipes)) for n in range(3)]
+        start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
+        first, second, third = holders = [stack.enter_context(start([*command, str(TOKEN + n)])) for n in range(3)]
         for each in holders:
             stack.callback(each.kill)
             assert "ready\n" == each.stdout.readline()

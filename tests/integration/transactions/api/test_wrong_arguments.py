@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from quorate import BadRequest, transactions
+from quorate import BadRequest, logs, transactions
 from quorate.sync import transactions as sync
 from quorate.sync.bridge.calls import shared_channel
 from quorate.sync.transactions.transaction import transaction_block
-from quorate.transactions import Outcome, arguments
+from quorate.transactions import Outcome
 from quorate.transactions.actions.actions import SagaStep
 from tests.support.transactions.services import Stop
 
@@ -158,7 +158,7 @@ def test_each_wrong_value_is_refused_or_logged(api: Any, tmp_path: Path, monkeyp
     def check(label: str, given: dict[str, Any], expected: str, **objects: object) -> None:
         owner, _, member = label.rpartition(".")
         given = {name: objects[name.title()] if value == f"the {name}" else value for name, value in given.items()}
-        monkeypatch.setattr(arguments, "_warned", warned := set())
+        monkeypatch.setattr(logs, "_warned", warned := set())
         try:
             completed(getattr(objects[owner] if owner else api, member)(**given))
             reaction = "logged" if warned else "accepted"
@@ -192,7 +192,7 @@ def test_each_wrong_value_is_refused_or_logged(api: Any, tmp_path: Path, monkeyp
 def test_an_outcome_in_a_condition_and_a_second_handler_are_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(arguments, "_warned", set())
+    monkeypatch.setattr(logs, "_warned", set())
     step = transactions.Coordinator().action(print)
     for outcome in Outcome:
         assert outcome

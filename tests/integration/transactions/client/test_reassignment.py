@@ -5,8 +5,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import text
 
-from quorate import Client, Refused
-from quorate.logs import warn_once
+from quorate import Client, Refused, logs
 from quorate.sync import transactions as sync
 from quorate.transactions import Coordinator
 from quorate.transactions.administration import Administration
@@ -39,7 +38,7 @@ def driver_of(cluster: Client):
 
 
 async def test_only_an_unnamed_service_with_actions_warns_and_only_once(cluster: Client, caplog) -> None:
-    warn_once.cache_clear()
+    logs._warned.clear()
     async with Coordinator(cluster), shop(cluster, "shop")[0]:
         assert WARNING not in caplog.text
     for _ in range(2):
@@ -48,7 +47,7 @@ async def test_only_an_unnamed_service_with_actions_warns_and_only_once(cluster:
 
 
 def test_the_synchronous_api_warns_too(tmp_path: Path, caplog) -> None:
-    warn_once.cache_clear()
+    logs._warned.clear()
     coordinator = sync.Coordinator(data=tmp_path)
     coordinator.action(driver_of)
     with coordinator:

@@ -5,8 +5,9 @@ from contextlib import aclosing, suppress
 
 import pytest
 
+from quorate import logs
 from quorate.cluster.client import Client
-from quorate.transactions import Coordinator, Outcome, RolledBack, arguments
+from quorate.transactions import Coordinator, Outcome, RolledBack
 from tests.support.transactions.simulated_consumer import simulate
 
 
@@ -72,7 +73,7 @@ def test_a_message_is_acknowledged_if_its_task_is_cancelled_during_a_commit_that
 
 
 def test_a_transaction_that_receives_messages_acknowledges_them_at_once_with_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arguments, "_warned", warned := set())
+    monkeypatch.setattr(logs, "_warned", warned := set())
 
     async def work(coordinator: Coordinator, _: Client) -> str:
         async with coordinator, aclosing(coordinator.messages("t", group="g")) as messages:
