@@ -80,7 +80,18 @@ class Administration:
         return await self._call_once(connection, method, params, deadline_ms)
 
     async def transfer(self, to: str, deadline_ms: int) -> None:
-        await self._to_leader_once("transfer", (self._requests.group, to), deadline_ms)
+        before = await self._leader_name(deadline_ms)
+        try:
+            await self._to_leader_once("transfer", (self._requests.group, to), deadline_ms)
+        except Uncertain:
+            # The client drops its connection to a slow leader as soon as it finds the successor, which loses the response.
+            with suppress(QuorateError):
+                if (leader := await self._leader_name(deadline_ms)) != before and to in ("", leader):
+                    return
+            raise
+
+    async def _leader_name(self, deadline_ms: int) -> str:
+        return decode_status(await self._requests.to_leader("status", (), deadline_ms)).node
 
     async def reconfigure(self, change: MembershipChange, deadline_ms: int) -> None:
         if isinstance(change, ForcePrimary):

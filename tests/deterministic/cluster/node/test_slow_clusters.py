@@ -1,7 +1,10 @@
 """Whole nodes whose disks and links are all slow or stalled, in virtual time."""
 
+from contextlib import nullcontext
+
 import pytest
 
+from quorate import Uncertain
 from quorate.testkit.engine_simulator.swarm import Slowness
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
@@ -48,3 +51,22 @@ def test_a_stall_of_all_disks_fails_the_readiness_probes_but_no_liveness_probe(n
         assert not any(host.node.ready()[0] for host in hosts)
         cluster.heal()
         assert cluster.run_until(lambda: all(host.node.ready()[0] for host in hosts), 30 * SECOND)
+
+
+@pytest.mark.parametrize("is_executed", [True, False])
+def test_a_transfer_whose_response_is_lost_succeeds_only_if_the_leader_has_changed(is_executed: bool, monkeypatch) -> None:
+    with quiet_cluster(1) as cluster:
+        client = do(cluster, cluster.client("c1")[0].start())
+        send = client._requests.send
+
+        async def lose_response(connection, method, *arguments, **options):
+            if method != "transfer":
+                return await send(connection, method, *arguments, **options)
+            if is_executed:
+                await send(connection, method, *arguments, **options)
+            connection.abort("the node is not responding")
+            raise Uncertain("the node is not responding")
+
+        monkeypatch.setattr(client._requests, "send", lose_response)
+        with nullcontext() if is_executed else pytest.raises(Uncertain):
+            do(cluster, client.transfer_leadership())
