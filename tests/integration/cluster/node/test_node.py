@@ -188,11 +188,13 @@ async def test_connections_beyond_the_file_limit_are_refused_and_the_log_keeps_w
 
                 assert 200 == (await n1.get("/health"))[0]
                 for timeout_s in doubling(0.25, "the late client receives the reason for its refusal"):
-                    with pytest.raises(Unavailable) as refused:
-                        async with connect(address, timeout=timeout_s) as late:
+                    try:
+                        # Each file that this process has closed since, such as a compacted segment, makes room for another client.
+                        async with held_connections(address, limit), connect(address, timeout=timeout_s) as late:
                             await late.get("x")
-                    if "n1 cannot accept more clients: this process is limited to" in refused.value.message:
-                        break
+                    except Unavailable as refused:
+                        if "n1 cannot accept more clients: this process is limited to" in refused.message:
+                            break
             async with connect(address, timeout=PATIENCE_S) as later:
                 assert b"1" == (await later.get("x")).value
 
