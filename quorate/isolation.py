@@ -14,8 +14,6 @@ redirect: Callable[[Any, Any], Awaitable[None]] | None = None
 """If set, clients open no connection themselves. They call this function with their `Network` and the `Connection` to open."""
 on_transition: Callable[[Any, Any], None] | None = None
 """If set, each transaction calls this function with itself and the `Status` that it has just reached."""
-is_in_outage = False
-"""True while a test has made its cluster unavailable. Requests then fail without being retried until their deadline."""
 database_ids: dict[object, str] = {}
 """The unique id of each database that was read while `redirect` was set. A database keeps it when a test empties all its tables."""
 

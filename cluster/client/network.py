@@ -105,6 +105,8 @@ class Network:
         self.tasks = tasks or BackgroundTasks()
         self.discovery_enabled = discovery_enabled
         """True if the client may contact nodes other than the given endpoints."""
+        self.is_known_down: Callable[[], bool] = lambda: False
+        """Returns True if the transport knows that no retry can succeed. TCP never knows that."""
         self.cluster_id = ""
         """The cluster ID that the responsive nodes report."""
         self._has_known_leader = False

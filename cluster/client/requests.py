@@ -6,7 +6,6 @@ A request is retried only if another attempt could succeed, and never after its 
 from contextlib import suppress
 from typing import cast
 
-from quorate import isolation
 from quorate.clock import sleep
 from quorate.cluster.client.connection import BACKLOG_COUNT, Connection, ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.leader import Leader
@@ -59,7 +58,7 @@ class Requests:
         if attempt >= IMMEDIATE_RETRIES and left_ms > 0:
             pause = backoff_ms(attempt - IMMEDIATE_RETRIES, self.network.rng)
             await sleep(self.timing, min(pause, left_ms))
-        if self.timing.now_ms() >= deadline_ms or isolation.is_in_outage:
+        if self.timing.now_ms() >= deadline_ms or self.network.is_known_down():
             raise error
 
     async def to_leader(

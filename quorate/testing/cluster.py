@@ -69,6 +69,7 @@ class InProcessCluster:
         if isinstance(groups, str):
             raise BadRequest(f"groups must be a list of names, got a single string; write [{groups!r}]")
         self._groups = tuple(groups)
+        self._is_in_outage = False
 
     def __enter__(self) -> Self:
         if InProcessCluster._running is not None:
@@ -98,7 +99,8 @@ class InProcessCluster:
     async def _connect(self, network: Network, connection: Connection) -> None:
         if self._runtime.is_inherited:
             raise OSError("the test's cluster runs in the parent process, and a forked child cannot reach it")
-        if isolation.is_in_outage:
+        network.is_known_down = lambda: self._is_in_outage
+        if self._is_in_outage:
             asyncio.get_running_loop().call_later(POLL_S, _time_out_early, network)  # By then, the client has noted the reason.
             raise OSError(OUTAGE)
         await connect(self._private, network, connection)
@@ -223,14 +225,14 @@ class InProcessCluster:
         A request fails as it would at its timeout, but without the wait.
         """
         self._check_running()
-        was_in_outage, isolation.is_in_outage = isolation.is_in_outage, True
+        was_in_outage, self._is_in_outage = self._is_in_outage, True
         try:
             for client in isolation.tracked(Client):
                 if (loop := client._network.loop) is not None and not loop.is_closed():
                     call_on(loop, partial(_drop_connections, client._network))
             yield
         finally:
-            isolation.is_in_outage = was_in_outage
+            self._is_in_outage = was_in_outage
             end_fallbacks()
 
     # Transactions
@@ -321,6 +323,6 @@ def _time_out_early(network: Network) -> None:
     """Fails the requests that are waiting for a connection, and spares the client its backoff after the outage."""
     for endpoint in network.endpoints:
         endpoint.failures = 0
-    if isolation.is_in_outage:
+    if network.is_known_down():
         for sweep in network.on_sweep:
             sweep(network.timing.now_ms() + clock.to_ms(clock.TIMEOUT_S_MAX))

@@ -88,6 +88,7 @@ def show(endpoints: str) -> None:
 
     row("", "UNFENCED", "FENCED WRITES", "CLAIMED BEFORE THE READ")
     write_first = deposit("first", first := begin(endpoints, "stops"))
+    os.waitpid(first.pid, os.WUNTRACED)
     write_second = deposit("second", second := begin(endpoints))
     first.send_signal(signal.SIGCONT)
     write_first()

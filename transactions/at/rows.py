@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from quorate.errors import BadRequest
 from quorate.transactions.at.catalog import Table
 from quorate.transactions.at.dialects.base import ImageDialect
-from quorate.transactions.at.sql import TOO_LARGE, SqlExecutor
+from quorate.transactions.at.sql import SqlExecutor
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -48,7 +48,7 @@ def in_batches(run: Callable[[Sequence[T]], R], items: Sequence[T], values_each:
             results.append(run(batch))
             start += len(batch)
         except BadRequest as error:
-            if not error.message.startswith(TOO_LARGE) or (size := len(batch) // 2) == 0:
+            if "max_allowed_packet" not in error.details or (size := len(batch) // 2) == 0:
                 raise
     return results
 

@@ -24,7 +24,6 @@ PACKET_BYTES_MIN = 1024
 """The smallest value of max_allowed_packet."""
 PACKET_HEADER_BYTES = 8
 """The part of max_allowed_packet that is not available for the statement."""
-TOO_LARGE = "the rows are too large for AT mode"
 """The start of the error message for a statement that was not sent, because MariaDB or MySQL would respond by closing the connection."""
 
 
@@ -96,8 +95,9 @@ class SqlExecutor:
             [(known["quorate_packet"],)] = self.rows("SELECT @@max_allowed_packet LIMIT 1")
         if size > known["quorate_packet"]:
             raise BadRequest(
-                f"{TOO_LARGE}: {what} takes {size:,} bytes, but max_allowed_packet is "
-                f'{known["quorate_packet"]:,}. Increase max_allowed_packet, change less data in one session, or use mode="xa"'
+                f"the rows are too large for AT mode: {what} takes {size:,} bytes, but max_allowed_packet is "
+                f'{known["quorate_packet"]:,}. Increase max_allowed_packet, change less data in one session, or use mode="xa"',
+                max_allowed_packet=known["quorate_packet"],
             )
 
     def _size(self, text: str, parameters: Any) -> int:

@@ -215,7 +215,7 @@ class LocalWork(_BranchWork):
         try:
             await self._database.commit(self._transaction, self._has_committed)
         except QuorateError as error:
-            if error.message == ENDED_UNSEEN:
+            if error.details.get("has_ended_early"):
                 self._transaction.leftover = ENDED_UNSEEN
             raise
 

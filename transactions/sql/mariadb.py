@@ -283,7 +283,7 @@ class MariaDB(Dialect):
             )
         except Exception as error:
             if _is_witness_missing(error):
-                raise Refused(ENDED_UNSEEN) from None
+                raise Refused(ENDED_UNSEEN, has_ended_early=True) from None
             raise
 
     async def rollback(self, send: Send, branch: BranchId | None) -> str:

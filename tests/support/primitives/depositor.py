@@ -3,6 +3,7 @@
 import asyncio
 import sys
 
+import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, mapped_column
@@ -56,6 +57,8 @@ def with_django(url, token):
         class Meta:
             app_label, db_table = "bank", "account"
 
+    with pytest.raises(quorate.BadRequest, match="atomic"):
+        quorate.sync.claim_token(Model.objects.filter(pk=1), token=token)
     input("ready\n")
     with transaction.atomic():
         quorate.sync.claim_token(Model.objects.filter(pk=1), token=token)
