@@ -24,7 +24,6 @@ PACKET_BYTES_MIN = 1024
 """The smallest value of max_allowed_packet."""
 PACKET_HEADER_BYTES = 8
 """The part of max_allowed_packet that is not available for the statement."""
-"""The start of the error message for a statement that was not sent, because MariaDB or MySQL would respond by closing the connection."""
 
 
 def marker(index: int) -> str:
@@ -87,7 +86,7 @@ class SqlExecutor:
         return self.execute(text.format(*map(self.bind, values)) if values else text).rows
 
     def check_size(self, what: str, size: int) -> None:
-        """Raises BadRequest if a statement of `size` bytes exceeds the server's limit."""
+        """Raises BadRequest if a statement of `size` bytes exceeds the limit, because the server would close the connection."""
         if not self.has_packet_limit or (size := size + PACKET_HEADER_BYTES) <= PACKET_BYTES_MIN:
             return
         known = self.connection.info  # A connection keeps the limit with which it was opened.

@@ -223,6 +223,7 @@ def test_a_periodic_job_runs_again_unless_it_has_succeeded(w, ending):
     async def _():
         once = w.q.OncePerPeriod("x", period="1d", on=w.q.InMemoryBackend(clock=quorate.ManualClock()))
         await w.expect_own_exception(once(w.function(ENDINGS[ending])))
+        assert ("succeeded" if ending in SUCCESSES else "failed") == (await done(once.last_run())).state
         again = await done(once(w.function(ENDINGS["return"]))())
         assert ("done" if ending in SUCCESSES else None) == getattr(again, "reason", None)
 
@@ -255,6 +256,23 @@ def test_a_failed_leader_function_is_logged_and_called_again(w, ending, caplog, 
     else:
         w.run(test)
     assert 1 == caplog.text.count("the leader function failed")
+
+
+@crossed(FAILURES)
+def test_by_default_a_failed_leader_function_resigns_at_once_and_fails_the_block(w, ending, caplog):
+    resigned = []
+
+    async def body():
+        if not w.is_sync:
+            await until(lambda: False, "the block is cancelled")
+        wait_until(lambda: "the leader function failed" in caplog.text)
+        wait_until(lambda: next(w.q.Election("x", on=w.on).observe()) is None)
+        resigned.append(True)
+
+    with pytest.raises(BaseException) as raised:
+        w.run(lambda: w.inside(w.candidacy(ENDINGS[ending]), body))
+    assert w.is_sync == bool(resigned)
+    assert w.raised is (raised.value.__cause__ if raised.type is RuntimeError else raised.value)
 
 
 @crossed(FAILURES)

@@ -2,7 +2,6 @@
 
 import ctypes
 import gc
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -210,16 +209,6 @@ def test_a_leader_function_can_resign(backend: InMemoryBackend) -> None:
 
     candidacy = Election("scheduler", on=backend).leading(lead)
     started(campaign).result(PATIENCE_S)
-
-
-@pytest.mark.parametrize(("lead", "expected"), [(lambda _: 1 / 0, ZeroDivisionError), (lambda _: sys.exit(3), RuntimeError)])
-def test_a_failed_leader_function_resigns_at_once_and_fails_the_block(backend: InMemoryBackend, lead, expected, caplog) -> None:
-    has_resigned = False
-    with pytest.raises(expected), Election("scheduler", on=backend, ttl=LONG_S).leading(lead):
-        wait_until(lambda: "the leader function failed" in caplog.text)
-        has_resigned = wait_until(lambda: not contenders(backend, "scheduler", "election"))
-
-    assert has_resigned
 
 
 def test_an_exception_from_another_thread_ends_a_long_wait(backend: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,13 +2,11 @@
 
 import asyncio
 import json
-import signal
 import sys
 import threading
 
 import pytest
 
-import quorate as aio
 from quorate import ManualClock
 from quorate.sync import BadRequest, InMemoryBackend, Lock, LockLost, OncePerPeriod, ZooKeeperBackend, connect
 from quorate.sync.bridge.calls import run_on_loop
@@ -98,22 +96,3 @@ def test_a_busy_job_is_not_an_error_in_a_trace() -> None:
         assert "busy" == daily(daily(pytest.fail))().reason
 
     assert spans.paths() and not any("!" in path for path in spans.paths())
-
-
-def test_a_job_that_a_signal_handler_exits_has_not_succeeded(request: pytest.FixtureRequest) -> None:
-    previous = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, previous))
-    daily = OncePerPeriod("report", period="1d", on=InMemoryBackend())
-    with pytest.raises(SystemExit):
-        daily(signal.raise_signal)(signal.SIGTERM)
-
-    async def job() -> None:
-        signal.raise_signal(signal.SIGTERM)
-
-    async def state_under_asyncio() -> str:
-        daily = aio.OncePerPeriod("report", period="1d", on=aio.InMemoryBackend())
-        with pytest.raises(SystemExit):
-            await daily(job)()
-        return (await daily.last_run()).state
-
-    assert ("failed", "failed") == (daily.last_run().state, asyncio.run(state_under_asyncio()))

@@ -244,17 +244,6 @@ async def test_a_leader_function_that_catches_its_cancellation_gives_up_the_lead
     assert [] == await memory.contenders("election", "scheduler")
 
 
-async def test_a_leader_function_that_awaits_a_cancelled_task_ends_the_block(memory: InMemoryBackend) -> None:
-    async def lead(term: LeaderTerm) -> None:
-        child = asyncio.create_task(asyncio.Event().wait())
-        child.cancel()
-        await child
-
-    with pytest.raises(RuntimeError, match="CancelledError"):
-        async with asyncio.timeout(60), Election("scheduler", on=memory).leading(lead):
-            await asyncio.Event().wait()
-
-
 async def test_a_leader_whose_task_group_has_failed_is_reelected_after_a_loss(memory: InMemoryBackend) -> None:
     worker = Worker()
 

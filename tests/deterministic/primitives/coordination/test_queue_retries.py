@@ -416,14 +416,3 @@ async def test_a_put_with_a_bad_argument_does_not_fail_the_others(memory: InMemo
 def test_an_argument_out_of_range_is_named(argument: str, value: float) -> None:
     with pytest.raises(BadRequest, match=f"{argument} must be"):
         Queue("mail", on=InMemoryBackend(), **{argument: value})
-
-
-async def test_a_job_that_awaits_a_cancelled_task_has_failed() -> None:
-    queue = Queue("jobs", on=InMemoryBackend(), max_attempts=1)
-    await queue.put("job")
-    child = asyncio.create_task(asyncio.Event().wait())
-    child.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        async with await queue.get():
-            await child
-    assert [b"job"] == [letter.value for letter in await queue.dead_letters()]
