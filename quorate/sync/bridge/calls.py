@@ -367,6 +367,8 @@ class Block:
         self._channel = channel or Channel(current_runtime())
         self._cancelled = cancelled
         self._stack = AsyncExitStack()
+        self._remaining: list[BaseException | None] = []
+        """Receives the exception that remains after the exit. The stack must not raise it, because that fails for an immutable one."""
 
     @property
     def is_inherited(self) -> bool:
@@ -377,6 +379,7 @@ class Block:
         channel = self._channel
 
         async def enter() -> T:
+            self._stack.push(partial(_intercept, self._remaining))
             value = await self._stack.enter_async_context(manager)
             if self._is_stream:
                 self._stack.callback(StreamWatch(is_stream=True, run=channel.runtime.threads.start_worker).end)
@@ -407,10 +410,9 @@ class Block:
             return self._channel.run_even_if_cancelled(leave, cancelled=self._cancelled, on_interrupt=on_interrupt)
         except BaseException as raised:
             self.abandon()
-            if isinstance(raised.__cause__, asyncio.CancelledError) and error is not None:
-                raised.__cause__ = error
-            elif isinstance(raised.__cause__, asyncio.CancelledError) and not self._channel.blocks:
-                raised.__cause__ = None  # The cancellation is a detail of the bridge, which would only lengthen the traceback.
+            is_from_bridge = isinstance(raised, QuorateError | TimeoutError) and isinstance(raised.__cause__, asyncio.CancelledError)
+            if is_from_bridge and (error is not None or not self._channel.blocks):
+                raised.__cause__ = error  # The cancellation is a detail of the bridge, which would only lengthen the traceback.
             raise
 
     async def leave(self, error: BaseException | None) -> bool:
@@ -422,17 +424,17 @@ class Block:
         passed = error
         if self._channel.is_cancelled and (error is None or isinstance(error.__cause__, asyncio.CancelledError)):
             passed = asyncio.CancelledError()  # In a task, the body would have ended with this exception.
-        try:
-            if passed is None:
-                return bool(await self._stack.__aexit__(None, None, None))
-            is_suppressed = bool(await self._stack.__aexit__(type(passed), passed, passed.__traceback__))
-        except BaseException as raised:
-            if raised is not passed:
-                raise
-            is_suppressed = False
-        if error is None and passed is not None and not is_suppressed:
-            raise passed  # An enclosing block was cancelled, so the code after this block must not run.
-        return is_suppressed
+        await self._stack.__aexit__(*((None, None, None) if passed is None else (type(passed), passed, passed.__traceback__)))
+        remaining = self._remaining.pop()
+        # If an enclosing block was cancelled, the code after this block must not run.
+        if remaining is not None and (remaining is not passed or error is None):
+            raise remaining
+        return passed is not None and remaining is None
+
+
+def _intercept(errors: list[BaseException | None], kind: object, error: BaseException | None, trace: object) -> bool:
+    errors.append(error)
+    return True
 
 
 class _Callback(Generic[T]):
