@@ -15,68 +15,128 @@ from quorate.primitives.errors import LockLost
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
+BATCH_ROWS_MAX = 250
+"""The number of rows per statement. SQLite limits the depth of an expression to 1,000."""
 NO_TRANSACTION = "claim_token needs an open transaction, because the rows must stay locked until your writes commit"
 
 
 async def claim_token(rows: Any, *, token: int, on: Any = None, column: str = "fence") -> None:
     """Stores a fencing token in database rows, and locks them until the transaction ends. Call it before the transaction reads anything.
 
+    Load the data that the lock protects after the claim. An object that was loaded earlier may be out of date.
+
     Args:
-        rows: The rows that the lock protects: a SQLAlchemy `select` from one table or, in `quorate.sync`, also a Django `QuerySet`.
+        rows: The rows that the lock protects: a SQLAlchemy `select` of one model or table or, in `quorate.sync`, a Django `QuerySet`.
         token: The `token` of a grant, a term or a job.
         on: The SQLAlchemy session or connection. A `QuerySet` needs none.
         column: The name of the 64-bit integer column that stores the token.
 
     Raises:
         LockLost: A later holder has claimed one of the rows. Let the exception roll the transaction back.
-        BadRequest: No row matches, the column cannot store the token, or the connection is in autocommit mode.
+        BadRequest: No row matches, the column is not a BIGINT, or the connection is in autocommit mode.
     """
+    on = on() if hasattr(on, "session_factory") else on  # A scoped session returns the current one.
     if not hasattr(on, "run_sync"):
         raise BadRequest(f"`on` must be an AsyncSession or an AsyncConnection, got {on!r:.80}; otherwise, use `quorate.sync.claim_token`")
     await on.run_sync(lambda plain: claim(rows, token, plain, column))
 
 
 def claim(rows: Any, token: int, on: Any, column: str) -> None:
-    check_instance("token", token, int, "an integer, such as grant.token")
-    stored = _claim_in_django(rows, token, column) if hasattr(rows, "select_for_update") else _claim_in_sqlalchemy(rows, token, on, column)
-    if not stored:
+    if type(token) is not int:
+        raise BadRequest(f"token must be an integer, such as grant.token, got {token!r:.80}")
+    fenced = _DjangoRows(rows, column) if hasattr(rows, "select_for_update") else _SqlAlchemyRows(rows, column, on)
+    if not fenced.column_type.upper().startswith(("BIGINT", "INTEGER") if fenced.is_sqlite else "BIGINT"):
+        raise BadRequest(f"tokens need 64 bits, so the column {column} must be a BIGINT, got {fenced.column_type}")
+    # The tokens are compared under the row locks. A condition in an UPDATE may end up in a subquery, which is evaluated before the wait.
+    tokens = fenced.lock()
+    if not tokens:
         raise BadRequest("claim_token found no row, so nothing is protected; insert the row first")
-    if (newest := max(each or 0 for each in stored)) > token:
+    if (newest := max(each or 0 for each in tokens.values())) > token:
         raise LockLost(f"token {token} is stale, because a later holder has claimed the rows with token {newest}")
-    if set(stored) != {token}:
-        raise BadRequest(f"the column {column} has not stored token {token} in all rows; make it a BIGINT, and select the rows by key")
+    keys = list(tokens)
+    for start in range(0, len(keys), BATCH_ROWS_MAX):
+        if fenced.store(keys[start : start + BATCH_ROWS_MAX], token) != {token}:  # Without strict mode, MariaDB truncates numbers.
+            raise BadRequest(f"the database has not stored token {token}; migrate the column {column} to BIGINT")
 
 
-def _claim_in_django(rows: Any, token: int, column: str) -> Sequence[int | None]:
-    from django.db import transaction
+class _DjangoRows:
+    def __init__(self, rows: Any, column: str) -> None:
+        from django.db import connections, models
 
-    locking = rows.select_for_update()  # This also routes the query to the database for writes.
-    if transaction.get_autocommit(locking.db):
-        raise BadRequest(f"{NO_TRANSACTION}; call it inside `transaction.atomic(using={locking.db!r})`")
-    rows.exclude(**{f"{column}__gt": token}).update(**{column: token})
-    return list(locking.values_list(column, flat=True))
+        self._rows = rows.select_for_update()  # This also routes the query to the database for writes.
+        self._field = rows.model._meta.get_field(column)
+        self._table: Any = models.QuerySet(self._field.model, using=self._rows.db)  # The column may be in the table of a parent model.
+        self._connection = connections[self._rows.db]
+        self.column_type: str = self._field.db_type(self._connection)
+        self.is_sqlite: bool = self._connection.vendor == "sqlite"
+
+    def lock(self) -> dict[Any, int | None]:
+        """Locks the rows, and returns their tokens by primary key."""
+        if self._connection.get_autocommit():
+            raise BadRequest(f"{NO_TRANSACTION}; call it inside `transaction.atomic(using={self._rows.db!r})`")
+        if self.is_sqlite:  # It ignores FOR UPDATE, but any UPDATE locks the database.
+            self._table.filter(pk__isnull=True).update(**{self._field.name: 0})
+        key = self._field.model._meta.pk.attname
+        return dict(self._rows.order_by(key).values_list(key, self._field.name))
+
+    def store(self, keys: Sequence[Any], token: int) -> set[int]:
+        """Writes the token, and returns the tokens that the rows have afterwards."""
+        rows = self._table.filter(pk__in=keys).order_by()
+        rows.update(**{self._field.name: token})
+        return set(rows.select_for_update().values_list(self._field.name, flat=True))
 
 
-def _claim_in_sqlalchemy(rows: Any, token: int, on: Any, column: str) -> Sequence[int | None]:
-    from sqlalchemy import Connection, Select, Table, func, inspect, select, true
-    from sqlalchemy.orm import Session, scoped_session
+class _SqlAlchemyRows:
+    def __init__(self, rows: Any, column: str, on: Any) -> None:
+        from sqlalchemy import Connection, Select, Table, inspect
+        from sqlalchemy.orm import Session, scoped_session
 
-    check_instance("rows", rows, Select, "a SQLAlchemy select or a Django QuerySet")
-    check_instance("on", on, Connection | Session | scoped_session, "a synchronous SQLAlchemy session or connection")
-    tables, condition = rows.get_final_froms(), true() if rows.whereclause is None else rows.whereclause
-    if len(tables) != 1 or not isinstance(table := tables[0], Table) or column not in table.c:
-        raise BadRequest(f"rows must select from one table that has the column {column}, as in select(Account.id).where(Account.id == 1)")
-    connection, fence = on, table.c[column]
-    if not isinstance(on, Connection):
-        on.flush()
-        connection = on.connection(bind_arguments={"clause": rows})
-        for loaded in on:
-            if table in inspect(loaded).mapper.tables:
-                on.expire(loaded)  # The session would otherwise return what it read before the claim.
-    connection.execute(table.update().where(condition, func.coalesce(fence, 0) <= token).values({fence: token}))
-    if not _is_in_transaction(connection):
-        raise BadRequest(f"{NO_TRANSACTION}; do not use the isolation level AUTOCOMMIT")
-    return list(connection.scalars(select(fence).where(condition).with_for_update()))
+        check_instance("rows", rows, Select, "a SQLAlchemy select or a Django QuerySet")
+        check_instance("on", on, Connection | Session | scoped_session, "a synchronous SQLAlchemy session or connection")
+        models = {each.get("entity") for each in rows.column_descriptions}
+        model = models.pop() if len(models) == 1 else None
+        mapper = None if model is None else inspect(model).mapper
+        candidates = mapper.tables if mapper else rows.columns_clause_froms
+        tables = [each for each in candidates if isinstance(each, Table) and column in each.c and len(each.primary_key)]
+        if len(tables) != 1:
+            raise BadRequest(
+                f"rows must select from one table with a primary key and the column {column}, as in select(Account).where(Account.id == 1)"
+            )
+        self._table: Table = tables[0]
+        self._fence = self._table.c[column]
+        selected: list[Any] = [self._fence, *self._table.primary_key]
+        if mapper:  # The criteria of subclasses and loader options apply only to the attributes of the model.
+            selected = [getattr(model, mapper.get_property_by_column(each).key) for each in selected]
+        self._rows = rows.with_only_columns(*selected).with_for_update(of=selected[0])
+        self._on = on
+        self._connection = on if isinstance(on, Connection) else on.connection(bind_arguments={"mapper": mapper, "clause": rows})
+        self.column_type = self._fence.type.compile(self._connection.dialect)
+        self.is_sqlite = self._connection.dialect.name == "sqlite"
+
+    def lock(self) -> dict[Any, int | None]:
+        """Locks the rows, and returns their tokens by primary key."""
+        from sqlalchemy import false
+
+        if self.is_sqlite:  # It ignores FOR UPDATE, but any UPDATE locks the database.
+            self._connection.execute(self._table.update().where(false()).values({self._fence: 0}))
+        if not _is_in_transaction(self._connection):
+            raise BadRequest(f"{NO_TRANSACTION}; do not use the isolation level AUTOCOMMIT")
+        if self._on is not self._connection:
+            self._on.flush()
+        return {tuple(key): token for token, *key in self._on.execute(self._rows)}
+
+    def store(self, keys: Sequence[Any], token: int) -> set[int]:
+        """Writes the token, and returns the tokens that the rows have afterwards."""
+        from sqlalchemy import and_, inspect, or_, select
+
+        table, connection = self._table, self._connection
+        condition = or_(*(and_(*(part == value for part, value in zip(table.primary_key, key))) for key in keys))
+        unchanged = {each: each for each in table.c if each.onupdate is not None}
+        connection.execute(table.update().where(condition).values({**unchanged, self._fence: token}))
+        for state in map(inspect, list(self._on) if self._on is not connection else ()):
+            if table in state.mapper.tables and state.identity in keys and (loaded := set(state.attrs.keys()) - state.unloaded):
+                self._on.refresh(state.object, loaded)  # The session would otherwise return what it read before the claim.
+        return set(connection.scalars(select(self._fence).where(condition).with_for_update()))
 
 
 def _is_in_transaction(connection: "Connection") -> bool:

@@ -21,6 +21,7 @@ class Account(Base):
     id = mapped_column(sa.Integer, primary_key=True)
     cents = mapped_column(sa.Integer)
     fence = mapped_column(sa.BigInteger)
+    parent_id = mapped_column(sa.Integer, default=1)
 
 
 ROW = sa.select(Account).where(Account.id == 1)
@@ -53,6 +54,7 @@ def with_django(url, token):
 
     class Model(models.Model):
         cents, fence = models.IntegerField(), models.BigIntegerField(null=True)
+        parent = models.ForeignKey("self", models.CASCADE)  # Django turns an UPDATE with a join into a subquery.
 
         class Meta:
             app_label, db_table = "bank", "account"
@@ -61,7 +63,7 @@ def with_django(url, token):
         quorate.sync.claim_token(Model.objects.filter(pk=1), token=token)
     input("ready\n")
     with transaction.atomic():
-        quorate.sync.claim_token(Model.objects.filter(pk=1), token=token)
+        quorate.sync.claim_token(Model.objects.filter(parent__cents__gte=0), token=token)
         account = Model.objects.get(pk=1)
         input("read\n")
         account.cents += 10

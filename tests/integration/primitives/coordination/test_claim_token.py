@@ -7,12 +7,14 @@ from functools import partial
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import with_loader_criteria
 
 from quorate import BadRequest, LockLost, claim_token
 from tests.support.databases import mariadb, postgresql
 from tests.support.primitives import depositor
 from tests.support.primitives.depositor import ROW, Account
+from tests.support.waiting import until
 
 __all__ = ["mariadb", "postgresql"]
 
@@ -49,6 +51,27 @@ async def test_only_the_newest_token_can_be_claimed_and_a_claim_that_protects_no
         await claim(TOKEN, isolation_level="AUTOCOMMIT")
 
 
+async def test_a_claim_changes_and_reloads_only_the_selected_rows(engine):
+    everything = sa.select(Account).order_by(Account.id)
+    selections = [
+        everything.limit(1),
+        everything.options(with_loader_criteria(Account, Account.id == 1)),
+        everything.where(Account.id == sa.bindparam("key")).params(key=1),
+        Account.__table__.select().where(Account.__table__.c.id == 1),
+    ]
+    async with AsyncSession(engine) as session:
+        await session.execute(sa.insert(Account), [{"id": number} for number in range(2, 1200)])
+        first, second = await session.scalars(everything.limit(2))
+        for token, rows in enumerate(selections, TOKEN):
+            await claim_token(rows, token=token, on=session)
+            assert (token, None, 1) == (first.fence, second.fence, await session.scalar(sa.func.count(Account.fence)))
+        await claim_token(everything, token=token, on=session)
+        assert 1199 == await session.scalar(sa.func.count(Account.fence))
+        if engine.name != "sqlite":  # All of its integers have 64 bits.
+            with pytest.raises(BadRequest, match="64 bits"):
+                await claim_token(ROW, token=1, on=session, column="cents")
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("api", ["sqlalchemy", "django"])
 async def test_a_holder_that_is_paused_before_its_claim_fails_and_one_that_is_paused_after_its_read_counts(engine, api):
@@ -61,7 +84,11 @@ async def test_a_holder_that_is_paused_before_its_claim_fails_and_one_that_is_pa
             assert "ready\n" == each.stdout.readline()
         second.stdin.write("\n")
         assert "read\n" == second.stdout.readline()
+        first.stdin.write("\n")
         third.stdin.write("\n")
+        if engine.name == "postgresql":
+            async with engine.connect() as db:
+                await until(lambda: db.scalar(sa.text("SELECT count(*) = 2 FROM pg_locks WHERE NOT granted")))
         assert ["", "read\n", "stale\n"] == [each.communicate("\n")[0] for each in (second, third, first)]
     async with engine.connect() as db:
-        assert [(1, 20, TOKEN + 2)] == list(await db.execute(ROW))
+        assert [(1, 20, TOKEN + 2, 1)] == list(await db.execute(ROW))
