@@ -320,7 +320,7 @@ class BarrierWorld(World):
             came_ns = self.cluster.loop.now_ns
             try:
                 async with barrier as number:
-                    round = next(iter(barrier._blocks._open.values()))[0].round
+                    round = next(iter(barrier._blocks._open.values()))[0][0].round
                     if came_ns > self.began_ns.setdefault(round, self.cluster.loop.now_ns):
                         self.wrong.append(f"round {round} began before party {number} had come")
                     self.numbers.setdefault(round, []).append(number)
