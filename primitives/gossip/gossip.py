@@ -240,7 +240,9 @@ class Gossip:
             await self._close()
             raise
         if not self._node.has_joined:
-            application_logger().warning("no gossip member has responded yet; still trying", join=self._join)
+            application_logger().warning(
+                "the data of the gossip group has not arrived yet; still trying", join=self._join, group=self._group
+            )
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -250,7 +252,7 @@ class Gossip:
             node.leave()
             self._apply_effects()
             await wait_until_set(self._has_left, LEAVE_S_MAX)
-            if not node.has_left and node.store.has_own_writes_beyond(()):
+            if not node.has_left and node.store.digest():
                 application_logger().warning("no gossip member has confirmed the last writes, so they may be lost", name=self.name)
         finally:
             await self._close()

@@ -28,7 +28,7 @@ from quorate.protocols.gossip.messages import (
     Sync,
     size_of,
 )
-from quorate.protocols.gossip.store import Cell, GossipStore
+from quorate.protocols.gossip.store import Cell, Digest, GossipStore, covers
 from quorate.protocols.gossip.suspicion import PhiAccrual, transmissions_max
 
 TICK_MS = 100
@@ -121,7 +121,7 @@ class GossipNode(Membership):
         self._own = Recipient(crc32(name.encode()), crc32(group.encode()))
         self._join = [each for each in join if each != address]
         self.has_joined = not self._join
-        """True once this node has received another member's data, or if it has no member to join."""
+        """True once this node has received all of another member's data, or if it has no member to join."""
         self._cells = BroadcastQueue()
         self._heartbeats = BroadcastQueue()
         self._heartbeat_number = 0
@@ -131,6 +131,8 @@ class GossipNode(Membership):
         self._last_tick_ms: int | None = None
         self._number = rng.getrandbits(32)
         """The sequence number of the last ping."""
+        self._final_digest: Digest = ()
+        """The writes that a leaving node must hand over. They include those of other members, which may have left already."""
         self._is_leave_synced = False
         self._round: list[str] = []
         """The members that remain to be probed in the current pass over the member list, in reverse order."""
@@ -155,6 +157,7 @@ class GossipNode(Membership):
 
     def leave(self) -> None:
         super().leave()
+        self._final_digest = self.store.digest()
         for peer in self._sample_live(transmissions_max(self.options.transmissions, self.live_count)):
             self._send(peer, self.claim)  # Sent immediately, because there may be no further tick.
         for peer in self._sample_live(LEAVE_SYNC_COUNT):
@@ -169,7 +172,7 @@ class GossipNode(Membership):
         """
         if not self.is_leaving or self._is_leave_synced:
             return self.is_leaving
-        return not self.live() and (self.has_joined or not self.store.has_own_writes_beyond(()))
+        return not self.live() and (self.has_joined or not self._final_digest)
 
     def tick(self, now_ms: int) -> None:
         """Advances time and runs the timers that are due. `now_ms` may come from any monotonic clock."""
@@ -230,6 +233,9 @@ class GossipNode(Membership):
                     for cell in message.cells:
                         self.store.merge(cell)
                     self.store.reach(message.reached)
+        for message in packet.messages if is_stream else ():
+            if isinstance(message, Sync) and message.is_answer:
+                self._continue_transfer(sender, message)
 
     def _is_for_another(self, message: Message) -> bool:
         match message:
@@ -379,6 +385,8 @@ class GossipNode(Membership):
     # --- Anti-entropy ---
 
     def _sync(self, to: Claim | str) -> None:
+        if self.is_leaving:
+            self._sync_due_ms = self.now_ms + self.options.gossip_ms  # Without an answer by then, another member is tried.
         self._send(to, self._full_state(is_answer=False), is_stream=True)
 
     def _full_state(self, *, is_answer: bool) -> Sync:
@@ -395,12 +403,16 @@ class GossipNode(Membership):
         answer = [] if sync.is_answer else [self._full_state(is_answer=True)]
         if answer or delta:
             self._send(sender, *answer, *delta, is_stream=True)
-        self.has_joined |= sync.is_answer
-        if self.is_leaving and sync.is_answer:
-            if self.store.has_own_writes_beyond(sync.digest):
-                self._sync(sender)  # The next answer confirms the delta, which may be only one of several.
-            else:
-                self._is_leave_synced = True
+
+    def _continue_transfer(self, sender: str, answer: Sync) -> None:
+        """Repeats an exchange at once while this node joins or leaves, because the data may need several deltas."""
+        self.has_joined = is_complete = self.has_joined or covers(self.store.digest(), answer.digest)
+        if self.is_leaving:
+            if answer.claims and not answer.claims[0].is_live:
+                return  # A member that is leaving too cannot keep the data.
+            self._is_leave_synced = is_complete = self._is_leave_synced or covers(answer.digest, self._final_digest)
+        if not is_complete:
+            self._sync(sender)
 
     def _repair(self, peer: Claim) -> None:
         """Starts a full state exchange with a member whose state differs, unless an exchange was started recently."""

@@ -172,10 +172,6 @@ class GossipStore:
     def digest(self) -> Digest:
         return tuple(sorted(self._reached.items()))
 
-    def has_own_writes_beyond(self, digest: Digest) -> bool:
-        """Returns True if a store with this digest may lack a write that was made on this replica."""
-        return self._reached.get(self.writer, 0) > dict(digest).get(self.writer, 0)
-
     def merge(self, cell: Cell) -> bool:
         """Merges a `Cell` from another replica. Returns True if the store changed."""
         cell_id = cell.kind, cell.name, cell.key, cell.owner
@@ -265,6 +261,12 @@ class GossipStore:
         changed = self.merge(cell)
         assert changed, cell
         self._reached[self.writer] = cell.stamp
+
+
+def covers(digest: Digest, other: Digest) -> bool:
+    """Returns True if a store with the first digest has all writes that the other digest lists."""
+    reached = dict(digest)
+    return all(stamp <= reached.get(writer, 0) for writer, stamp in other)
 
 
 def hash_of(data: bytes) -> int:

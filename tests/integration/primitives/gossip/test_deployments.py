@@ -3,6 +3,7 @@
 import asyncio
 import os
 import sys
+from collections import defaultdict
 from contextlib import AsyncExitStack
 from random import Random
 
@@ -32,6 +33,36 @@ async def test_every_write_of_a_short_lived_member_arrives_before_it_has_left(mo
                 script.counter("runs").add(1)
                 script.map("state").update(values)
             assert (run, True) == (seed.counter("runs").value, values == dict(seed.map("state")))
+
+
+async def test_a_successor_starts_with_all_data():
+    async with gossip("old") as old:
+        old.map("state").update(dict.fromkeys(map(str, range(60)), "x" * 60_000))
+        async with gossip("new", old) as new:
+            assert 60 == len(new.map("state"))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_members_that_leave_at_about_the_same_time_hand_all_writes_to_the_one_that_stays(seed):
+    rng = Random(seed)
+    nodes = {name: GossipNode(name, name, rng=rng, join=["a"]) for name in "abcdef"}
+    leave_ms = {name: rng.randrange(3000, 3020) for name in "bcdef"}
+    arrivals = defaultdict(list)
+    for now_ms in range(5000):
+        for sender, send in arrivals.pop(now_ms, ()):
+            if send.to in nodes:
+                nodes[send.to].receive(sender, send.packet, is_stream=send.is_stream)
+        for name, node in list(nodes.items()):
+            if now_ms == leave_ms.get(name):
+                node.store.put("results", name.encode(), bytes(2000))  # This is too large for a datagram.
+                node.leave()
+            if now_ms % 100 == 0:
+                node.tick(now_ms)
+            for send in node.take().sends:
+                arrivals[now_ms + 10].append((name, send))
+            if node.has_left:
+                del nodes[name]
+    assert {"a": 5} == {name: len(list(node.store.entries("results"))) for name, node in nodes.items()}
 
 
 async def test_a_member_can_delete_in_its_first_line_and_is_not_missed_by_an_unread_iterator():
