@@ -41,6 +41,8 @@ EJECTION_S_MAX = 300
 """The maximum duration of an ejection. An instance is tried again within five minutes, no matter how often it has been ejected."""
 SLOW_START_SHARE_MIN = 0.1
 """The minimum fraction of its normal traffic that an instance receives during slow start. Without traffic it would not warm up."""
+CANARY_SHARE_MAX = 0.2
+"""The fraction of the total weight below which instances are not expected to carry a whole service."""
 LOG = logging.getLogger("quorate")
 
 
@@ -118,16 +120,19 @@ class Tier:
     def __init__(self, pool_type: type[Pool], *, has_zones: bool) -> None:
         self.pool = pool_type()
         self.zones: dict[str, Pool] = {}
+        self.weight = 0.0
         self._has_zones = has_zones
 
     def add(self, member: Member) -> None:
         self.pool.add(member)
+        self.weight += member.instance.weight
         if self._has_zones:
             self.zones.setdefault(member.instance.zone, type(self.pool)()).add(member)
 
     def discard(self, member: Member) -> None:
         if self._has(member):
             self.pool.remove(member)
+            self.weight -= member.instance.weight
             if self._has_zones:
                 self.zones[member.instance.zone].remove(member)
                 if not self.zones[member.instance.zone]:
@@ -431,6 +436,11 @@ class Balancer:
             if len(avoided) < len(wider):
                 pool, excluded = wider, avoided
                 break
+            if wider is tier.pool and self._ejected and all(each.failure_count >= self._eject_after for each in avoided):
+                # Only `ejected_share` keeps these members available, so one that was ejected earlier has a better chance.
+                worse = {self._members[each]: None for each in (*map(_address_of, avoid), *self._unhealthy) if each in self._members}
+                if len(worse) < len(self._members):
+                    pool, excluded = self._all.pool, worse
         member = self._policy.choose(pool, key or "", excluded)
         while self._slow_start_ns and self._is_skipped_in_slow_start(member) and len(excluded) + 1 < len(pool):
             excluded[member] = None
@@ -562,6 +572,12 @@ class BalancerPick:
     def fail(self) -> None:
         """Records the call as a failure even though the `with` block raises no exception, for example after an HTTP 503 response."""
         self._has_failed = True
+
+    def _suspect(self) -> None:
+        """Records a failure that the request itself may have caused, unless an ejection would leave all traffic to canaries."""
+        member, available = self._member, self._balancer._available
+        if len(available.pool) == 1 or member.instance.weight <= (1 - CANARY_SHARE_MAX) * available.weight:
+            self.fail()
 
     def __enter__(self) -> Instance:
         self._member = self._balancer._atomically(self._balancer._begin, self._key, self._avoid)

@@ -123,18 +123,18 @@ class PeakEwma(PowerOfTwoChoices):
 
     def _is_better(self, member: Member, drawn: Member) -> bool:
         # A smaller weight is a handicap. A larger one is no advantage, because the draw has already favoured it.
-        return self._cost(member) * max(1, drawn.instance.weight / member.instance.weight) < self._cost(drawn)
+        return self._cost(member, max(1, drawn.instance.weight / member.instance.weight)) < self._cost(drawn)
 
-    def _cost(self, member: Member) -> float:
+    def _cost(self, member: Member, handicap: float = 1) -> float:
         if not member.cost_ns:
-            return UNKNOWN_LATENCY_NS * member.in_flight
+            return UNKNOWN_LATENCY_NS * member.in_flight * handicap
         # The estimate decays while the member is idle, so that an instance that was slow gets another chance.
-        latency_ns = member.cost_ns * exp((member.cost_at_ns - self._now()) / DECAY_NS)
-        return latency_ns * (member.in_flight + 1)
+        latency_ns = member.cost_ns * exp((member.cost_at_ns - self._now()) / (DECAY_NS * handicap))
+        return latency_ns * (member.in_flight + 1) * handicap
 
     def record(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
-        if succeeded is False:  # A fast failure must not lower the latency estimate.
-            member.cost_ns = max(elapsed_ns, member.cost_ns or UNKNOWN_LATENCY_NS)
+        if succeeded is False:  # Even a fast failure raises the estimate, because not every broken instance can be ejected.
+            member.cost_ns = max(elapsed_ns, member.cost_ns, min(2 * member.cost_ns, UNKNOWN_LATENCY_NS) or UNKNOWN_LATENCY_NS)
         elif elapsed_ns >= member.cost_ns:
             member.cost_ns = elapsed_ns
         elif succeeded is None:

@@ -32,6 +32,8 @@ CHANGES_MAX = 16
 """The number of recent changes that a directory keeps. A reader that has missed more changes than this must reread all instances."""
 
 Services = Mapping[str, tuple[Record, ...]]
+Change = tuple[str, Record | None]
+"""An address and its new record, which is None after a deregistration."""
 
 
 class Directory(ABC):
@@ -54,8 +56,8 @@ class Directory(ABC):
         """A number that changes whenever the directory changes. Unlike `services`, it can be read in constant time."""
         return 0
 
-    def changes_since(self, version: int) -> Mapping[str, Record | None] | None:
-        """Returns the current record of each address that has changed since `version`, or None if the changes are not known.
+    def changes_since(self, version: int) -> list[Change] | None:
+        """Returns the changes since `version` in their order, or None if they are not known.
 
         This method is valid only for the directory of a single service.
         """
@@ -146,8 +148,8 @@ class KeyDirectory(Directory):
         self._by_address: dict[str, dict[bytes, Record]] = {}
         """The decoded records, grouped by address. After a process restarts, its address has several records until the old key expires."""
         self._version = 0
-        self._changes: deque[list[str]] = deque(maxlen=CHANGES_MAX)
-        """For each recent version of the directory, the addresses that changed in that version."""
+        self._changes: deque[list[Change]] = deque(maxlen=CHANGES_MAX)
+        """The changes of each recent version of the directory."""
         self._services: Services | None = None
         """The cached result of `services`. It is reset to None whenever a registration changes."""
         self._changed = asyncio.Event()
@@ -184,12 +186,11 @@ class KeyDirectory(Directory):
     def version(self) -> int:
         return self._version
 
-    def changes_since(self, version: int) -> Mapping[str, Record | None] | None:
+    def changes_since(self, version: int) -> list[Change] | None:
         first_index = len(self._changes) - (self._version - version)
         if first_index < 0:
             return None
-        changed = (address for addresses in list(self._changes)[first_index:] for address in addresses)
-        return {address: representative(same.values()) if (same := self._by_address.get(address)) else None for address in changed}
+        return [change for changes in list(self._changes)[first_index:] for change in changes]
 
     def _unknown(self) -> QuorateError:
         kind = Forbidden if isinstance(self._failure, Forbidden) else Unavailable
@@ -251,7 +252,8 @@ class KeyDirectory(Directory):
                 del self._by_address[before.instance.address]
         if event.current is not None:
             self._add(event.current)
-        self._changes.append([record.instance.address for record in (before, self._records.get(event.key)) if record is not None])
+        changed = {record.instance.address: None for record in (before, self._records.get(event.key)) if record is not None}
+        self._changes.append([(each, representative(left.values()) if (left := self._by_address.get(each)) else None) for each in changed])
         self._publish()
 
     def _add(self, item: KeyValue) -> None:

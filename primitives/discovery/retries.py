@@ -49,7 +49,7 @@ def record_status(held: ExitStack, status: int | None) -> None:
     """
     assert isinstance(held, HeldCall), held
     if status is not None and status >= 500:
-        held.pick.fail()
+        held.pick._suspect()
 
 
 def nothing_sent(error: Exception) -> bool:

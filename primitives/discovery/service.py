@@ -39,6 +39,9 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
+FREE_RETRY_COUNT = 100
+"""The reserve of the retry budget, as in Finagle. It covers a burst of calls that meets an instance that has just died."""
+
 
 class ServiceClient:
     """A client for a service. It discovers the service's instances, balances calls across them, and avoids instances that fail.
@@ -111,7 +114,7 @@ class ServiceClient:
         self._timeout, self._attempt_timeout = timeout, attempt_timeout
         rate = RateLimiter(name, rate=rate, clock=clock) if isinstance(rate, str | Rate | int | float) else rate
         concurrency = Bulkhead(name, concurrency=concurrency) if isinstance(concurrency, int) else concurrency
-        budget = default_budget(attempts, clock)
+        budget = default_budget(attempts, clock, FREE_RETRY_COUNT)
 
         def guard(*, idempotent: bool) -> Guard:
             retry = Retry(attempts=attempts, idempotent=idempotent, budget=budget, is_definite=nothing_sent, clock=clock, rng=rng)
@@ -213,7 +216,7 @@ class ServiceClient:
             self.balancer.replace(found.values())
             self._breakers = {address: breaker for address, breaker in self._breakers.items() if address in found}
             return
-        for address, record in changes.items():
+        for address, record in changes:
             if record is not None and self._accepts(record):
                 self.balancer.add(record.instance)
             else:

@@ -94,10 +94,10 @@ class RetryBudget:
                 self._seconds.popleft()
 
 
-def default_budget(attempts: int, clock: Clock | None) -> RetryBudget:
+def default_budget(attempts: int, clock: Clock | None, free: int = FREE_RETRY_COUNT) -> RetryBudget:
     """Returns a budget that lets a single call make all its attempts."""
     check_numbers(attempts=attempts)
-    return RetryBudget(free=max(FREE_RETRY_COUNT, attempts - 1), clock=clock)
+    return RetryBudget(free=max(free, attempts - 1), clock=clock)
 
 
 def is_definite(error: Exception) -> bool:
