@@ -110,7 +110,7 @@ async def test_a_burst_is_retried_after_a_crash_and_the_replacement_gets_request
     await service.wait_for(*"abcd")
 
     workers[0].kill_group()
-    assert set("bcd") == set(await service.call(60))  # About 15 requests need a retry, which exceeds the budget of an idle client.
+    assert set("bcd") == set(await service.call(60))  # About 15 requests need a retry at once.
 
     await service.worker("e")
     await service.wait_for(*"abcde")
