@@ -252,7 +252,7 @@ class Membership:
             self.awareness.change(1)
         else:
             replaces = claim.boot
-            if claim.replaces == own.boot:  # The other process has overridden this process's announcement, which proves that it is running.
+            if claim.replaces == own.boot and claim.is_live:  # Only a running process can have overridden this process's announcement.
                 if claim.boot not in self._name_conflicts and len(self._name_conflicts) < NAME_CONFLICTS_MAX:
                     self._name_conflicts.add(claim.boot)
                     self._events.append(NameTaken(claim.peer))

@@ -137,6 +137,11 @@ def test_two_nodes_with_one_name_are_both_notified_and_one_yields() -> None:
     assert first.claim.incarnation < 10, "they have stopped outbidding each other"
     assert max(first.claim, second.claim, key=lambda claim: claim.order).boot == max(first.claim.boot, second.claim.boot)
 
+    survivor, winner = sorted((first, second), key=lambda each: each.claim.order)
+    winner.leave()
+    survivor.on_claim(winner.claim)
+    assert survivor.claim.order > winner.claim.order, "the name is free again"
+
 
 def test_a_sync_that_calls_a_member_dead_only_raises_a_suspicion() -> None:
     """The sender may have been cut off from it."""
