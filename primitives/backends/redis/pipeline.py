@@ -247,7 +247,7 @@ def is_cancelled() -> bool:
 
 def translate_error(server: str, error: Exception) -> QuorateError:
     """Translates a redis-py error into a `QuorateError` that distinguishes a rejection from an outage and suggests a remedy."""
-    message = re.sub(r" script: [0-9a-f]{40},.*", "", str(error))  # The position in the script does not help the user.
+    message = re.sub(r" script: ([0-9a-f]{40}, )?on @.*", "", str(error))  # The position in the script does not help the user.
     if isinstance(error, exceptions.AuthenticationError):
         return Forbidden(f"{server} rejected the user name or password: {message}")
     # Before Redis 7, every error inside a script has the code ERR.
