@@ -16,6 +16,7 @@ from quorate import clock, isolation
 from quorate.cluster.client.client import Client
 from quorate.loops import running_loop
 from quorate.primitives.backends.keys.backend import KeyBackend
+from quorate.primitives.coordination.queue.claim import Claim
 from quorate.primitives.ratelimit.shared import DistributedRateLimiter
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.lifetime import Instance, State
@@ -128,6 +129,8 @@ def disconnect(client: Client) -> None:
             for session in backend.sessions.drain():
                 session.forget()
                 for dependent in list(session.dependents):
+                    if isinstance(dependent, Claim):
+                        dependent.is_discarded = True  # JobLost would end a worker that later tests need.
                     dependent.on_session_lost()
     client._network.closed_because = "this operation began outside the current test; give the fixture that started it the function scope"
     client.abort()

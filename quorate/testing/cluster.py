@@ -80,6 +80,7 @@ class InProcessCluster:
             stack.callback(lambda: wait(submit(self._private.close())))
             self._node = wait(submit(self._private.started()))
             self._transactions = Transactions(self._node)
+            stack.callback(reset)  # A worker that outlives the test can reconnect to this cluster until the hooks have been restored.
             for owner, name, value in (
                 (InProcessCluster, "_running", self),
                 (isolation, "redirect", self._connect),

@@ -31,6 +31,8 @@ class Claim:
         self.last_error = ""
         """The error of the previous attempt, if that attempt raised an exception."""
         self.on_lost: Callable[[], None] | None = None
+        self.is_discarded = False
+        """True once a test's cluster has been discarded with the job, which no other worker can take any more."""
         self._store = store
         self._layout = layout
         self._session = session
@@ -41,7 +43,7 @@ class Claim:
         """True if the lease is still valid. The check reads this process's clock, so it is correct even if a blocked event loop has delayed
         the expiry timer.
         """
-        return self._session.lease.left_ms > 0
+        return self._session.lease.left_ms > 0 or self.is_discarded
 
     @property
     def writes(self) -> list[Operation]:
@@ -53,7 +55,7 @@ class Claim:
         return commands.put(self._layout.returned + self.job, b"")
 
     def on_session_lost(self) -> None:
-        if self.on_lost is not None:
+        if self.on_lost is not None and not self.is_discarded:
             self.on_lost()
 
     def forget(self) -> None:
@@ -70,7 +72,7 @@ class Claim:
         finally:
             self.forget()
         if result is None or result.succeeded:
-            return result is not None
+            return result is not None or self.is_discarded
         # No other worker can have removed the job while the lease is valid, so an earlier attempt succeeded and its reply was lost.
         return self.is_valid and not final_range(result).items
 

@@ -14,7 +14,7 @@ from quorate.cluster.client.transaction import exists
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import absent, prefix
 from quorate.cluster.kv_api.results import GetResult, KeyValue, TxnResult, WatchEvent
-from quorate.errors import BadRequest, LeaseNotFound, SessionExpired, Uncertain
+from quorate.errors import LeaseNotFound, QuorateError, SessionExpired, Uncertain
 from quorate.isolation import reset_between_tests
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.keys.handle import KeyHandle
@@ -84,7 +84,7 @@ class Worker:
                 network = self._network
                 try:
                     return await self._take(waits=True)
-                except BadRequest:
+                except QuorateError:
                     if self._network is network:  # Otherwise the client was closed but is open again, as happens between tests.
                         raise
 

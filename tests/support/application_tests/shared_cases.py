@@ -9,6 +9,7 @@ from quorate import Balancer
 from quorate.sync import Queue, connect
 
 mail, balancer = Queue("mail", on=connect("127.0.0.1:1")), Balancer(["a", "b"], eject_after=1)
+next_test = threading.Event()
 pytestmark = pytest.mark.parametrize("text", [b"first", b"second", b"last"])
 
 
@@ -17,8 +18,9 @@ def sent():
     def work():
         for job in mail:
             with job:
-                pass
-            sent.put(job.value)
+                sent.put(job.value)
+                if job.value == b"first":
+                    next_test.wait()
             if job.value == b"last":
                 return
 
@@ -28,6 +30,8 @@ def sent():
 
 
 def test_a_worker_of_a_wider_scope_serves_each_test(sent, text):
+    if text == b"second":
+        next_test.set()
     mail.put(text)
     assert text == sent.get()
 
