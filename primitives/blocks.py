@@ -114,16 +114,17 @@ def _owner(frame: FrameType) -> Hashable:
 
 
 def is_entered_by_generator() -> bool:
-    """Returns True if the `with` statement being entered is inside a generator that does not implement a context manager.
+    """Returns True if the `with` statement being entered is inside a generator, directly or through other context managers.
 
     Call this function from `__enter__` or `__aenter__`.
     """
     frame = sys._getframe(2)
-    while frame.f_code.co_name in DELEGATING and frame.f_back is not None:
-        frame = frame.f_back
-    if not frame.f_code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR):
-        return False
-    return not _drives_context_manager(frame.f_back)
+    while (caller := frame.f_back) is not None:
+        is_generator = bool(frame.f_code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR))
+        if not (_drives_context_manager(caller) if is_generator else frame.f_code.co_name in DELEGATING):
+            return is_generator
+        frame = caller
+    return False
 
 
 def _task_or_thread() -> object:

@@ -47,10 +47,10 @@ def ending_of(
     if isinstance(error, asyncio.CancelledError):
         # The synchronous API leaves a block with a cancellation that was never raised.
         is_requested = not is_timeout(error) and (error.__traceback__ is None or cancellation_count() > earlier_cancellation_count)
-    elif isinstance(error, SystemExit):
-        is_requested = is_interruption(error)
-        if is_program and not is_requested and error.code in (0, None):
-            return Ending.SUCCEEDED
+    elif not isinstance(error, Exception) and is_interruption(error):
+        is_requested = True
+    elif is_program and isinstance(error, SystemExit) and error.code in (0, None):
+        return Ending.SUCCEEDED
     else:
         is_requested = isinstance(error, (KeyboardInterrupt, GeneratorExit, Stop, getattr(sys.modules.get("greenlet"), "GreenletExit", ())))
     return Ending.STOPPED if is_requested else Ending.FAILED
@@ -62,7 +62,9 @@ def has_failed(error: BaseException | None, failures: type[Exception] | tuple[ty
         return False
     if isinstance(error, LOCAL_REJECTIONS) or was_never_sent(error) or ending_of(error) is Ending.STOPPED:
         return None
-    return isinstance(error, failures) or is_timeout(error) or not isinstance(error, Exception)
+    if isinstance(error, failures) or is_timeout(error):
+        return True
+    return False if isinstance(error, Exception) else issubclass(Exception, failures) or None
 
 
 class TimeoutScope:

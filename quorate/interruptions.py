@@ -7,6 +7,7 @@ place.
 Invariant: signal handlers are wrapped only while a function is being watched, and a wrapper changes nothing about what its handler does.
 """
 
+import os
 import signal
 import sys
 import threading
@@ -37,6 +38,12 @@ def is_interruption(error: BaseException) -> bool:
     return _MARK in vars(error) or any(isinstance(error, getattr(sys.modules.get(module), name, ())) for module, name in TIME_LIMITS)
 
 
+def _is_main_thread() -> bool:
+    """Also returns True in the main thread's greenlets, which gevent presents as separate threads."""
+    main = threading.main_thread()
+    return threading.current_thread() is main or threading.get_native_id() in (main.native_id, os.getpid())  # A fork changes the ID.
+
+
 class InterruptionWatch:
     """Makes `is_interruption` recognize any exception of the `with` block once a handler of one of these signals has raised an exception.
 
@@ -51,18 +58,24 @@ class InterruptionWatch:
         self._watched: dict[_WatchedHandler, int] = {}
 
     def __enter__(self) -> None:
-        if threading.current_thread() is not threading.main_thread():  # Python runs signal handlers in no other thread.
+        if not _is_main_thread():  # Python runs signal handlers in no other thread.
             return
-        for number in self._signals:
-            if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
-                each = handler if isinstance(handler, _WatchedHandler) else _WatchedHandler(number, handler)
-                self._watched[each] = each.raise_count
-                each.acquire()
+        try:
+            for number in self._signals:
+                if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
+                    each = handler if isinstance(handler, _WatchedHandler) else _WatchedHandler(number, handler)
+                    self._watched[each] = each.raise_count
+                    each.acquire()
+        except BaseException:
+            self._release()
+            raise
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if isinstance(error, Exception | SystemExit) and self._has_caused(error):
-            vars(error)[_MARK] = True
-        self._release()
+        try:
+            if isinstance(error, Exception | SystemExit) and self._has_caused(error):
+                vars(error)[_MARK] = True
+        finally:
+            self._release()
 
     def _has_caused(self, error: BaseException | None) -> bool:
         for _ in range(CAUSE_COUNT_MAX):
@@ -77,7 +90,7 @@ class InterruptionWatch:
         while self._watched:
             self._watched.popitem()[0].release()
 
-    __del__ = _release  # A handler's exception can interrupt the entry or the exit.
+    __del__ = _release  # A handler's exception can prevent the call of `__exit__`.
 
 
 class _WatchedHandler:
@@ -92,7 +105,7 @@ class _WatchedHandler:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         try:
             self._handler(number, frame)
-        except (Exception, SystemExit) as error:
+        except BaseException as error:
             vars(error)[_MARK] = True
             self.raise_count += 1
             raise

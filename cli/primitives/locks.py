@@ -109,7 +109,7 @@ def lock(
             "--tolerance",
             min=0,
             metavar="SECONDS",
-            help="How early a call can be and count for the next period. Default: 30, or at most a quarter of the period.",
+            help="How early a call can be and run at once for the next period. By default, a call up to 30 s early waits for it.",
         ),
     ] = None,
     at_most_once: Annotated[bool, typer.Option("--at-most-once", help="Do not repeat a failed or interrupted run in its period.")] = False,

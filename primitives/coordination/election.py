@@ -188,6 +188,8 @@ class Election:
         self._leading[token] = LeadershipStarted(term.name, token)
         self._events.publish(self._leading[token])
         block, earlier_count = GrantBlock(term), cancellation_count()
+        # This task's own count cannot prove that all tasks are being cancelled, because before Python 3.13 a failed TaskGroup raises it.
+        bystander = asyncio.create_task(asyncio.Event().wait())
         error: BaseException | None = None
         try:
             await function(term)
@@ -198,6 +200,9 @@ class Election:
         except BaseException as raised:
             error = raised
         block.end(error)
+        if not (stopped.is_set() or bystander.cancelling()):
+            earlier_count = cancellation_count()
+        bystander.cancel()
         ending = ending_of(error, is_lost=term._may_be_lost, earlier_cancellation_count=earlier_count)
         if error is not None and ending is Ending.FAILED:
             on_failure(error)  # This comes first, because the exit of the block can cancel the release.
@@ -310,7 +315,9 @@ class Candidacy:
                 ),
             )
             error.__cause__ = cause
-        if self._on_error == "raise":
+        if isinstance(error, SystemExit):
+            self._failure, action = error, "exiting"
+        elif self._on_error == "raise":
             self._failure, action = error, 'leaving the election; pass on_error="retry" to stay'
         else:
             if asyncio.get_running_loop().time() - elected_at > FAILURE_BACKOFF_S.longest:

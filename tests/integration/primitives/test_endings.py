@@ -7,7 +7,7 @@ import asyncio
 import gc
 import signal
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from inspect import isawaitable
@@ -48,6 +48,7 @@ FAILURES = {
     "stray cancellation": lambda: throw(asyncio.CancelledError()),
 }
 STOPS = {"cancellation": cancel, "Ctrl-C": lambda: throw(KeyboardInterrupt()), "signal": lambda: signal.raise_signal(signal.SIGUSR2)}
+STOPS["signal with a custom exception"] = lambda: signal.raise_signal(signal.SIGUSR1)
 SUCCESSES = {"return": lambda: None, "swallowed cancellation": swallow_cancellation}
 ENDINGS = FAILURES | STOPS | SUCCESSES
 APIS = {"asyncio": quorate, "sync": quorate.sync}
@@ -178,7 +179,9 @@ DECORATORS = {
 @pytest.fixture
 def w(api):
     earlier = signal.signal(signal.SIGUSR2, lambda *_: sys.exit(0))
+    other = signal.signal(signal.SIGUSR1, lambda *_: throw(BaseException()))
     yield World(api)
+    signal.signal(signal.SIGUSR1, other)
     signal.signal(signal.SIGUSR2, earlier)
 
 
@@ -228,13 +231,14 @@ def test_a_periodic_job_runs_again_unless_it_has_succeeded(w, ending):
         assert ("done" if ending in SUCCESSES else None) == getattr(again, "reason", None)
 
 
-@crossed(name for name in ENDINGS if name != "signal")
-def test_only_a_failure_counts_against_the_callee(w, ending):
+@crossed(name for name in ENDINGS if "signal" not in name)
+@pytest.mark.parametrize("failures", [Exception, ConnectionError])
+def test_only_a_failure_counts_against_the_callee(w, ending, failures):
     @w.run
     async def _():
-        balancer = quorate.Balancer(["a", "b"], eject_after=1)
+        balancer = quorate.Balancer(["a", "b"], eject_after=1, failures=failures)
         await w.expect_own_exception(lambda: w.inside(balancer.pick(), w.function(ENDINGS[ending])))
-        assert (ending in FAILURES) == ("1 of 2" in repr(balancer))
+        assert (ending in FAILURES and failures is Exception) == ("1 of 2" in repr(balancer))
 
 
 def failing_once(ending, calls):
@@ -256,6 +260,15 @@ def test_a_failed_leader_function_is_logged_and_called_again(w, ending, caplog, 
     else:
         w.run(test)
     assert 1 == caplog.text.count("the leader function failed")
+
+
+async def test_a_swallowed_cancellation_does_not_excuse_a_stray_one_in_a_leader_function(caplog):
+    async def lead(term):
+        await swallow_cancellation()
+        raise asyncio.CancelledError
+
+    async with quorate.Election("x", on=quorate.InMemoryBackend()).leading(lead, on_error="retry"):
+        await until(lambda: "campaigning again" in caplog.text)
 
 
 @crossed(FAILURES)
@@ -310,8 +323,13 @@ def test_a_generator_that_is_abandoned_in_a_reference_cycle_is_closed(w, primiti
     make, progress = BLOCKS[primitive]
     closed = []
 
+    @contextmanager
+    def wrapped(block):
+        with block:
+            yield
+
     def plain(block):
-        with ExitStack() as stack, block:
+        with ExitStack() as stack, wrapped(block) if primitive == "read lock" else block:
             stack.callback(closed.append, True)
             yield
 

@@ -97,3 +97,21 @@ def test_patching_after_the_first_call_is_explained(tmp_path: Path) -> None:
     program = f"from quorate import sync\ncounter = sync.Counter('a', on=sync.InMemoryBackend())\ncounter.add()\n{PATCH}counter.add()"
 
     assert "call gevent.monkey.patch_all() before the first Quorate call" in run(program, tmp_path).stderr
+
+
+def test_a_shutdown_signal_does_not_use_up_an_attempt_of_a_job_in_a_greenlet(tmp_path: Path) -> None:
+    program = """
+import contextlib, signal, sys, gevent
+from quorate import sync
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+queue = sync.Queue("a", on=sync.InMemoryBackend(), max_attempts=1)
+queue.put("job")
+
+def work():
+    with contextlib.suppress(SystemExit), queue.get():
+        signal.raise_signal(signal.SIGTERM)
+
+gevent.spawn(work).join()
+print(queue.stats().dead)
+"""
+    assert "0\n" == run(PATCH + program, tmp_path).stdout

@@ -9,6 +9,7 @@ from redis.asyncio import Redis
 import quorate
 from quorate import sync
 from quorate.cluster import client, embedded
+from quorate.primitives.coordination import fencing
 from tests.support.sync_parity import differences, handwritten, lost_arguments
 
 HANDLES = (
@@ -89,7 +90,9 @@ def test_a_handwritten_wrapper_passes_on_every_argument(objects: dict, wrapper: 
         "check": ("http://127.0.0.1:1", "http://127.0.0.1:1"),
     }
     name, _, member = wrapper.partition(".")
-    if not member:
+    if name == "claim_token":
+        function, owner, member, translated = sync.claim_token, fencing, "claim", {}
+    elif not member:
         function, owner, member = getattr(sync, name), {"connect": client, "embedded": embedded}[name], name
     else:
         function = getattr(sync, name) if member == "__init__" else getattr(objects[name], member)
