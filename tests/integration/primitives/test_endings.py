@@ -318,6 +318,7 @@ def test_a_second_entry_is_refused_without_disturbing_the_first(w, primitive):
 def test_a_generator_that_is_abandoned_in_a_reference_cycle_is_closed(w, primitive, monkeypatch, request):
     monkeypatch.setattr("quorate.primitives.streams.CHECK_BACKOFF_S", Backoff(0.01, 0.01))
     monkeypatch.setattr("quorate.primitives.streams._collect_at_ns", 0)
+    monkeypatch.setattr("quorate.primitives.streams.COLLECTION_SHARE_MAX", 0.5)  # The first collection may come too early.
     request.addfinalizer(partial(gc.set_threshold, *gc.get_threshold()))
     gc.set_threshold(0)
     make, progress = BLOCKS[primitive]
