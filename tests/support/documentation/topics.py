@@ -62,7 +62,7 @@ EVIDENCE = {
     "Lock renewal, expiry, ownership, re-entry and fairness": ("^Backend quorate", *LOCK),
     "Locks on Redis": ("^Backend redis", *LOCK),
     "Locks on ZooKeeper": ("^Backend zookeeper", *LOCK),
-    "Fencing tokens": ("^first writes.* rejected.* accepted$", "LockLost"),
+    "Fencing tokens": ("^first writes.* accepted rejected", "^lost updates 1 1 0$", "LockLost"),
     "Elections": (r"^bully n\d n\d and n\d accepted", "^raft .* rejected", "^zab .* rejected"),
     "Load balancing": (r"^round-robin \S+ \S+ 99\d 5 ", r"^least-connections \S+ \S+ 1\d\d 5 "),
     "Consistent hashing": (r"^hash modulo n 80\.", r"^hash ring 2\d\.\S+ \S+ 0\.0%"),
