@@ -158,6 +158,7 @@ class GossipNode(Membership):
     def leave(self) -> None:
         super().leave()
         self._final_digest = self.store.digest()
+        self._gather_cells()  # Small writes then arrive together with the news of the departure.
         for peer in self._sample_live(transmissions_max(self.options.transmissions, self.live_count)):
             self._send(peer, self.claim)  # Sent immediately, because there may be no further tick.
         for peer in self._sample_live(LEAVE_SYNC_COUNT):
