@@ -39,7 +39,7 @@ def is_interruption(error: BaseException) -> bool:
 
 
 def _is_main_thread() -> bool:
-    """Also returns True in the main thread's greenlets, which gevent presents as separate threads."""
+    """Returns True in the main thread and in its greenlets, which gevent presents as separate threads."""
     main = threading.main_thread()
     return threading.current_thread() is main or threading.get_native_id() in (main.native_id, os.getpid())  # A fork changes the ID.
 

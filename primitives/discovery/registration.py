@@ -135,9 +135,9 @@ class Registration(RenamedMembers):
         except BaseException:
             await self._remove()
             raise
-        self._tasks.append(self._store.background.start(self._keep()))
+        self._tasks.append(keeping := self._store.background.start(self._keep()))
         if self._check is not None:
-            self._tasks.append(self._store.background.start(self._keep_checking(self._check)))
+            self._tasks.append(self._store.background.start(self._keep_checking(self._check, keeping)))
         self._stream = watch_stream()
         return self
 
@@ -189,10 +189,15 @@ class Registration(RenamedMembers):
                 await sleep(self._store.timing, backoff_ms(failed_count, self._store.rng))
                 failed_count += 1
 
-    async def _keep_checking(self, check: Callable[[], Awaitable[bool]]) -> None:
+    async def _keep_checking(self, check: Callable[[], Awaitable[bool]], keeping: "asyncio.Task[None]") -> None:
         key, failed_count = self._key, 0
         while True:
-            failed_count = 0 if await check() else failed_count + 1
+            try:
+                failed_count = 0 if await check() else failed_count + 1
+            except asyncio.CancelledError:
+                if keeping.cancelling() or keeping.done():  # A request to stop cancels both tasks of the registration.
+                    raise
+                failed_count += 1
             if key != self._key:  # The check has swallowed its cancellation.
                 return
             is_healthy = failed_count < (FAILURES_MAX if self.is_healthy else 1)

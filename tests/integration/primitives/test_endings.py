@@ -271,6 +271,20 @@ async def test_a_swallowed_cancellation_does_not_excuse_a_stray_one_in_a_leader_
         await until(lambda: "campaigning again" in caplog.text)
 
 
+async def test_a_swallowed_cancellation_does_not_excuse_a_stray_one_in_a_health_check():
+    tasks = []
+
+    async def check():
+        tasks.append(asyncio.current_task())
+        if len(tasks) == 1:
+            await swallow_cancellation()
+            raise asyncio.CancelledError
+
+    async with World("asyncio").registration(check=check, check_every=0.001) as registration:
+        await until(lambda: registration.is_healthy or (tasks and tasks[0].done()))
+        assert registration.is_healthy
+
+
 @crossed(FAILURES)
 def test_by_default_a_failed_leader_function_resigns_at_once_and_fails_the_block(w, ending, caplog):
     resigned = []
