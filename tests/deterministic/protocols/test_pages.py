@@ -9,7 +9,7 @@ import pytest
 from quorate.protocols import gossip
 from quorate.protocols.core import TAGS
 from quorate.protocols.engines import ENGINES
-from quorate.protocols.gossip.messages import Ack, Claim, Delta, Heartbeat, Look, Nack, Ping, PingRequest, Sync
+from quorate.protocols.gossip.messages import Ack, Claim, Delta, Heartbeat, Look, Nack, Ping, PingRequest, Recipient, Sync
 from quorate.protocols.shared import reads
 from quorate.protocols.shared.voting import ballots
 from quorate.protocols.textbook import paxos
@@ -52,6 +52,6 @@ def test_the_paxos_docstring_lists_the_fields_of_each_message() -> None:
 
 
 def test_the_gossip_docstring_lists_the_fields_of_each_message() -> None:
-    messages = (Ping, Ack, PingRequest, Nack, Claim, Heartbeat, Sync, Delta, Look)
+    messages = (Ping, Ack, PingRequest, Nack, Claim, Heartbeat, Sync, Delta, Look, Recipient)
 
     check(gossip.__doc__, {one.__name__: one for one in messages}, elsewhere="Cell")
