@@ -37,6 +37,7 @@ FORMATS = {
     2: Formats(protocol=6, directory=3),
     3: Formats(protocol=7, directory=4),
     4: Formats(protocol=8, directory=5),
+    5: Formats(protocol=9, directory=6),
 }
 """Maps each command version to its formats. A command version covers the commands of the built-in state machines and the command wrappers
 in replica/group_machine.py.
@@ -49,6 +50,7 @@ A release that adds commands or groups, or changes the effect of a command, must
 - Version 3 added batches, which hold several writes of one client in one log entry.
 - Version 4 changed the effect of the commands of distributed transactions, and added lease checkpoints, merged entries and the eviction
   of stored results.
+- Version 5 added sleeping groups to the peer protocol.
 """
 
 COMMANDS_VERSION = max(FORMATS)
@@ -59,6 +61,9 @@ A feature must compare the log's version with the version that introduced the fe
 
 FIRST_COMMANDS_VERSION = 1
 """The command version of a cluster that has never finished an upgrade, and of a node that has not learned its cluster's version yet."""
+
+REBUILD_COMMANDS_VERSION = 4
+"""The command version from which a member that has lost its data is rebuilt automatically (node/repair.py)."""
 
 FIRST_OWN_GROUPS = ("_topics", "_transactions")
 """The service groups that every cluster has, regardless of its command version and its settings."""

@@ -23,7 +23,7 @@ from quorate.cluster.peers.hello import ANY_NODE, Hello
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.peers.witness import Witness
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP
+from quorate.cluster.replicated_log import DEFAULT_GROUP, REBUILD_COMMANDS_VERSION
 from quorate.cluster.storage.storage_ids import descent_of, supersedes
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import logger
@@ -100,7 +100,7 @@ class MemberRepair:
         return found.storage == hello.storage
 
     def _check_groups(self, name: NodeId) -> None:
-        if self._network.identity.commands_version < COMMANDS_VERSION:
+        if self._network.identity.commands_version < REBUILD_COMMANDS_VERSION:
             raise BadRequest(
                 f"The cluster's upgrade is not finished, so nothing is rebuilt automatically. Run {self._command(f'member replace {name}')}"
             )

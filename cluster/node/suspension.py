@@ -14,6 +14,7 @@ from quorate.cluster.node.repair import CONFIRM_TIMEOUT_S
 from quorate.cluster.peers.dialing import say_hello
 from quorate.cluster.peers.peers import PeerLink, PeerNetwork
 from quorate.cluster.peers.witness import NOTICED_LATE, Witness
+from quorate.cluster.replicated_log import REBUILD_COMMANDS_VERSION
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import ClonedDirectory, DamagedLog, DamagedSnapshot, OutdatedDirectory, without_advice
 from quorate.errors import BadRequest, QuorateError
@@ -42,7 +43,9 @@ def record_stop(directory: DataDirectory, error: Exception, engine: str) -> bool
     match error:
         case RebuildConfirmed():
             directory.give_up(str(error), recorded=error.recorded, offered=error.offered)
-        case DamagedLog() | DamagedSnapshot() if directory.high_water.is_replaceable and directory.is_upgraded:
+        case DamagedLog() | DamagedSnapshot() if (
+            directory.high_water.is_replaceable and directory.commands_version >= REBUILD_COMMANDS_VERSION
+        ):
             directory.suspend(without_advice(error), is_lasting=False)  # The next process finds the damage again, unless it was fixed.
         case OutdatedDirectory() if engine not in UNSAFE:
             directory.suspend(without_advice(error), is_lasting=True)  # Only a peer has the evidence, and it might be down next time.

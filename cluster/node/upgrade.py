@@ -1,4 +1,4 @@
-"""Rolling upgrades. This release and the two before it can run in the same cluster until an operator finishes the upgrade.
+"""Rolling upgrades. This release and the three before it can run in the same cluster until an operator finishes the upgrade.
 
 Until the upgrade is finished, nodes send, log and store only data that the older release can read, so any node can be downgraded. Finishing
 the upgrade appends a version marker to the default group's log. The marker is an entry that contains this release's command version.

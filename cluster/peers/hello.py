@@ -23,6 +23,7 @@ PROTOCOL_VERSION = FORMATS[COMMANDS_VERSION].protocol
 - Version 7 has the same messages as version 6. The leader uses it to determine which commands a member can apply.
 - Version 8 added the history of the sender's log to `Hello`, the log's position to messages, and pings (witness.py).
   It also added the frames that report clocks (clocks.py) and slow disks (node/disk/stalls.py), and tunnels (peers.py).
+- Version 9 added the messages and the node heartbeats of sleeping groups (liveness.py).
 """
 OLDEST_PROTOCOL_VERSION = 6
 """The oldest protocol version from which a rolling upgrade is possible (node/upgrade.py)."""

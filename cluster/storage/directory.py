@@ -31,7 +31,7 @@ from hashlib import blake2b
 from random import Random, SystemRandom
 from typing import NamedTuple
 
-from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
+from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS, REBUILD_COMMANDS_VERSION
 from quorate.cluster.storage.errors import DamagedDirectory, DamagedLog, DirectoryInUse, StorageError, WrongDirectory
 from quorate.cluster.storage.files import Files, RealFiles, make_directory
 from quorate.cluster.storage.high_water import RUNS_MAX, HighWaterFile, Mark, decode_marks, encode_marks, includes
@@ -330,7 +330,7 @@ class DataDirectory:
     def is_alone(self) -> bool:
         """True if the node is known to have formed its cluster by itself, and never to have had a peer."""
         is_founder = self.bootstrap is not None and len(self.bootstrap.members) == 1
-        return is_founder and self.is_upgraded and self.high_water.marks.keys() == {self.storage}
+        return is_founder and self.commands_version >= REBUILD_COMMANDS_VERSION and self.high_water.marks.keys() == {self.storage}
 
     def missing_end(self, journal: Journal) -> DamagedLog | None:
         """Returns the evidence that the end of a recovered log is missing, if there is any."""

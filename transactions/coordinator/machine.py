@@ -130,7 +130,7 @@ class CoordinatorMachine(Decisions, ExtendedMachine):
 
     state_hash_version = 1
     newest_version = CLOCK_VERSION
-    earlier_versions: Mapping[int, int] = {3: BATCH_VERSION}
+    earlier_versions: Mapping[int, int] = {3: BATCH_VERSION, 4: CLOCK_VERSION}
 
     # Commands
 

@@ -12,7 +12,7 @@ from quorate.testkit.chaos.faults.links import ProxyClient
 from quorate.transactions import Coordinator
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import running_cluster, wait_complete
-from tests.support.older_release import RELEASE_0_2, install_older_release
+from tests.support.older_release import RELEASE_0_2, RELEASE_0_3, install_older_release
 from tests.support.waiting import until
 
 
@@ -87,7 +87,7 @@ async def test_nodes_of_this_release_and_of_release_0_2_show_each_other(tmp_path
 
 async def test_the_page_of_an_isolated_node_names_the_fault_and_still_shows_all_nodes(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "cluster", proxied=True) as cluster:
-        cluster.start("n3", environment=install_older_release(tmp_path / "release"))
+        cluster.start("n3", environment=install_older_release(tmp_path / "release", RELEASE_0_3))
         cluster.start("n1", "n2")
         wait_complete(cluster)
         async with ProxyClient(cluster.record.proxy.control) as proxy:

@@ -1,4 +1,4 @@
-"""Rolling upgrades with the real code of the two releases before this one."""
+"""Rolling upgrades with the real code of the three releases before this one."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP, FIRST_OWN_GROUPS
 from quorate.transactions import Coordinator
 from tests.support.documentation.tours import Tour
-from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, install_older_release
+from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, install_older_release
 from tests.support.paths import ROOT
 from tests.support.terminal import Terminal
 from tests.support.waiting import PATIENCE_S, until
@@ -25,7 +25,7 @@ from tests.support.workload import Workload
 pytestmark = [pytest.mark.failover, pytest.mark.timeout(300)]
 
 CONCURRENT_WRITES = 40
-DIRECTORY_FORMATS = {LATEST_RELEASE: 4, RELEASE_0_2: 3}
+DIRECTORY_FORMATS = {LATEST_RELEASE: 5, RELEASE_0_3: 4, RELEASE_0_2: 3}
 OLDER_LOAD = """
 import asyncio, json, sys
 import quorate
@@ -148,7 +148,7 @@ async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tm
         cluster.kill("n1")
         cluster.start("n1", environment=older)
         await until(lambda: cluster.exit_code("n1") is not None, "the older release refuses the data", blocking=True)
-        assert "format version 5" in cluster.log_path("n1").read_text()
+        assert "format version 6" in cluster.log_path("n1").read_text()
 
 
 async def test_a_client_gets_batches_as_in_the_older_release_and_the_logs_stay_readable_until_the_finish(
@@ -221,7 +221,7 @@ async def test_release_0_2_cannot_join_a_cluster_that_is_being_upgraded_from_the
         cluster.start("n3", environment=install_older_release(tmp_path / "older", RELEASE_0_2))
 
         await until(lambda: "has finished its upgrade" in cluster.log_path("n3").read_text(), "n3 is refused", blocking=True)
-        assert [4, 4] == formats(cluster)[:2]
+        assert [5, 5] == formats(cluster)[:2]
 
 
 @pytest.mark.parametrize(
@@ -248,7 +248,7 @@ async def test_a_cluster_that_never_finished_its_earlier_upgrades_rolls_back_and
                 await roll(release)
             assert [stored_format] * 3 == formats(cluster)
             assert {"finished": True} == await asyncio.to_thread(Terminal(tmp_path / "nodes").json, "upgrade", "finish")
-            await until(lambda: [5, 5, 5] == formats(cluster), "all have finished")
+            await until(lambda: [6, 6, 6] == formats(cluster), "all have finished")
             await load.progress(20)
         assert [] == await load.verify()
 
@@ -279,7 +279,7 @@ def test_users_and_backups_work_before_the_finish_and_after_a_downgrade(tmp_path
         cluster.stop("n1")
         cluster.wipe("n1")
 
-        assert "version 4" in tour.run(f"! {old_restore} after --config {config}", codes=[0])
+        assert "version 5" in tour.run(f"! {old_restore} after --config {config}", codes=[0])
         tour.run(f"{old_restore} before --config {config}", codes=[0])
         start(older)
         assert "1" == tour.run("quorate get x", codes=[0])
@@ -292,4 +292,4 @@ def test_an_embedded_node_finishes_its_own_upgrade(tmp_path: Path, older: dict[s
         subprocess.run([sys.executable, "-P", "-c", EMBEDDED, tmp_path], env=os.environ | release, check=True, timeout=PATIENCE_S)
         stored_formats.append(json.loads((tmp_path / "identity.json").read_text())["format"])
 
-    assert stored_formats[0] < stored_formats[1] == 5
+    assert stored_formats[0] < stored_formats[1] == 6

@@ -11,7 +11,7 @@ from quorate import BadRequest, connect
 from quorate.cluster.local import LocalCluster
 from quorate.transactions import Coordinator, Outcome
 from quorate.transactions.administration import Administration
-from tests.support.older_release import install_older_release
+from tests.support.older_release import RELEASE_0_3, install_older_release
 from tests.support.transactions.services import new_stock, stock_of, until_ended
 from tests.support.waiting import until
 
@@ -49,7 +49,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("are_nodes_older", [True, False], ids=["older nodes", "newer nodes"])
 async def test_a_new_process_finishes_old_branches_and_an_old_one_leaves_new_branches_alone(tmp_path: Path, are_nodes_older: bool) -> None:
-    older = install_older_release(tmp_path / "older")
+    older = install_older_release(tmp_path / "older", RELEASE_0_3)
     (tmp_path / "shop.py").write_text(PROGRAM)
     url = await new_stock(None, tmp_path, "shop")
 

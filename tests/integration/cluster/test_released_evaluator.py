@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.deterministic.cluster.kv import random_logs
-from tests.support.older_release import install_older_release
+from tests.support.older_release import RELEASE_0_3, install_older_release
 
 
 def run(folder, environment, *arguments):
@@ -19,7 +19,7 @@ def run(folder, environment, *arguments):
     ("first_seed", "count"), [(0, 8), *(pytest.param(seed, 200, marks=pytest.mark.full) for seed in range(8, 1_000, 200))]
 )
 def test_random_logs_give_the_results_and_snapshots_of_the_latest_release(tmp_path, first_seed, count):
-    released = install_older_release(tmp_path / "released")
+    released = install_older_release(tmp_path / "released", RELEASE_0_3)
     assert str(tmp_path) in run(tmp_path, released, "-c", "import quorate.cluster.kv.keyvalue as module; print(module)")
 
     expected, actual = (run(tmp_path, each, random_logs.__file__, first_seed, count).splitlines() for each in (released, {}))

@@ -38,7 +38,7 @@ def test_a_known_member_with_its_own_disk_is_accepted() -> None:
 @pytest.mark.parametrize(
     ("changes", "both_sides"),
     [
-        ({"protocol": 9}, ["protocol 9", f"speaks 6 to {PROTOCOL_VERSION}"]),
+        ({"protocol": 99}, ["protocol 99", f"speaks 6 to {PROTOCOL_VERSION}"]),
         ({"cluster": "other"}, ["'other'", "'demo'"]),
         ({"engine": "zab"}, ["n2 runs the engine zab", "n1 runs raft"]),
         ({"destination": "n3"}, ["n3", "but reached n1"]),

@@ -7,7 +7,7 @@ import pytest
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.ports import free_ports
 from tests.support.etcd.servers import Etcdctl
-from tests.support.older_release import install_older_release
+from tests.support.older_release import RELEASE_0_3, install_older_release
 from tests.support.waiting import wait_until
 
 
@@ -41,7 +41,7 @@ def test_nodes_of_this_release_and_the_previous_one_forward_to_each_other_throug
     with LocalCluster.create(tmp_path / "cluster", etcd=True) as cluster:
         hide_client_ports(cluster, tmp_path)
         cluster.configure_all({"services": {"etcd": {"routes": {name: cluster.client_address(name) for name in cluster.names}}}})
-        cluster.start(environment=install_older_release(tmp_path / "older"))
+        cluster.start(environment=install_older_release(tmp_path / "older", RELEASE_0_3))
         cluster.wait_ready()
         upgraded = min(set(cluster.names) - {cluster.wait_leader()})
         cluster.stop(upgraded)

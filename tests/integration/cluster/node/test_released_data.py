@@ -1,7 +1,8 @@
 """Data that earlier releases stored can be opened and has the same meaning as it had in those releases.
 
-The fixtures come from the commits 799a95c (`released`), 512c06d (`format2`), 29d1e7e (`format3`) and 108a68b3 (`format4`). A directory
-whose upgrade was never finished has the format of an earlier release. The make.py in each folder describes the contents.
+The fixtures come from the commits 799a95c (`released`), 512c06d (`format2`), 29d1e7e (`format3`), 108a68b3 (`format4`) and 7f293b63
+(`format5`). A directory whose upgrade was never finished has the format of an earlier release. The make.py in each folder describes the
+contents, and that of `format4` also made `format5`.
 """
 
 import json
@@ -60,7 +61,7 @@ def versions(node: Node) -> set[int]:
     return {replica.applier.machine.version for replica in node.replicas}
 
 
-async def check_data_of_108a68b3(node: Node, client: Client) -> None:
+async def check_transactions(node: Node, client: Client, fixture: str) -> None:
     """Checks the keys and the transactions once the nodes have rolled back the undecided transactions, whose deadlines have passed."""
     keys, coordinator, topics = (node.replica(group).machine for group in ("default", "_transactions", "_topics"))
     await until(lambda: not keys.store.locks.branches and not topics.held, "the undecided transactions are rolled back")
@@ -71,7 +72,7 @@ async def check_data_of_108a68b3(node: Node, client: Client) -> None:
     assert 2 == len(topics.topics["events"].messages)
     assert 2 == len(coordinator.locks), "the rows stay locked until their database has undone the changes"
     async with Coordinator(client) as tx:
-        for gids in json.loads((FIXTURES / "format4" / "gids.json").read_text()).values():
+        for gids in json.loads((FIXTURES / fixture / "gids.json").read_text()).values():
             assert [Outcome.COMMITTED, Outcome.ROLLING_BACK] == [await tx.outcome(gids[name]) for name in ("unconfirmed", "undecided")]
 
 
@@ -83,7 +84,7 @@ def test_replaying_the_log_gives_the_same_state(tmp_path: Path, fixture: str, la
     assert (FIXTURES / fixture / "image").read_bytes() == image(machine)[header_bytes:]
 
 
-@pytest.mark.parametrize(("fixture", "format_before"), [("released", 2), ("format2", 2), ("format3", 3), ("format4", 4)])
+@pytest.mark.parametrize(("fixture", "format_before"), [("released", 2), ("format2", 2), ("format3", 3), ("format4", 4), ("format5", 5)])
 async def test_a_node_opens_released_data_and_raises_its_format_when_the_upgrade_is_finished(
     tmp_path: Path, fixture: str, format_before: int
 ) -> None:
@@ -101,7 +102,7 @@ async def test_a_node_opens_released_data_and_raises_its_format_when_the_upgrade
         assert ["the snapshot", "the snapshot", "1"] == [value and value.text for value in values]
 
 
-@pytest.mark.parametrize("fixture", ["released", "format2", "format3", "format4"])
+@pytest.mark.parametrize("fixture", ["released", "format2", "format3", "format4", "format5"])
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_all_groups_of_released_data_are_rescued(tmp_path: Path, fixture: str, is_damaged: bool) -> None:
     data, expected, rescued = shutil.copytree(FIXTURES / fixture / "data", tmp_path / "data"), BytesIO(), BytesIO()
@@ -128,29 +129,31 @@ async def test_a_backup_of_29d1e7e_is_restored_as_a_cluster_that_needs_no_upgrad
 
 
 @pytest.mark.parametrize("group", ["default", "orders", "_transactions", "_topics"])
-def test_replaying_the_logs_of_108a68b3_gives_the_same_state(tmp_path: Path, group: str) -> None:
-    assert (FIXTURES / "format4" / "images" / group).read_bytes() == image(replayed(tmp_path, "format4", group))
+@pytest.mark.parametrize("fixture", ["format4", "format5"])
+def test_replaying_the_logs_of_all_groups_gives_the_same_state(tmp_path: Path, fixture: str, group: str) -> None:
+    assert (FIXTURES / fixture / "images" / group).read_bytes() == image(replayed(tmp_path, fixture, group))
 
 
 @pytest.mark.full  # A new leader waits for several seconds before it enforces deadlines.
 @pytest.mark.parametrize("source", ["directory", "backup"])
-async def test_the_transactions_of_108a68b3_continue_and_survive_the_upgrade(tmp_path: Path, source: str) -> None:
+@pytest.mark.parametrize(("fixture", "version"), [("format4", 3), ("format5", 4)])
+async def test_released_transactions_continue_and_survive_the_upgrade(tmp_path: Path, fixture: str, version: int, source: str) -> None:
     config = alone(tmp_path, cluster="released", groups=["orders"])
     if source == "directory":
-        shutil.copytree(FIXTURES / "format4" / "data", tmp_path / "data")
+        shutil.copytree(FIXTURES / fixture / "data", tmp_path / "data")
     else:
-        with (FIXTURES / "format4" / "cluster.backup").open("rb") as file:
+        with (FIXTURES / fixture / "cluster.backup").open("rb") as file:
             restore_backup(file.read, file.name, config)
 
     async with running(config) as n1, connect(config.client.listen, timeout=PATIENCE_S) as client:
         for group in ("_transactions", "_topics"):
             await client.group(group).members()
         if source == "directory":
-            await check_data_of_108a68b3(n1.node, client)
-            assert {3} == versions(n1.node)
+            await check_transactions(n1.node, client, fixture)
+            assert {version} == versions(n1.node)
             await client.call("finish_upgrade")
         await until(lambda: {COMMANDS_VERSION} == versions(n1.node), "all logs have the newest version")
-        await check_data_of_108a68b3(n1.node, client)
+        await check_transactions(n1.node, client, fixture)
 
 
 @pytest.mark.parametrize("source", first_in_gate(["snapshot", "replay"]))
