@@ -211,7 +211,7 @@ class Group:
                 return await self.replica.barrier(timeout=max(1, deadline_ms - clock.now_ms()) / 1000)
             except NotLeader:
                 if isinstance(self.replica.core, HearsPrimary):  # With log shipping, only the primary serves barriers.
-                    return await self._reach((await self.client.stats()).revision)
+                    return await self._reach((await self.client.range(end=b"\0", count_only=True)).revision)
                 if clock.now_ms() + HOLD_MS_MAX >= deadline_ms:
                     raise
             if found_count == leader_wait.found_count:

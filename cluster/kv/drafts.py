@@ -1,13 +1,12 @@
 """Stages the changes of one write. The store is unchanged until every check has passed, and then changes at once for its readers.
 
-A bulk deletion is too large for one step. It removes its keys from a copy-on-write index of the draft's own. The commit builds the history
-segments in steps, replaces the store's index in one step, and then frees the records in further steps.
+A bulk deletion is too large for one step. It removes its keys from a copy-on-write index of the draft's own. The commit replaces the
+store's index in one step, and leaves the records to be freed later (see deletions.py).
 """
 
 from collections.abc import Iterable
-from itertools import chain
 
-from quorate.cluster.kv.history import EVENT_OVERHEAD, Segment
+from quorate.cluster.kv.deletions import DeletedKeys, Deletion
 from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.store import Store, make_record
 from quorate.cluster.kv.views import View
@@ -24,7 +23,7 @@ class Draft:
         self._store, self.view = store, View(store)
         self.changes: dict[bytes, bytes | None] = {}
         """The new record of each key that is changed individually, or None for a deletion. It overrides the bulk deletions."""
-        self._bulk: list[KeyIndex] = []
+        self._bulk: list[DeletedKeys] = []
 
     @property
     def has_changes(self) -> bool:
@@ -62,10 +61,10 @@ class Draft:
         index = self.view.index
         if bounds is not None:
             self.changes.update(dict.fromkeys(self.changed(*bounds)))
-            self._bulk.append(index.slice(*bounds))
+            self._bulk.append(DeletedKeys(index.slice(*bounds), bounds))
             index.cut(*bounds)
             return
-        self._bulk.append(keys)
+        self._bulk.append(DeletedKeys(keys, None))
         for batch in batches(keys):
             for key in batch:
                 index.remove(key)
@@ -79,19 +78,13 @@ class Draft:
         return ()
 
     def _commit_bulk(self) -> Work[None]:
-        store, changes, revision = self._store, self.changes, self._store.revision + 1
-        segments: list[tuple[Segment, int]] = []
-        for keys in batches(chain.from_iterable(each.drain() for each in self._bulk), BULK_KEYS):
-            if keys := [key for key in keys if key not in changes] if changes else keys:
-                records = self.view.records(keys)
-                size = EVENT_OVERHEAD * len(keys) + sum(map(len, keys)) + sum(map(len, records))
-                segments.append(([(revision, key, None, record) for key, record in zip(keys, records, strict=True)], size))
-            yield BULK_KEYS
-        if segments:
-            self.view.index.correct(changes, store.records.get)  # `write` expects the index to show whether these keys existed.
-            store.hide(self.view.index, segments)
-        store.write(changes.items(), revision)
-        yield from store.sweep([segment for segment, _ in segments])
+        store = self._store
+        deletion = Deletion(store.revision + 1, store.take_dead)
+        yield from deletion.plan(self._bulk, self.changes, BULK_KEYS)
+        if deletion.segments:
+            yield from store.publish(deletion, self.view.index, self.changes)
+        else:
+            store.write(self.changes.items(), deletion.revision)
 
     def _size(self, keys: Iterable[bytes]) -> int:
         return sum([len(self.record(key) or b"") for key in keys])

@@ -10,9 +10,9 @@ The segments of a bulk deletion do not count against the limits, or the deletion
 records that were already in memory, and the storage quota still applies to them.
 """
 
-from bisect import bisect_right
-from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple, overload
 
 from quorate.cluster.kv_api.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
 
@@ -32,7 +32,57 @@ Event = tuple[int, bytes, bytes | None, bytes | None]
 previous record is None if the key did not exist. Both records are encoded as in the store.
 """
 
-Segment = list[Event]
+Bounds = tuple[bytes, bytes]
+"""The range of keys [start, end). An empty end means no upper bound."""
+
+
+class BulkSegment:
+    """A segment of a bulk deletion, whose events are built when the first of them is read (see deletions.py)."""
+
+    __slots__ = ("_count", "_events", "bounds", "revision")
+
+    def __init__(self, revision: int, count: int, bounds: Bounds | None, build: Callable[[], list[Event]]) -> None:
+        self.revision, self._count = revision, count
+        self.bounds = bounds
+        """The deleted range, if all keys of the segment come from one."""
+        self._events: list[Event] | Callable[[], list[Event]] = build
+
+    def events(self) -> list[Event]:
+        if not isinstance(self._events, list):
+            self._events = self._events()
+        return self._events
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[Event]:
+        return iter(self.events())
+
+    @overload
+    def __getitem__(self, index: int) -> Event: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[Event]: ...
+    def __getitem__(self, index: int | slice) -> Event | list[Event]:
+        return self.events()[index]
+
+
+Segment = list[Event] | BulkSegment
+
+
+def last_revision(segment: Segment) -> int:
+    """Returns the revision of a segment's last change, without building any events."""
+    return segment.revision if isinstance(segment, BulkSegment) else segment[-1][0]
+
+
+def deleted_range(segment: Segment) -> Bounds | None:
+    """Returns the range of the bulk deletion to which a whole segment is known to belong."""
+    return segment.bounds if isinstance(segment, BulkSegment) else None
+
+
+def may_concern(segment: Segment, start: bytes, end: bytes) -> bool:
+    """Returns False if a reader of [start, end) can skip a segment, because it belongs to the deletion of another range."""
+    deleted_start, deleted_end = deleted_range(segment) or (b"", b"")
+    return (not end or deleted_start < end) and (not deleted_end or start < deleted_end)
 
 
 class HistoryLimits(NamedTuple):
@@ -57,7 +107,7 @@ class History:
     def __init__(self, compacted: int = 0, limits: HistoryLimits = DEFAULT_LIMITS) -> None:
         self.compacted = compacted
         self.limits = limits
-        self.tail: Segment = []
+        self.tail: list[Event] = []
         """The segment that is still being filled, which is the last one in `_segments`. The store appends to it directly."""
         self.tail_bytes = 0
         self.before_discarding: list[Callable[[], None]] = []
@@ -90,7 +140,7 @@ class History:
         for segment, segment_bytes in zip(self._segments, self._sizes):
             if left <= size:
                 break
-            revision, left = segment[-1][0], left - segment_bytes
+            revision, left = last_revision(segment), left - segment_bytes
         return revision
 
     def seal(self) -> None:
@@ -99,16 +149,24 @@ class History:
         """
         self._limited_bytes += self.tail_bytes
         self._limited_events += len(self.tail)
-        self._close(is_bulk=False)
+        self._add_full(self.tail, self.tail[0][0], self.tail_bytes, is_bulk=False)
+        self.tail = self._segments[-1] = []
+        self.tail_bytes = 0
         self.limit(self.limits)
 
     def add_bulk(self, segment: Segment, size: int) -> None:
         """Appends one of the segments of a bulk deletion."""
         if self.tail:
             self.seal()
-        self.tail = self._segments[-1] = segment
-        self.tail_bytes = size
-        self._close(is_bulk=True)
+        self._add_full(segment, last_revision(segment), size, is_bulk=True)
+
+    def set_bulk_sizes(self, revision: int, sizes: Sequence[int]) -> None:
+        """Records the sizes of a bulk deletion's segments, which were added with size 0, unless they have been discarded."""
+        if revision > self.compacted:
+            first = bisect_left(self._firsts, revision)
+            assert self._sizes[first : first + len(sizes)] == [0] * len(sizes), revision
+            self._sizes[first : first + len(sizes)] = sizes
+            self._full_bytes += sum(sizes)
 
     def limit(self, limits: HistoryLimits) -> None:
         """Sets the limits, and evicts the oldest segments until the history is within them."""
@@ -127,14 +185,14 @@ class History:
         for callback in self.before_discarding:
             callback()
         self.compacted, discarded = revision, []
-        while self._firsts and self._segments[0][-1][0] <= revision:
+        while self._firsts and last_revision(self._segments[0]) <= revision:
             discarded.append(self._drop_oldest())
         self.on_discarded(discarded)
 
     def segments_after(self, revision: int) -> list[Segment]:
         """Returns the segments that contain changes after `revision`. The first one can also contain earlier changes."""
         segments = self._segments[max(0, bisect_right(self._firsts, revision) - 1) :]
-        return [segment for segment in segments if segment and segment[-1][0] > revision]
+        return [segment for segment in segments if segment and last_revision(segment) > revision]
 
     def freeze(self) -> list[Segment]:
         """Returns an immutable view of the current segments."""
@@ -153,15 +211,13 @@ class History:
         if not last:
             self.seal()
 
-    def _close(self, *, is_bulk: bool) -> None:
-        assert self.tail, self.compacted
-        self._firsts.append(self.tail[0][0])
-        self._sizes.append(self.tail_bytes)
+    def _add_full(self, segment: Segment, first_revision: int, size: int, *, is_bulk: bool) -> None:
+        self._segments.insert(-1, segment)
+        self._firsts.append(first_revision)
+        self._sizes.append(size)
         self.are_bulk.append(is_bulk)
-        self._full_bytes += self.tail_bytes
-        self._full_events += len(self.tail)
-        self.tail, self.tail_bytes = [], 0
-        self._segments.append(self.tail)
+        self._full_bytes += size
+        self._full_events += len(segment)
 
     def _drop_oldest(self) -> Segment:
         segment, size = self._segments.pop(0), self._sizes.pop(0)
@@ -171,5 +227,5 @@ class History:
             self._limited_events -= len(segment)
             self._limited_bytes -= size
         del self._firsts[0]
-        self.compacted = max(self.compacted, segment[-1][0])
+        self.compacted = max(self.compacted, last_revision(segment))
         return segment

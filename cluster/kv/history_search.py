@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Sequence
 from operator import attrgetter, itemgetter
 
-from quorate.cluster.kv.history import Event, History, Segment, event_size
+from quorate.cluster.kv.history import Bounds, BulkSegment, Event, History, Segment, deleted_range, event_size, last_revision, may_concern
 from quorate.cluster.kv_api.limits import WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCH_SCAN_MAX
 
 SCANS_PER_INDEX = 8
@@ -42,9 +42,12 @@ class SegmentSearch:
         """The index in the segment of the change that belongs to each entry of `keys`."""
         self._scanned_count = 0
 
+    def as_list(self) -> list[Event]:
+        return self.events.events() if isinstance(self.events, BulkSegment) else self.events
+
     def find(self, start: bytes, end: bytes, first: int) -> tuple[Sequence[int], int]:
         """Returns the ascending indexes from `first` on of the changes to [start, end), and the cost of the search in scanned changes."""
-        events, cost = self.events, LOOKUP_COST
+        events, cost = self.as_list(), LOOKUP_COST
         if self._scanned_count >= SCANS_PER_INDEX * len(rest := range(first, len(events))) and (
             first < self._indexed.start or self._indexed.stop < len(events)
         ):
@@ -88,7 +91,7 @@ class HistorySearch:
             for segment in new:
                 if not segments or segments[-1].events is not segment:
                     segments.append(SegmentSearch(segment, segments[-1].offset + len(segments[-1].events) if segments else 0))
-                self._revision = segments[-1].last_revision = segment[-1][0]
+                self._revision = segments[-1].last_revision = last_revision(segment)
 
     def compact(self, *, is_in_use: bool) -> list[SegmentSearch]:
         """Follows the history's compaction, with a delay while it is in use. Returns the dropped segments."""
@@ -105,14 +108,25 @@ class HistorySearch:
         events, stop = self.segments[at].events, first + count_max
         return events[first:stop], self._position(at, stop) if stop < len(events) else self._position(at + 1, 0)
 
+    def skip_deletion(self, position: Position, count_min: int) -> tuple[Bounds, Position | None] | None:
+        """If at least the next `count_min` changes belong to the bulk deletion of one range, returns it and the position after them."""
+        segments, (at, _), count = self.segments, self._locate(position), 0
+        if at == len(segments) or (bounds := deleted_range(segments[at].events)) is None:
+            return None
+        while at < len(segments) and deleted_range(segments[at].events) == bounds:
+            at, count = at + 1, count + len(segments[at].events)
+        return (bounds, self._position(at, 0)) if count >= count_min else None
+
     def read(self, start: bytes, end: bytes, position: Position) -> tuple[list[Event], Position | None, int]:
         """Like `scan`, for one batch of changes to [start, end). It also returns the cost in scanned changes."""
         found: list[Event] = []
         (at, first), known_count, size, cost = self._locate(position), position[2], 0, LOOKUP_COST
         while at < len(self.segments) and cost < WATCH_SCAN_MAX:
             segment = self.segments[at]
-            events, keys = segment.events, segment.keys
-            if len(keys) < len(events) or (start <= keys[-1] and (not end or keys[0] < end)):
+            keys = segment.keys
+            is_indexed = len(keys) == len(segment.events)
+            if (start <= keys[-1] and (not end or keys[0] < end)) if is_indexed else may_concern(segment.events, start, end):
+                events = segment.as_list()
                 indexes, search_cost = segment.find(start, end, first)
                 cost += search_cost
                 for index in indexes[known_count:]:

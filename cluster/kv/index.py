@@ -5,7 +5,7 @@ copy-on-write: it shares the chunks without copying them, and each chunk is copi
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any
 
@@ -40,6 +40,11 @@ class KeyIndex:
 
     def __reversed__(self) -> Iterator[bytes]:
         return chain.from_iterable(map(reversed, reversed(self._chunks)))
+
+    @property
+    def chunks(self) -> Sequence[list[bytes]]:
+        """The keys in order, in lists that must not be modified."""
+        return self._chunks
 
     def correct(self, keys: Iterable[bytes], record_of: Callable[[bytes], bytes | None]) -> None:
         """Makes the index contain those of the keys that have a record, and none of the others."""

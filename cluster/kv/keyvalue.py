@@ -118,6 +118,7 @@ class KeyValueMachine(ExtendedMachine):
             earlier_versions=self.earlier_versions,
             with_error_text=codes.with_error_text,
             batching=self,
+            is_freeing=lambda: bool(self.store.deletions),
             is_plain_write=methodcaller("startswith", decoder.PLAIN_PUT),
         )
 
@@ -172,7 +173,7 @@ class KeyValueMachine(ExtendedMachine):
 
     def memory_use(self) -> MemoryUse:
         store = self.store
-        keys = store.byte_count + KEY_OVERHEAD_BYTES * len(store.index)
+        keys = store.byte_count + KEY_OVERHEAD_BYTES * (len(store.index) + sum([each.key_count for each in store.deletions]))
         leases = LEASE_OVERHEAD_BYTES * len(store.leases) + LEASED_KEY_OVERHEAD_BYTES * store.leases.key_count
         return MemoryUse(keys + leases + store.locks.byte_count, store.history.sealed_bytes)
 
@@ -199,7 +200,7 @@ class KeyValueMachine(ExtendedMachine):
         store = Store(self._rules)
         yield from restored(store, chunks)
         replaced = self.store
-        store.history.on_discarded = replaced.history.on_discarded
+        store.history.on_discarded, store.in_background = replaced.history.on_discarded, replaced.in_background
         self._adopt(store)
         return replaced.free()
 

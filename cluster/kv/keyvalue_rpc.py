@@ -24,6 +24,7 @@ from quorate.cluster.kv.leases import Renewal
 from quorate.cluster.kv.permissions import claim, permissions_to_use_lease, redacted, required_permissions, restricted
 from quorate.cluster.kv.settings import MIB, KeyValueSettings
 from quorate.cluster.kv.watch_rpc import PROGRESS_S, GroupWatches, machine_of, parse_watch_request
+from quorate.cluster.kv.work import Work
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import compact, encode
 from quorate.cluster.node.services import HostingNode, Service, StatusLine
@@ -79,6 +80,7 @@ class KeyValueService(Service):
         if isinstance(machine := replica.machine, KeyValueMachine):
             machine.wanted_history_limits = self._settings.history_limits(replica.group)
             machine.history.on_discarded = partial(_free, replica.scheduler)
+            machine.store.in_background = partial(_in_background, replica.scheduler)
 
     def methods(self) -> Mapping[str, Method]:
         return {
@@ -188,6 +190,11 @@ class KeyValueService(Service):
             await asyncio.sleep(PROGRESS_S)
             for watching in self._watching.values():
                 watching.tick()
+
+
+def _in_background(scheduler: Scheduler, work: Work[None]) -> None:
+    """Runs each piece of a deletion's work as a job. All deletions of a node together count as one owner."""
+    scheduler.add(partial(scheduler.start, (None for _ in work), _in_background), _in_background)
 
 
 def _free(scheduler: Scheduler, segments: list[Segment]) -> None:

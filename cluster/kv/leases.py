@@ -83,6 +83,9 @@ class Lease:
     owner: bytes = b""
     """An opaque identifier of the user who requested the lease. It is empty if access control was disabled at that time."""
     keys: set[bytes] = field(default_factory=set, repr=False)
+    """The attached keys. They can include dead keys (see deletions.py), which `Store.lease` and `Store.keys_of` remove."""
+    pruned_revision: int = 0
+    """The revision up to which dead keys have been removed from `keys`. It is not replicated."""
     position: int = 0
     timer: _Timer | None = None
 
@@ -125,7 +128,7 @@ class Leases:
 
     def remove(self, id: int) -> None:
         lease = self._leases.pop(id)
-        assert not lease.keys, lease
+        self.key_count -= len(lease.keys)  # Only dead keys are left.
         self.counts[lease.owner] -= 1
         self.expiries.pop(id, None)
 
@@ -149,6 +152,11 @@ class Leases:
     def detach(self, key: bytes, id: int) -> None:
         self._leases[id].keys.remove(key)
         self.key_count -= 1
+
+    def detach_dead(self, key: bytes, id: int) -> None:
+        """Detaches a dead key, unless that has been done or its lease has ended."""
+        if (lease := self._leases.get(id)) is not None and key in lease.keys:
+            self.detach(key, id)
 
 
 class Renewal(Enum):

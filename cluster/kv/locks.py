@@ -14,10 +14,11 @@ transaction.
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple, TypeVar
 
-from quorate.cluster.kv.work import Work, batches
+from quorate.cluster.kv.index import KeyIndex
+from quorate.cluster.kv.work import OPERATION_EFFORT, Work, batches
 from quorate.cluster.kv_api.codes import LOCKED
 from quorate.cluster.kv_api.commands import KeyRead, RangeRead, Write
 from quorate.cluster.kv_api.limits import Refusal
@@ -150,9 +151,12 @@ class Locks:
         if self.branches and (holder := self._writers.get(key) or next(iter(self._readers.get(key, ())), None) or self._range_reader(key)):
             raise self._locked(key, holder)
 
-    def check_writes(self, keys: Iterable[bytes]) -> Work[None]:
-        """Does the same as `check_write` for each of some sorted keys."""
-        for batch in batches(keys) if self.branches else ():
+    def check_writes(self, keys: KeyIndex) -> Work[None]:
+        """Does the same as `check_write` for each key in order. It goes through the locks instead if that is less work."""
+        if not self.branches:
+            return
+        is_large = len(keys) > OPERATION_EFFORT * (len(self._writers) + len(self._readers) + self._range_count)
+        for batch in batches((yield from self._first_locked(keys)) if is_large else keys):
             locked = [key for key in batch if key in self._writers or key in self._readers]
             for ranges in self._range_readers.values():
                 firsts = [(batch[bisect_left(batch, start)], end) for start, end, _, _ in ranges if start <= batch[-1]]
@@ -161,6 +165,17 @@ class Locks:
             if locked:
                 self.check_write(min(locked))
             yield len(batch) // 2
+
+    def _first_locked(self, keys: KeyIndex) -> Work[list[bytes]]:
+        """Returns a list of the lowest locked key, or an empty list."""
+        locked: list[bytes] = []
+        for batch in batches(chain(self._writers, self._readers)):
+            locked += [key for key in batch if key in keys]
+            yield len(batch)
+        for start, end, _, _ in chain.from_iterable(self._range_readers.values()):
+            locked += islice(keys.slice(start, end), 1)
+            yield OPERATION_EFFORT
+        return [min(locked)] if locked else []
 
     def check_read(self, key: bytes) -> None:
         """Raises a Refusal if a prepared branch will write `key`. It is called for each key that a new branch has read."""

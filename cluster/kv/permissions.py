@@ -190,4 +190,4 @@ def _lease(replica: "Replica", id: int) -> Lease | None:
             raise replica.not_leader()
         if id < CHOSEN_LEASE_ID_MIN:
             raise LeaseNotFound(f"lease {id} was never granted")
-    return lease
+    return None if lease is None else replica.machine.store.lease(id)

@@ -66,6 +66,7 @@ def answer(view: View, query: op.Request) -> Work[bytes]:
                     yield len(batch)
                 return pack((OK, page[:RANGE_ITEMS_MAX], len(page) > RANGE_ITEMS_MAX))
             case op.Simple.STATS:
+                yield from store.finish_deletions()
                 sizes = len(store.index), store.byte_count, len(store.leases), store.history.event_count, store.history.byte_count
                 return pack((OK, store.revision, store.history.compacted, *sizes))
         raise (query if isinstance(query, op.Invalid) else UNKNOWN_QUERY).refusal()

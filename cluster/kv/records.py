@@ -23,7 +23,7 @@ class Records:
     def __init__(self) -> None:
         self.shards: list[dict[bytes, bytes]] = [{} for _ in range(SHARD_COUNT)]
         self.visible: Container[bytes] | None = None
-        """The keys that exist, while the shards still hold the records of a bulk deletion. No other write runs during that time."""
+        """The keys that exist, while the shards still hold dead records (see deletions.py). Only `get` and `in` hide those."""
 
     def __len__(self) -> int:
         return sum(map(len, self.shards))

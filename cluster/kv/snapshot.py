@@ -12,7 +12,7 @@ from typing import TypeVar
 from msgpack import Unpacker
 from msgpack.exceptions import UnpackException
 
-from quorate.cluster.kv.history import DEFAULT_LIMITS, History, HistoryLimits, Segment, event_size
+from quorate.cluster.kv.history import DEFAULT_LIMITS, Event, History, HistoryLimits, event_size
 from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.locks import Branch
 from quorate.cluster.kv.records import SHARD_MASK
@@ -63,7 +63,6 @@ class FrozenView(View):
 
     def __init__(self, store: Store) -> None:
         super().__init__(store)
-        assert store.records.visible is None, "a bulk deletion is in progress"
         self.freeze()
         self.leases = list(store.leases)
         """The store's leases. The view reads only the immutable fields of each lease."""
@@ -126,7 +125,7 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
     slices = _slices(chunks)
     store.revision, compacted = _revisions(next(slices, None))
     store.history = History(compacted)
-    segment: Segment = []
+    segment: list[Event] = []
     ended = False
     for array in slices:
         if ended:

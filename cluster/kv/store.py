@@ -8,12 +8,13 @@ The first byte therefore shows whether there is a lease. This format uses one co
 that object, a get copies it into the response unchanged, and a snapshot can share it.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from msgpack import Packer, unpackb
 
-from quorate.cluster.kv.history import EVENT_OVERHEAD, SEGMENT_BYTES, SEGMENT_EVENTS, History, Segment, event_size
+from quorate.cluster.kv.deletions import Deletion
+from quorate.cluster.kv.history import EVENT_OVERHEAD, SEGMENT_BYTES, SEGMENT_EVENTS, History, event_size
 from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.leases import Lease, Leases
 from quorate.cluster.kv.locks import Locks, Rules
@@ -31,6 +32,9 @@ Fields = tuple[bytes, int, int, int, int]
 
 COPIED_BYTES_MAX = 4_096
 """The size of a record above which skipping its value is faster than copying it."""
+
+DELETIONS_MAX = 16
+"""The number of bulk deletions that can be freed in the background at a time. Beyond it, the log waits for the smallest one."""
 
 _BIN_8 = 0xC4
 """The msgpack header of a byte string whose length takes one byte. The next two headers are for lengths of two and four bytes."""
@@ -83,9 +87,10 @@ class SavedRecords:
     not read it yet.
     """
 
-    __slots__ = ("read", "records")
+    __slots__ = ("read", "records", "revision")
 
-    def __init__(self) -> None:
+    def __init__(self, revision: int) -> None:
+        self.revision = revision
         self.read = b""
         """The last key that the view has read. The initial value is empty, and sorts before every valid key."""
         self.records = Records()
@@ -106,16 +111,22 @@ class Store:
         self.leases = Leases()
         self.locks = Locks(rules)
         self.byte_count = 0
-        """The total size of all keys and records."""
+        """The total size of all keys and records, including those of `deletions`."""
         self.version = limits.NEWEST_VERSION
         """The version of the state machine that the log prescribes."""
         self.views: list[SavedRecords] = []
         """The original records that the store has saved for each frozen `View`."""
+        self.deletions: list[Deletion] = []
+        """The bulk deletions that are still being freed, oldest first."""
+        self.in_background: Callable[[Work[None]], None] | None = None
+        """Schedules the freeing of a bulk deletion. If it is None, the deleting command does that work."""
 
     def lease(self, id: int, number: int = 0) -> Lease:
         """Returns a lease. If it does not exist, this method raises a Refusal that carries `number`."""
         if (lease := self.leases.get(id)) is None:
             raise Refusal(codes.LEASE_NOT_FOUND, StoredMessage.LEASE_NOT_FOUND.format(id=id), number)
+        if self.deletions:
+            self.keys_of(lease)
         return lease
 
     def lease_to_attach(self, id: int, key_count: int = 0) -> Lease:
@@ -125,15 +136,23 @@ class Store:
             raise Refusal(codes.LIMIT_REACHED, StoredMessage.LEASE_FULL.format(id=id, limit=limit), limit)
         return lease
 
-    def keys_of(self, lease: Lease) -> Collection[bytes]:
-        """Returns the keys of a lease as a reader must see them."""
-        return lease.keys if self.records.visible is None else [key for key in lease.keys if key in self.index]
+    def keys_of(self, lease: Lease) -> set[bytes]:
+        """Returns the keys of a lease, after detaching the dead ones."""
+        if newer := [each for each in self.deletions if each.revision > lease.pruned_revision]:
+            lowest, highest = min(each.lowest for each in newer), max(each.highest for each in newer)
+            for key in [key for key in lease.keys if lowest <= key <= highest and key not in self.index]:
+                self.leases.detach(key, lease.id)
+            lease.pruned_revision = self.revision
+        return lease.keys
 
     def put_each(self, puts: Iterable[Sequence[Any]]) -> None:
         """Applies plain put commands, [PUT, key, value], and gives each its own revision.
 
         This method is a faster, specialized version of `write`. Nearly all writes pass through its loop, so it works on local variables.
         """
+        if self.deletions:
+            puts = list(puts)
+            self._displace_dead([key for _, key, _ in puts])
         shards, views, history = self.records.shards, self.views, self.history
         revision, grown_bytes, tail, tail_bytes = self.revision, 0, history.tail, history.tail_bytes
         for _, key, value in puts:
@@ -163,6 +182,9 @@ class Store:
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]], revision: int) -> None:
         """Applies changes at `revision`. Each is a pair of a key and its new record, or None to delete it. A key can appear only once."""
+        if self.deletions:
+            changes = list(changes)
+            self._displace_dead([key for key, _ in changes])
         history = self.history
         for key, record in changes:
             shard = self.records.shards[hash(key) & SHARD_MASK]
@@ -188,29 +210,60 @@ class Store:
         if len(history.tail) >= SEGMENT_EVENTS or history.tail_bytes >= SEGMENT_BYTES:
             history.seal()
 
-    def hide(self, index: KeyIndex, segments: list[tuple[Segment, int]]) -> None:
-        """Publishes a bulk deletion, given the remaining keys and the deletion's segments with their sizes. `sweep` must follow."""
-        for segment, size in segments:
-            self.history.add_bulk(segment, size)
-            self.byte_count -= size - EVENT_OVERHEAD * len(segment)
-        self.revision += 1
+    def publish(self, deletion: Deletion, index: KeyIndex, changes: dict[bytes, bytes | None]) -> Work[None]:
+        """Applies a bulk deletion and the other changes of its revision in the first step. `index` has the keys that it leaves."""
+        index.correct(changes, self.records.get)  # `write` expects the index to show whether these keys existed.
+        for segment in deletion.segments:
+            self.history.add_bulk(segment, 0)
+        self.revision = deletion.revision
         self.index = self.records.visible = index
+        self.deletions.append(deletion)
+        self.write(changes.items(), deletion.revision)
+        if self.in_background is not None:
+            self.in_background(self._finish(deletion))
+        if self.in_background is None or len(self.deletions) > DELETIONS_MAX:
+            yield from self._finish(min(self.deletions, key=lambda each: len(each.segments)))
 
-    def sweep(self, segments: list[Segment]) -> Work[None]:
-        """Removes the records that `hide` has hidden."""
+    def take_dead(self, keys: list[bytes], revision: int) -> list[bytes]:
+        """Removes and returns the dead records of keys that were deleted at or before `revision`."""
         shards = self.records.shards
-        for segment in segments:
-            yield len(segment)
-            for _, key, _, _ in segment:
-                old = shards[hash(key) & SHARD_MASK].pop(key)
-                if self.views or old[0] == HAS_LEASE:
-                    self._release(key, old)
-        self.records.visible = None
+        records = [shards[hash(key) & SHARD_MASK].pop(key) for key in keys]
+        views = [view for view in self.views if view.revision < revision]
+        for key, record in zip(keys, records, strict=True) if views or self.leases.key_count else ():
+            for view in views:
+                view.keep(key, record)
+            if record[0] == HAS_LEASE:
+                self.leases.detach_dead(key, lease_of(record))
+        return records
+
+    def finish_deletions(self) -> Work[None]:
+        """Frees all dead records, after which the sizes of the store and its history are exact."""
+        while self.deletions:
+            yield from self._finish(self.deletions[0])
+
+    def _finish(self, deletion: Deletion) -> Work[None]:
+        yield from deletion.free()
+        if deletion in self.deletions:
+            self.deletions.remove(deletion)
+            self.byte_count -= sum(deletion.sizes) - EVENT_OVERHEAD * deletion.key_count
+            self.history.set_bulk_sizes(deletion.revision, deletion.sizes)
+            if not self.deletions:
+                self.records.visible = None
+
+    def _displace_dead(self, keys: list[bytes]) -> None:
+        """Hands the dead records of keys that are about to be written to their deletions."""
+        for key in keys:
+            if key in self.records.shards[hash(key) & SHARD_MASK] and key not in self.index:
+                [record] = self.take_dead([key], self.deletions[-1].revision)
+                for deletion in self.deletions:
+                    deletion.keep(key, record)
 
     def free(self) -> Iterator[None]:
         """Frees the memory of a store that is no longer used. The work is done in steps, because freeing millions of keys at once would
         block the node.
         """
+        for _ in self.finish_deletions():  # Readers of the history may still hold their segments.
+            yield
         if self.views:
             return  # A snapshot of this store is still being written.
         yield from self.records.free()

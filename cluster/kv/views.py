@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
 
-from quorate.cluster.kv.history import Event, Segment
+from quorate.cluster.kv.history import Event, Segment, last_revision
 from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.records import SHARD_MASK, Records
 from quorate.cluster.kv.store import SavedRecords, Store
@@ -42,7 +42,7 @@ class View:
         if self._saved is None:
             store = self.store
             assert store.revision == self.revision, (store.revision, self.revision)
-            self.index, self._saved = store.index.frozen(), SavedRecords()
+            self.index, self._saved = store.index.frozen(), SavedRecords(self.revision)
             self.segments: list[Segment] = store.history.freeze()
             store.views.append(self._saved)
 
@@ -76,6 +76,8 @@ class View:
     def changes_after(self, revision: int) -> Iterator[list[Event]]:
         """Yields the changes between `revision` and the view's revision in order, in batches."""
         for segment in self.store.history.segments_after(revision) if self._saved is None else self.segments:
+            if not segment or last_revision(segment) <= revision:
+                continue
             # The last segment can grow during a pause.
             yield from batches(
                 segment[bisect_right(segment, revision, key=_revision) : bisect_right(segment, self.revision, key=_revision)]

@@ -12,7 +12,7 @@ prevent this, `report_progress` sends an empty batch to every watcher that has n
 
 from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain, islice, takewhile
 from typing import Any
 
@@ -308,10 +308,15 @@ class WatchHub:
         if not self.watchers or self.scanned[0] < self.search.compacted:
             self._wake_all()
         elif self.scanned < self._end:
-            events, position = self.search.scan(self.scanned, WATCH_SCAN_MAX // (1 + len(self.index.lengths)))
-            self._unreported_count += len(events)
-            self._unreported_bytes += sum(map(event_size, events))
-            for audiences in self.index.take({event[1] for event in events}):
+            if deletion := self.search.skip_deletion(self.scanned, self.index.stem_count):
+                bounds, position = deletion
+                concerned = self.index.take_range(*bounds)
+            else:
+                events, position = self.search.scan(self.scanned, WATCH_SCAN_MAX // (1 + len(self.index.lengths)))
+                self._unreported_count += len(events)
+                self._unreported_bytes += sum(map(event_size, events))
+                concerned = self.index.take({event[1] for event in events})
+            for audiences in concerned:
                 self.woken.append((self.scanned, iter(audiences)))
             self.scanned = position or self._end
         count = 0
@@ -441,14 +446,26 @@ class _Index:
     def is_waiting(self, audience: _Audience) -> bool:
         return audience in self._tables[audience.is_key].get(audience.stem, ())
 
-    def take(self, keys: set[bytes]) -> list[dict[_Audience, None]]:
+    def take(self, keys: set[bytes]) -> list[Iterable[_Audience]]:
         """Removes and returns the audiences that the keys may concern, in an order that does not depend on hashes."""
         stems, singles = self._tables
-        found = list(map(singles.pop, sorted(singles.keys() & keys)))
+        found: list[Iterable[_Audience]] = list(map(singles.pop, sorted(singles.keys() & keys)))
         for length in sorted(self.lengths, reverse=True) if stems else ():
             keys = {key[:length] for key in keys}
             found += map(stems.pop, sorted(stems.keys() & keys))
         return found
+
+    @property
+    def stem_count(self) -> int:
+        """The number of stems and single keys that `take_range` examines."""
+        return sum(map(len, self._tables))
+
+    def take_range(self, start: bytes, end: bytes) -> list[Iterable[_Audience]]:
+        """Removes and returns the audiences that the keys in [start, end) may concern."""
+        found = [table.pop(stem) for table in self._tables for stem in list(table) if start <= stem and (not end or stem < end)]
+        stems, _ = self._tables
+        found += [stems.pop(start[:length], {}) for length in sorted(self.lengths)]
+        return [chain.from_iterable(found)]
 
     def take_all(self) -> Iterator[_Audience]:
         tables, self._tables = self._tables, [{}, {}]

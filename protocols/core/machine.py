@@ -184,6 +184,8 @@ class MachineHooks:
     begin_anew: Callable[[int], None] | None = None
     adds_data: Callable[[bytes], bool] | None = None
     memory_use: Callable[[], MemoryUse] | None = None
+    is_freeing: Callable[[], bool] = lambda: False
+    """Returns True while `memory_use` still counts deleted data that is being freed in the background."""
     state_hash_version: int = 0
     """The version of the snapshot encoding, or 0 if equal states can have different snapshots."""
     with_error_text: Callable[[bytes], bytes] = bytes

@@ -8,6 +8,7 @@ quota state is neither stored nor replicated. The rules are:
 - Current data takes priority over history. The leaders trim history to a fraction of the unused quota, so a delete always frees memory.
 - Proposals in flight and the log since the last snapshot are also held in memory. Both are bounded in proportion to the quota. If
   proposals, log or untrimmed history use up the available memory, writes are refused only briefly, and clients retry them.
+- A large deletion counts as data until it has been freed. Its size is unknown until then, so no refusal is final and nothing is trimmed.
 """
 
 import asyncio
@@ -134,6 +135,8 @@ class _GroupUsage:
     replica: Replica
     service: Service
     memory_use: Callable[[], MemoryUse] | None
+    is_freeing: Callable[[], bool]
+    was_freeing: bool = False
     measured_at: tuple[int, ...] = ()
     data_bytes: int = 0
     history_bytes: int = 0
@@ -143,9 +146,9 @@ class _GroupUsage:
     def measure(self) -> bool:
         """Updates the group's measurements, and returns True if the group has changed since the last call."""
         applied, snapshots = self.replica.applier.index, self.replica.snapshots
-        if self.measured_at == (now := (applied, snapshots.index, snapshots.uncovered_bytes)):
+        if self.measured_at == (now := (applied, snapshots.index, snapshots.uncovered_bytes)) and not self.was_freeing:
             return False
-        self.measured_at = now
+        self.measured_at, self.was_freeing = now, self.is_freeing()
         self.data_bytes, self.history_bytes = self.memory_use() if self.memory_use is not None else MemoryUse(snapshots.size)
         self.log_bytes = snapshots.uncovered_bytes + ENTRY_BYTES * max(0, applied - snapshots.index)
         return True
@@ -178,7 +181,8 @@ class Quota(AdmissionControl):
 
     def add(self, replica: Replica, service: Service) -> None:
         """Starts enforcing the quota on a hosted group. `service` is the service that owns the group's state machine."""
-        self._groups[replica.group] = _GroupUsage(replica, service, hooks_of(replica.machine).memory_use)
+        hooks = hooks_of(replica.machine)
+        self._groups[replica.group] = _GroupUsage(replica, service, hooks.memory_use, hooks.is_freeing)
         replica.admission = self
 
     @property
@@ -214,7 +218,7 @@ class Quota(AdmissionControl):
         limit, service = self.limit_bytes, self._groups[group].service
         if self._data_bytes + self._history_bytes + self.in_flight_bytes + size > limit and service.may_use_quota_reserve(command):
             limit = self._limit_with_reserve(self._groups[group].replica)
-        if self._data_bytes >= limit:
+        if self._data_bytes >= limit and not self._is_freeing:
             raise Overloaded(
                 f"the storage quota is exceeded: the data uses {self._data_bytes / MIB:,.1f} MiB, and the quota of "
                 f"{self.limiting_node} is {self.limit_bytes // MIB:,} MiB; delete data, or raise store.quota_mib",
@@ -242,6 +246,10 @@ class Quota(AdmissionControl):
         self._unchecked_bytes += size
         if self._unchecked_bytes > self._working_bytes * IN_FLIGHT_SHARE:
             self._check()
+
+    @property
+    def _is_freeing(self) -> bool:
+        return any(group.was_freeing for group in self._groups.values())
 
     @property
     def _working_bytes(self) -> int:
@@ -306,7 +314,7 @@ class Quota(AdmissionControl):
             self._deleted_bytes = 0
         unused = max(0, self.limit_bytes - self._data_bytes)
         budget = min(unused * HISTORY_SHARE + self._deleted_bytes, unused * DELETION_SHARE)
-        if self._history_bytes > budget:
+        if self._history_bytes > budget and not self._is_freeing:
             keep_bytes = fair_share([group.history_bytes for group in groups], int(budget * TRIMMED_SHARE))
             for group in groups:
                 if group.history_bytes > keep_bytes and group.replica.serving and (group.trimming is None or group.trimming.done()):

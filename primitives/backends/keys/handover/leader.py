@@ -20,7 +20,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import TypeVar
 
-from quorate.cluster.kv.history import event_size
+from quorate.cluster.kv.history import event_size, may_concern
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.store import fields
 from quorate.cluster.kv_api import commands
@@ -30,6 +30,7 @@ from quorate.primitives.backends.interface import DELETED, PREFIX, QueueState
 from quorate.primitives.backends.waiter import DESCRIPTION_START, contender_of
 
 _PREFIX = PREFIX.encode()
+_LOCK_KEYS = commands.prefix(_PREFIX)
 STEP_BYTES, KEY_COST = 64_000, 1_000
 """The work of one step, and that of handling one key apart from its value, in bytes of values that could be parsed in the same time."""
 
@@ -222,7 +223,7 @@ class TurnTracker:
             yield from self._end()
             return
         changed: dict[bytes, None] = {}
-        segments = history.segments_after(seen)[::-1]
+        segments = [segment for segment in reversed(history.segments_after(seen)) if may_concern(segment, *_LOCK_KEYS)]
         while segments:
             segment = segments.pop()
             events = segment[bisect_right(segment, seen, key=itemgetter(0)) :]

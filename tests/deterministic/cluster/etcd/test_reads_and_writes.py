@@ -115,7 +115,9 @@ async def test_a_log_of_the_previous_release_refuses_the_compaction_that_cannot_
     assert 0 == node.machine.history.compacted
 
 
-async def test_a_large_deletion_returns_its_previous_pairs_although_it_is_compacted_first(node):
+@pytest.mark.parametrize("in_background", [None, lambda work: None], ids=["freed", "not freed yet"])
+async def test_a_large_deletion_returns_its_previous_pairs_although_it_is_compacted_first(node, in_background):
+    node.machine.store.in_background = in_background
     pairs = [(b"k%d" % number, bytes([number]) * 900_000) for number in range(5)]
     await node.do(*(commands.put(*pair) for pair in pairs))
     call = await node.call("DeleteRange", key=b"k", range_end=b"l", prev_kv=True)

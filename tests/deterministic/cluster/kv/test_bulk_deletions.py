@@ -1,5 +1,7 @@
 """A command that takes many steps is atomic for readers, and a bulk deletion has the effect of deleting its keys one by one."""
 
+from itertools import compress
+
 import pytest
 from msgpack import packb
 
@@ -25,12 +27,17 @@ def filled(count=COUNT, value=b"v"):
     return world
 
 
+def bulk_changes(history, revision):
+    return [event for segment in compress(history.freeze(), history.are_bulk) for event in segment if event[0] == revision]
+
+
 def visible(machine, revision):
     """Returns all that a reader can see, including the changes after `revision`."""
     store = machine.store
     leased = {key: lease.id for lease in store.leases for key in store.keys_of(lease)}
     changes = sorted(changes_since(store.history, max(revision, store.history.compacted)))
-    return store.revision, store.byte_count, list(store.index), list(map(store.records.get, KEYS)), leased, changes
+    dead_bytes = sum(len(key) + len(old) for each in store.deletions for _, key, _, old in bulk_changes(store.history, each.revision))
+    return store.revision, store.byte_count - dead_bytes, list(store.index), list(map(store.records.get, KEYS)), leased, changes
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(2, 60))])

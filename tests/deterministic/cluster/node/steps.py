@@ -112,3 +112,10 @@ def unfinished_cluster(settings: RunSettings, version: int = FIRST_COMMANDS_VERS
 def logged(cluster: SimulatedCluster, group: str) -> list[bytes]:
     """Returns the commands in the logs of the group's replicas."""
     return [entry.data for replica in cluster.replicas(group) for entry in replica.core.state.log.entries if entry.kind == Kind.COMMAND]
+
+
+def postpone_freeing(cluster: SimulatedCluster, delay_s: float) -> None:
+    """Delays the background work of bulk deletions in the default group, as if they had millions of keys."""
+    for replica in cluster.replicas():
+        store = replica.machine.store
+        store.in_background = lambda work, start=store.in_background: asyncio.get_running_loop().call_later(delay_s, start, work)

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate import txn
-from quorate.cluster.kv import drafts, work
+from quorate.cluster.kv import drafts, store, work
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.replica import pacing
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -20,6 +20,7 @@ PREFIXES, COUNT = [f"{number:02}/" for number in range(20)], 100
 @pytest.fixture
 def cluster(monkeypatch):
     monkeypatch.setattr(drafts, "BULK_KEYS", 2)
+    monkeypatch.setattr(store, "DELETIONS_MAX", 0)  # Each deletion frees its own records, which makes it expensive.
     monkeypatch.setattr(work, "STEP_EFFORT", 1)
     monkeypatch.setattr(pacing, "ROUND_EFFORT", 1)
     monkeypatch.setattr(pacing, "LONG_EFFORT", COUNT)

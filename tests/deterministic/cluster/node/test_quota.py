@@ -24,7 +24,7 @@ from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.encoding import stamped
 from quorate.transactions.errors import RolledBack
 from quorate.transactions.topics.operations import Join, Operation
-from tests.deterministic.cluster.node.steps import do, is_quiet, restart
+from tests.deterministic.cluster.node.steps import do, is_quiet, postpone_freeing, restart
 
 VALUE = bytes(100_000)
 PER_MIB = MIB / len(VALUE)
@@ -411,3 +411,29 @@ def test_a_large_deletion_stays_readable_for_a_while_although_it_exceeds_the_sha
         cluster.run_for(4 * SECOND)
 
         assert quota_of(cluster).used_bytes < MIB
+
+
+def test_a_write_to_a_full_store_succeeds_after_a_deletion_that_is_still_being_freed() -> None:
+    with limited(2) as (cluster, client):
+        do(cluster, fill(client))
+        postpone_freeing(cluster, 2)
+        do(cluster, client.delete_prefix("fill/"))
+
+        assert do(cluster, client.put("there is room", "again")).revision
+
+
+def test_the_quota_neither_trims_nor_forgets_a_deletion_that_is_still_being_freed() -> None:
+    with limited(5) as (cluster, client):
+        for number in range(15):
+            revision = do(cluster, client.put(f"fill/{number}", VALUE)).revision
+        cluster.run_for(2 * SECOND)
+        postpone_freeing(cluster, 3)
+        do(cluster, client.delete_prefix("fill/"))
+        for _ in range(6):
+            do(cluster, client.put("other", VALUE))
+        cluster.run_for(2 * SECOND)
+        assert quota_of(cluster).status()["data_bytes"] > MIB
+        assert 15 == do(cluster, client.range(prefix="fill/", revision=revision, count_only=True)).total
+
+        assert cluster.run_until(lambda: not next(cluster.replicas()).machine.store.deletions, 2 * SECOND)
+        assert quota_of(cluster).status()["data_bytes"] < MIB
