@@ -90,3 +90,14 @@ def test_the_deleted_keys_of_a_lease_need_no_permission(world):
     [need] = permissions_to_use_lease(SimpleNamespace(machine=world.machine, group="default"), 1)
 
     assert {b"kept"} == need.keys
+
+
+@pytest.mark.parametrize("numbers", [(5, 6, 7), (6, 5, 7), (7, 6, 5)], ids=["read", "range", "write"])
+def test_a_large_deletion_is_refused_for_its_lowest_locked_key(world, numbers):
+    machine, (read, ranged, written) = world.machine, numbers
+    locks = [[KEYS[read], read + 1]], [[KEYS[ranged], KEYS[9], len(KEYS), 9 - ranged]], [[KEYS[written], b"", 0]]
+    machine.apply(entry(1, packb([codes.PREPARE, "t", 1, *locks])))
+
+    expected, actual = (machine.apply(entry(2, commands.encode(each))) for each in (commands.delete(KEYS[5]), DELETION))
+
+    assert (expected, len(KEYS)) == (actual, len(machine.store.index))
