@@ -1,6 +1,7 @@
 """The table of client sessions as it is stored in a snapshot, where it precedes the state of the wrapped state machine."""
 
 from collections.abc import Generator, Iterable, Iterator
+from dataclasses import dataclass
 from struct import Struct
 
 NONCE_BYTES = 16
@@ -17,10 +18,20 @@ _RESULT = Struct("<QI")
 _COUNT = Struct("<I")
 
 
+@dataclass(slots=True)
+class StoredBatch:
+    """The small results of consecutive commands, which are stored and dropped together. Snapshots share it, so it never changes."""
+
+    sequences: range
+    results: list[bytes]
+    size_bytes: int
+    """The total size of the results, including `RESULT_OVERHEAD` for each."""
+
+
 class Session:
     """The state that is kept for one client."""
 
-    __slots__ = ("id", "large_bytes", "last_index", "low_water", "nonce", "results", "ttl_ms")
+    __slots__ = ("batched_count", "batches", "id", "large_bytes", "last_index", "low_water", "nonce", "results", "ttl_ms")
 
     def __init__(self, id: int, nonce: bytes, ttl_ms: int) -> None:
         self.id = id
@@ -29,15 +40,42 @@ class Session:
         self.low_water = 0
         self.last_index = id
         self.results: dict[int, bytes] = {}
+        """The results that are in none of the batches."""
+        self.batches: tuple[StoredBatch, ...] = ()
+        """The results that are stored by batch, in ascending order. Which of the two forms a result has is not replicated state."""
+        self.batched_count = 0
         self.large_bytes = 0
         """The total size of the results that are larger than `SMALL_BYTES_MAX`."""
 
     def __repr__(self) -> str:
-        return f"<Session {self.id} low_water={self.low_water} results={len(self.results)} last_index={self.last_index}>"
+        return f"<Session {self.id} low_water={self.low_water} results={self.result_count} last_index={self.last_index}>"
+
+    @property
+    def result_count(self) -> int:
+        return len(self.results) + self.batched_count
+
+    @property
+    def last_sequence(self) -> int:
+        """The highest sequence number that has a result, or 0."""
+        return max(self.batches[-1].sequences[-1] if self.batches else 0, max(self.results, default=0))
+
+    def split_batches(self, sequence: int) -> None:
+        """Moves the batches that start at or before `sequence` into `results`."""
+        while self.batches and (batch := self.batches[0]).sequences.start <= sequence:
+            with_batches(self.results, (batch,))
+            self.batches = self.batches[1:]
+            self.batched_count -= len(batch.results)
+
+
+def with_batches(results: dict[int, bytes], batches: Iterable[StoredBatch]) -> dict[int, bytes]:
+    """Adds the results of the batches to `results`, and returns that dictionary."""
+    for batch in batches:
+        results.update(zip(batch.sequences, batch.results, strict=True))
+    return results
 
 
 def encode_row(session: Session) -> bytes:
-    return _ROW.pack(session.id, session.nonce, session.ttl_ms, session.low_water, session.last_index, len(session.results))
+    return _ROW.pack(session.id, session.nonce, session.ttl_ms, session.low_water, session.last_index, session.result_count)
 
 
 def encode_table(rows: list[bytes], results: Iterable[dict[int, bytes]]) -> Iterator[bytes]:

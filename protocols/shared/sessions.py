@@ -19,7 +19,7 @@ byte followed by a payload.
 """
 
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator
 from enum import IntEnum
 from struct import Struct
 from types import GeneratorType
@@ -33,9 +33,11 @@ from quorate.protocols.shared.session_table import (
     SMALL_BYTES_MAX,
     ChunkReader,
     Session,
+    StoredBatch,
     decode_table,
     encode_row,
     encode_table,
+    with_batches,
 )
 from quorate.steps import Steps, finished
 
@@ -55,6 +57,9 @@ RESULTS_MAX = 4_096
 The limit is higher than the number of requests that any client has in flight. It protects against a client that never acknowledges its
 results.
 """
+
+STORED_BATCHES_MAX = 128
+"""The number of batches per session whose results are stored together, which bounds the cost of adding or dropping one."""
 
 RESULT_BYTES_MAX = 64 * 1_048_576
 """The maximum total size of all stored results, including `RESULT_OVERHEAD` for each."""
@@ -110,8 +115,8 @@ _OPENED = Struct("<BQI")
 
 
 ApplyAtOnce = Callable[[list[bytes]], list[bytes] | None]
-"""A function that either applies all of the given commands and returns their results, which must be small, or applies none and returns
-None.
+"""A function that either applies all of the given commands and returns their results, or applies none and returns None. Each result must
+be shorter than `SMALL_BYTES_MAX`.
 """
 
 
@@ -203,7 +208,7 @@ class Sessions(ExtendedMachine):
         self._by_nonce = {session.nonce: session.id for session in sessions.values()}
         self.prefix_counts = Counter(nonce[:PREFIX_BYTES] for nonce in self._by_nonce)
         self._bytes = result_bytes
-        self._result_count = sum(len(session.results) for session in sessions.values())
+        self._result_count = sum(session.result_count for session in sessions.values())
         self._idleness = _IdleTracker()
 
     def __len__(self) -> int:
@@ -235,10 +240,12 @@ class Sessions(ExtendedMachine):
                 self._forget(session, low_water)
             elif sequence <= session.low_water:
                 return _STALE
+            if session.batches and sequence < session.batches[-1].sequences.stop:
+                session.split_batches(sequence)
             known = results.get(sequence)
             if known is not None:
                 return _DONE + self._with_error_text(known[1:]) if known.startswith(_DONE) else known
-            if len(results) >= RESULTS_MAX or (self._bytes > RESULT_BYTES_MAX and not self.evicts_results):
+            if len(results) + session.batched_count >= RESULTS_MAX or (self._bytes > RESULT_BYTES_MAX and not self.evicts_results):
                 return _FULL
             started = self._apply(Entry(entry.index, entry.term, entry.origin, entry.kind, data[COMMAND_OFFSET:]))
         elif kind == PLAIN:
@@ -253,7 +260,7 @@ class Sessions(ExtendedMachine):
     def _reply(self, session: Session | None, sequence: int, result: Any) -> bytes:
         reply: bytes = _DONE + result
         if session is not None:
-            self._store(session, sequence, (reply,))
+            self._store(session, sequence, reply)
         return reply if (worded := self._with_error_text(result)) is result else _DONE + worded
 
     def apply_batch(
@@ -268,11 +275,13 @@ class Sessions(ExtendedMachine):
             if low_water > session.low_water:
                 self._forget(session, low_water)
             results, sequences = session.results, range(first_sequence, first_sequence + len(commands))
-            is_new = first_sequence > session.low_water and results.keys().isdisjoint(sequences)
-            if is_new and self._has_room(session, len(commands)) and (applied := apply_at_once(commands)) is not None:
+            is_newest = first_sequence > (session.batches[-1].sequences[-1] if session.batches else session.low_water)
+            is_new = is_newest and (not results or results.keys().isdisjoint(sequences))
+            has_room = session.result_count + len(commands) <= RESULTS_MAX and self._has_room(len(commands))
+            if is_new and has_room and (applied := apply_at_once(commands)) is not None:
                 replies = [_DONE + result for result in applied]
                 session.last_index = entry.index
-                self._store(session, first_sequence, replies)
+                self._store_batch(session, sequences, replies)
                 return replies
         requests = [in_session(id, sequence, low_water, command) for sequence, command in enumerate(commands, first_sequence)]
         return (yield from self._apply_each(entry, requests))
@@ -280,12 +289,13 @@ class Sessions(ExtendedMachine):
     def apply_merged(self, entry: Entry, requests: list[bytes], apply_at_once: ApplyAtOnce) -> Steps[list[bytes]]:
         """Does the same as `apply_batch` for requests from `in_session`. The shortcut needs a different session for each request."""
         new: dict[int, tuple[Session, int, int]] = {}
-        for request in requests:
-            _, id, sequence, low_water = _COMMAND.unpack_from(request)
+        for _, id, sequence, low_water in map(_COMMAND.unpack_from, requests if self._has_room(len(requests)) else ()):
             session = self._sessions.get(id)
-            if session is None or sequence <= max(low_water, session.low_water) or sequence in session.results:
+            if session is None or sequence <= low_water or sequence <= session.low_water or sequence in session.results:
                 break
-            if self._has_room(session, len(requests)):
+            if session.batches and sequence < session.batches[-1].sequences.stop:
+                break
+            if len(session.results) + session.batched_count < RESULTS_MAX:
                 new[id] = session, sequence, low_water
         if len(new) < len(requests) or (applied := apply_at_once([request[COMMAND_OFFSET:] for request in requests])) is None:
             return (yield from self._apply_each(entry, requests))
@@ -294,7 +304,7 @@ class Sessions(ExtendedMachine):
             session.last_index = entry.index
             if low_water > session.low_water:
                 self._forget(session, low_water)
-            self._store(session, sequence, (reply,))
+            self._store(session, sequence, reply)
         return replies
 
     def _apply_each(self, entry: Entry, requests: list[bytes]) -> Steps[list[bytes]]:
@@ -328,10 +338,10 @@ class Sessions(ExtendedMachine):
 
     def _freeze(self, convert: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
         rows, results = list(map(encode_row, self)), [session.results.copy() for session in self]
-        encode_inner = self.inner.freeze()
+        batches, encode_inner = [session.batches for session in self], self.inner.freeze()
 
         def encode() -> Iterator[bytes]:
-            yield from encode_table(rows, map(convert, results))
+            yield from encode_table(rows, map(convert, map(with_batches, results, batches)))
             yield from encode_inner()
 
         return encode
@@ -350,22 +360,28 @@ class Sessions(ExtendedMachine):
         """Drops all sessions. Their clients will be notified that the sessions have expired."""
         self._adopt({}, 0)
 
-    def _has_room(self, session: Session, count: int) -> bool:
-        """Returns True if storing `count` small results together rejects the same commands as storing them one by one."""
-        fits = self._result_count + count <= RESULT_COUNT_MAX if self.evicts_results else self._bytes <= RESULT_BYTES_MAX // 2
-        return fits and len(session.results) + count <= RESULTS_MAX
+    def _has_room(self, count: int) -> bool:
+        """Returns True if `count` more small results reach no limit of all sessions together that makes a command fail."""
+        return self._result_count + count <= RESULT_COUNT_MAX if self.evicts_results else self._bytes <= RESULT_BYTES_MAX // 2
 
-    def _store(self, session: Session, sequence: int, results: Sequence[bytes]) -> None:
-        """Stores the results of new commands, whose sequence numbers start at `sequence`."""
-        stored, size = session.results, 0
-        for result in results:
-            stored[sequence] = result
-            sequence += 1
-            size += (length := len(result))
-            if length > SMALL_BYTES_MAX:
-                session.large_bytes += length
+    def _store_batch(self, session: Session, sequences: range, results: list[bytes]) -> None:
+        """Stores the small results of a session's newest commands. `_has_room` must be true for them."""
+        if len(session.batches) >= STORED_BATCHES_MAX:
+            session.split_batches(session.batches[0].sequences.start)
+        batch = StoredBatch(sequences, results, len(b"".join(results)) + RESULT_OVERHEAD * len(results))
+        session.batches += (batch,)
+        session.batched_count += len(results)
         self._result_count += len(results)
-        self._bytes += size + RESULT_OVERHEAD * len(results)
+        self._bytes += batch.size_bytes
+        if self._bytes > RESULT_BYTES_MAX and self.evicts_results:
+            self._evict_payloads(session)
+
+    def _store(self, session: Session, sequence: int, result: bytes) -> None:
+        session.results[sequence] = result
+        if (size := len(result)) > SMALL_BYTES_MAX:
+            session.large_bytes += size
+        self._result_count += 1
+        self._bytes += size + RESULT_OVERHEAD
         if self._result_count > RESULT_COUNT_MAX and self.evicts_results:
             self._evict_sequences()
         if self._bytes > RESULT_BYTES_MAX and self.evicts_results:
@@ -374,8 +390,8 @@ class Sessions(ExtendedMachine):
     def _evict_sequences(self) -> None:
         """Raises the low-water marks of the least recently used sessions that exceed their share."""
         target = self._result_count - RESULT_COUNT_MAX // EVICTED_PART
-        for session in sorted((each for each in self if len(each.results) > SHARE_COUNT), key=lambda each: each.last_index):
-            self._forget(session, max(session.results))
+        for session in sorted((each for each in self if each.result_count > SHARE_COUNT), key=lambda each: each.last_index):
+            self._forget(session, session.last_sequence)
             if self._result_count <= target:
                 return
 
@@ -401,16 +417,24 @@ class Sessions(ExtendedMachine):
         """Drops the results up to `low_water`, and rejects their sequence numbers from now on."""
         results = session.results
         mark, session.low_water = session.low_water, low_water
-        count = size = 0
+        if session.batches:
+            self._forget_batches(session)
         # If the low-water mark jumps far ahead, the cost must not be proportional to the distance.
         for sequence in range(mark + 1, low_water + 1) if low_water - mark <= len(results) else [*results]:
             if sequence <= low_water and (result := results.pop(sequence, None)):
-                count += 1
-                size += (length := len(result))
-                if length > SMALL_BYTES_MAX:
-                    session.large_bytes -= length
-        self._result_count -= count
-        self._bytes -= size + RESULT_OVERHEAD * count
+                self._result_count -= 1
+                self._bytes -= (size := len(result)) + RESULT_OVERHEAD
+                if size > SMALL_BYTES_MAX:
+                    session.large_bytes -= size
+
+    def _forget_batches(self, session: Session) -> None:
+        """Drops the batches below the session's low-water mark, and splits one that contains the mark."""
+        while session.batches and (batch := session.batches[0]).sequences[-1] <= session.low_water:
+            session.batches = session.batches[1:]
+            session.batched_count -= len(batch.results)
+            self._result_count -= len(batch.results)
+            self._bytes -= batch.size_bytes
+        session.split_batches(session.low_water)
 
     def _apply_control(self, kind: int, entry: Entry) -> bytes | Steps[bytes]:
         """Applies a request that opens, refreshes, closes or expires a session."""
@@ -452,7 +476,7 @@ class Sessions(ExtendedMachine):
         session = self._sessions.pop(id, None)
         if session is not None:
             del self._by_nonce[session.nonce]
-            self._forget(session, max(session.results, default=0))
+            self._forget(session, session.last_sequence)
             prefix = session.nonce[:PREFIX_BYTES]
             if count := self.prefix_counts.pop(prefix) - 1:
                 self.prefix_counts[prefix] = count

@@ -196,3 +196,16 @@ def test_a_batch_evicts_the_same_sequence_numbers_as_its_writes(monkeypatch):
 
     assert batched.get(SESSION).low_water > 0
     assert list(single.freeze()()) == list(batched.freeze()())
+
+
+def test_the_results_of_a_bounded_number_of_batches_are_stored_and_dropped_together(monkeypatch):
+    monkeypatch.setattr(sessions, "STORED_BATCHES_MAX", 3)
+    machine = new_machine(4)
+    session = machine.get(SESSION)
+    for index in range(4, 8):
+        machine.apply(entry(index, encode_batch(SESSION, 10 * index, 0, [PUT] * 2)))
+    assert ([40, 41], [50, 60, 70]) == (list(session.results), [batch.sequences.start for batch in session.batches])
+
+    machine.apply(entry(8, sessions.in_session(SESSION, 80, 61, PUT)))
+
+    assert ([80], [70]) == (list(session.results), [batch.sequences.start for batch in session.batches])
