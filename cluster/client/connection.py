@@ -268,7 +268,7 @@ class Connection(Stream):
 
     def sweep(self, now_ms: int) -> None:
         """Fails requests that have timed out, drops cancelled ones, and pings or disconnects a silent node."""
-        self.is_reply_due = self.in_flight > 0 or (self.is_reply_due and not self._has_received)
+        self.is_reply_due = bool(self._pending or self._queue) or (self.is_reply_due and not self._has_received)
         if self._pending:
             _expire(self._pending, now_ms)
         while self._queue and (self._queue[0][0].done() or self._queue[0][1] <= now_ms):
@@ -277,7 +277,7 @@ class Connection(Stream):
                 future.set_exception(NotSent("the request timed out before the node could accept it"))
         if self.is_full:
             self._admit_waiters()
-        self._futile_sweep_count = self._futile_sweep_count + self._has_late_response if self.in_flight else 0
+        self._futile_sweep_count = self._futile_sweep_count + self._has_late_response if self._pending or self._queue else 0
         self._has_late_response = False
         if self._futile_sweep_count >= FUTILE_SWEEPS_MAX and now_ms >= self.keep_open_until_ms:
             self.abort("the node is busy with requests that have timed out or were cancelled")

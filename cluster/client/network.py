@@ -125,8 +125,9 @@ class Network:
         """Callbacks that run during each periodic timeout check, once for each connection with an outstanding ping."""
         self.on_sweep: list[Callable[[int], bool]] = []
         """Callbacks that run during each periodic timeout check. Each callback receives the current time, and returns True if any of the
-        requests that it tracks is still waiting.
+        requests that it tracks is still waiting. They stop once none does, so `begin_sweeping` must be called for each new waiter.
         """
+        self._may_have_waiters = False
 
         self.tunnel_to: Callable[[str], Callable[[Connection], Awaitable[None]] | None] = lambda name: None
         """In a node's own client, returns a function that connects to the named member without using its client address."""
@@ -408,6 +409,7 @@ class Network:
         """Starts the timer for the periodic timeout check. Performance-critical callers first check the `is_sweeping` attribute, which is
         cheaper than calling this method.
         """
+        self._may_have_waiters = True
         if not self.is_sweeping and not self.is_closed:
             self.is_sweeping = True
             now_ms = self.timing.now_ms()
@@ -429,14 +431,14 @@ class Network:
         busy = False
         for connection in self._all_connections():
             connection.sweep(now_ms)
-            busy = busy or connection.is_reply_due
-            if connection.is_silent:
-                for call in self.on_silent:
+            if connection.is_reply_due:
+                busy = True
+                for call in self.on_silent if connection.is_silent else ():
                     call(connection)
-        for waits in self.on_sweep:
-            busy = waits(now_ms) or busy
-        self.is_sweeping = busy
-        if busy:
+        if self._may_have_waiters:
+            self._may_have_waiters = True in [waits(now_ms) for waits in self.on_sweep]
+        self.is_sweeping = busy or self._may_have_waiters
+        if self.is_sweeping:
             self._sweep_count += 1
             if self._sweep_count % REOPEN_SWEEPS == 0:
                 self.open_all()
