@@ -225,6 +225,7 @@ class TimingConfig(Section):
     coalesced: bool = Field(
         default=True, description="send the heartbeats of all groups to a peer in one frame; disable this only to measure its benefit"
     )
+    idle_groups_sleep: bool = Field(default=True, description="let idle groups stop their heartbeats and timers")
 
     @model_validator(mode="after")
     def _check_order(self) -> "TimingConfig":

@@ -117,6 +117,7 @@ class KeyValueMachine(ExtendedMachine):
             renumbering=self.renumbering,
             earlier_versions=self.earlier_versions,
             with_error_text=codes.with_error_text,
+            next_due_ms=lambda: self.deadlines.next_due_ms,
             batching=self,
             is_freeing=lambda: bool(self.store.deletions),
             is_plain_write=methodcaller("startswith", decoder.PLAIN_PUT),

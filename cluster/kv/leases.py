@@ -267,6 +267,11 @@ class Deadlines:
         return found
 
     @property
+    def next_due_ms(self) -> float:
+        """The time before which no lease expires, unless the log changes. Checkpoints need no such precision."""
+        return 0 if self._untracked or self._old_queue else self._queue[0][0] if self._queue else math.inf
+
+    @property
     def _is_checkpointing(self) -> bool:
         return self._checkpoint.number == self._leases.checkpoint_count
 

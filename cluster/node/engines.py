@@ -35,6 +35,7 @@ def known_messages() -> Mapping[int, type[Message]]:
     """
     for engine in ENGINES:
         load(engine)
+    import_module("quorate.protocols.shared.sleeping")
     return TAGS
 
 

@@ -10,22 +10,24 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 from quorate.clock import Clock
-from quorate.cluster.config.settings import GROUPS_MAX, NodeConfig
+from quorate.cluster.config.settings import GROUPS_MAX, TICK_MS, UNSAFE, NodeConfig
 from quorate.cluster.node.divergence.calls import CALL_TAGS
 from quorate.cluster.node.divergence.quarantine import Quarantine, Stage
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.service_groups import ServiceGroups
 from quorate.cluster.node.services import make_machine
+from quorate.cluster.peers.hello import SLEEP_PROTOCOL_VERSION
 from quorate.cluster.peers.peers import GroupTransport, PeerNetwork
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshotting import ReplicaSnapshots, SnapshotResources
 from quorate.cluster.replica.turns import TurnScheduler
-from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
+from quorate.cluster.replicated_log import DEFAULT_GROUP, FORMATS, OWN_GROUP
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import LogFailed
 from quorate.cluster.storage.journal import Journal
@@ -34,6 +36,7 @@ from quorate.errors import ProtocolError
 from quorate.logs import logger
 from quorate.protocols.core import COUNTER_MAX, Configuration, InvalidMessage, Message, NodeId, Recovered
 from quorate.protocols.shared.leader_based import LeaderBasedCore
+from quorate.protocols.shared.sleeping import SleepReport, SleepReports
 from quorate.tasks import timeout_after
 
 TRANSFERS_MAX = 64
@@ -92,6 +95,17 @@ class GroupHost:
         the group has applied a version marker or a snapshot.
         """
         self._network, self._on_call, self._on_version = network, on_call, on_version
+        election_ticks = self._config.timing.election_timeout_ms // TICK_MS
+        self._sleep_reports = SleepReports(election_ticks, self._scheduler.read_running_ticks, partial(network.send, DEFAULT_GROUP))
+        if self._config.engine not in UNSAFE:
+            self._scheduler.call_every(self._sleep_reports.interval_ticks, self._report_sleep)
+
+    def _report_sleep(self) -> None:
+        reports, links = self._sleep_reports, self._network.links
+        # A member with an older release sends no reports, so a sleeping leader would not notice its return.
+        if self._config.timing.idle_groups_sleep and FORMATS[self._network.identity.commands_version].protocol >= SLEEP_PROTOCOL_VERSION:
+            reports.examine()
+        reports.report([peer for peer, link in links.items() if link.is_up and link.protocol >= SLEEP_PROTOCOL_VERSION])
 
     async def host(self, initial: Configuration, recovered: Recovered) -> None:
         """Starts all groups. The default group starts from the given configuration and recovered state, and every other group from its own
@@ -180,6 +194,7 @@ class GroupHost:
         self._on_configuration(made[0])
         for replica in made:
             replica.start()
+            replica.driver.allow_sleep(replica.group, self._sleep_reports)
             if self._journal.failed is not None:
                 # The log failed before this replica could be notified.
                 replica.fail(self._journal.failed)
@@ -219,6 +234,8 @@ class GroupHost:
         replica = self._groups.get(group)
         if message.tag in CALL_TAGS:
             self._on_call(group, sender, message)
+        elif type(message) is SleepReport:
+            self._sleep_reports.receive(sender, message)
         elif replica is not None:
             if self.quarantines[group].stage is Stage.ISOLATED:
                 return
@@ -249,6 +266,7 @@ class GroupHost:
             )
 
     def on_lost(self, peer: NodeId) -> None:
+        self._sleep_reports.forget(peer)
         for replica in self._groups.values():
             replica.driver.unreachable(peer)
 

@@ -23,12 +23,13 @@ PROTOCOL_VERSION = FORMATS[COMMANDS_VERSION].protocol
 - Version 7 has the same messages as version 6. The leader uses it to determine which commands a member can apply.
 - Version 8 added the history of the sender's log to `Hello`, the log's position to messages, and pings (witness.py).
   It also added the frames that report clocks (clocks.py) and slow disks (node/disk/stalls.py), and tunnels (peers.py).
-- Version 9 added the messages and the node heartbeats of sleeping groups (liveness.py).
+- Version 9 added the reports of sleeping groups (protocols/shared/sleeping.py).
 """
 OLDEST_PROTOCOL_VERSION = 6
 """The oldest protocol version from which a rolling upgrade is possible (node/upgrade.py)."""
 
 WITNESS_PROTOCOL_VERSION = TUNNEL_PROTOCOL_VERSION = 8
+SLEEP_PROTOCOL_VERSION = 9
 
 ANY_NODE = ""
 """The `destination` of a `Hello` that is sent only to find out which node is at an address."""

@@ -10,6 +10,7 @@ GIL and would delay the log thread. The leader would then wait for the follower'
 A core can report how long it will be idle. Such a core gets no clock ticks during that time, and afterwards gets all missed ticks at once.
 The missed ticks are delivered before any other event, so the core's state is the same as if it had received each tick individually.
 The routine heartbeats of an idle group need no scheduler pass at all, if the core can answer them directly (`Resting`).
+A group that stays idle falls asleep (protocols/shared/sleeping.py). Its driver then runs only for input.
 """
 
 from collections import deque
@@ -18,6 +19,8 @@ from typing import NamedTuple, Protocol
 
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.protocols.core import Core, Effects, Idling, InvalidMessage, Message, NodeId, Resting, Send, Storage, Transport
+from quorate.protocols.shared.leader_based import LeaderBasedCore
+from quorate.protocols.shared.sleeping import Sleeper, SleepReports
 
 HELD_COUNT_MAX = 1_024
 """The number of held batches above which the messages that wait for the same log write replace each other.
@@ -52,8 +55,14 @@ class EffectHandler(Protocol):
 
     def check_deadlines(self) -> None:
         """Proposes any commands that the state machine has scheduled for now, and fails overdue requests. This method is called ten times
-        per second.
+        per second, or less often while the group is asleep.
         """
+
+    def _idle_ms(self) -> float:
+        """Returns the time for which `check_deadlines` has nothing urgent to do, provided that the group stays asleep."""
+
+    def _is_settled(self) -> bool:
+        """Returns True if the replica is running, has applied its log and has no pending requests other than reads."""
 
 
 class _HeldSends(NamedTuple):
@@ -98,6 +107,8 @@ class Driver:
         """
         self._stopped = False
         self.turn_count = 0
+        self._sleeper: Sleeper | None = None
+        self.is_asleep = False
 
     def start(self) -> None:
         """Starts delivering ticks to the core."""
@@ -109,6 +120,9 @@ class Driver:
         """Stops the driver. No more events reach the core, and nothing more is sent or acknowledged."""
         self._stopped = True
         self._scheduler.remove(self)
+        self.is_asleep = False
+        if self._sleeper is not None:
+            self._sleeper.close()
 
     @property
     def stopped(self) -> bool:
@@ -118,6 +132,29 @@ class Driver:
         """Cuts the core off from its peers, as a network partition would, or reconnects it."""
         self.is_withdrawn = is_withdrawn
         self._send = (lambda to, message: None) if is_withdrawn else self._transport.send
+        if is_withdrawn:
+            self.end_sleep()
+
+    def allow_sleep(self, group: str, reports: SleepReports) -> None:
+        if isinstance(self.core, LeaderBasedCore) and not self._stopped:
+            self._sleeper = Sleeper(group, self.core, self, reports)
+
+    def may_sleep(self) -> bool:
+        return not self.is_withdrawn and not self._held and self._handler._is_settled()
+
+    def set_asleep(self, is_asleep: bool) -> None:
+        self._scheduler.read_clock()
+        self._tick()
+        self.is_asleep = is_asleep
+        (self._scheduler.add_sleeping if is_asleep else self._scheduler.add)(self)
+        self.wake()
+
+    def end_sleep(self) -> None:
+        if self._sleeper is not None:
+            self._sleeper.wake()
+
+    def idle_ms(self) -> float:
+        return self._handler._idle_ms()
 
     def wake(self) -> None:
         """Schedules the driver to collect the core's effects in the next scheduler pass."""
@@ -169,6 +206,7 @@ class Driver:
         if self._stopped:
             return
         try:
+            self.end_sleep()
             if self._is_idle:
                 self._scheduler.end_rest()
                 self._tick()
@@ -211,6 +249,10 @@ class Driver:
         effects = self.core.take()
         if effects is not None:
             self._execute(effects)
+        if self._sleeper is not None and self._sleeper.position:
+            self._sleeper.on_turn(effects)
+            if self.is_asleep:
+                return
         is_awaited = effects is not None and bool(effects.committed and effects.sends_after_sync and effects.writes)
         self._applies_later = is_awaited and not self._applies_later
         due = self._idling.due_ticks if self._idling is not None and not self._applies_later else 1
@@ -220,7 +262,11 @@ class Driver:
     def _tick(self) -> None:
         scheduler = self._scheduler
         elapsed = scheduler.ticks - self._ticked
-        if elapsed:
+        if self.is_asleep:
+            assert self._sleeper is not None
+            self._ticked = scheduler.ticks
+            self._sleeper.tick(elapsed)
+        elif elapsed:
             self._ticked = scheduler.ticks
             if self._idling is None:
                 self.core.tick(elapsed)

@@ -8,6 +8,7 @@ barrier.
 
 from collections.abc import Callable, Collection, Iterable
 from itertools import count
+from math import inf
 from operator import attrgetter
 from typing import Protocol
 
@@ -130,6 +131,7 @@ class RequestHandler:
         self.machine = machine.inner if isinstance(machine, sessions.Sessions) else machine
         """The state machine of the group, without the session layer."""
         hooks = machine.inner_hooks if isinstance(machine, sessions.Sessions) else hooks_of(machine)
+        self._next_due_ms = hooks.next_due_ms
         self.admission = AdmissionControl()
         self._clock = clock
         self._log = logger().bind(group=group)
@@ -229,6 +231,7 @@ class RequestHandler:
         """Refuses all requests until `resume` is called, because the state has diverged. See node/divergence/quarantine.py."""
         if self._life.become(ReplicaState.SUSPENDED, reason):
             self.suspension_count += 1
+            self.driver.end_sleep()
             self._stop_leading()
             self._refuse_unproposed(Unavailable(self.refusal))
             self.applier.suspend(self.refusal)
@@ -511,6 +514,12 @@ class RequestHandler:
                 deposed, f"{self.node} is no longer the leader; the request may still be committed", spared=self._transfers
             )
         self.snapshots.check_deadlines(deadlines.passed_ms)
+
+    def _idle_ms(self) -> float:
+        return self._next_due_ms() - self._clock.now_ms() if self.current_leadership.is_leader else inf
+
+    def _is_settled(self) -> bool:
+        return not (self._life.refusal or self._waiting or self._changing or self.applier.backlog or self.snapshots.is_receiving)
 
     def _propose_due(self, now_ms: int) -> None:
         if self.core.leader != self.node or self._life.refusal:

@@ -5,10 +5,12 @@ therefore count the same ticks, and the messages of one tick are sent together. 
 A driver is not woken until its core has work to do, so an idle group costs one comparison per tick.
 
 Waking the process is most of the cost of an idle node with few groups, so its timer rests until a driver is due or other work arrives.
+The timer does not visit sleeping groups at all, except to check their deadlines.
 """
 
 import asyncio
 from collections.abc import Callable
+from heapq import heappop, heappush
 from itertools import count
 from typing import Protocol
 
@@ -26,7 +28,13 @@ GAPS_PER_ELECTION_TIMEOUT = 5
 CHECK_INTERVAL = 10
 """The number of timer ticks between a driver's deadline checks."""
 RESTING_DRIVERS_MAX = 20
-"""The number of groups up to which the timer rests. After a rest, all of them check their deadlines in one step."""
+"""The number of awake groups up to which the timer rests. After a rest, all of them check their deadlines in one step."""
+SLEEPING_CHECK_INTERVAL = 100
+"""The longest interval between the deadline checks of a sleeping group, in ticks. Client sessions are scanned no more often."""
+SLEEPING_CHECKS_MAX = 250
+"""The number of sleeping groups that check their deadlines in one step."""
+REST_TICKS_MAX = 25
+"""The longest rest of the timer. The deadline checks of sleeping groups are aligned to it, so that they share wake-ups."""
 
 
 class ScheduledDriver(Protocol):
@@ -46,6 +54,9 @@ class ScheduledDriver(Protocol):
         """
 
     def check_deadlines(self) -> None: ...
+
+    def idle_ms(self) -> float:
+        """Returns the time until a sleeping group must check its deadlines."""
 
 
 class TurnScheduler:
@@ -95,6 +106,13 @@ class TurnScheduler:
         deadlines.
         """
         self._slots = count()
+        self._sleeping: dict[ScheduledDriver, int] = {}
+        """Maps each sleeping driver to the serial number of its valid entry in `_checks`."""
+        self._checks: list[tuple[int, int, ScheduledDriver]] = []
+        """A heap of the ticks at which sleeping drivers check their deadlines."""
+        self._serials = count()
+        self._periodic: Callable[[], None] = lambda: None
+        self._period_ticks = self._period_end = ELAPSED_TICKS_MAX
         self._woken: list[ScheduledDriver] = []
         self._unapplied: list[ScheduledDriver] = []
         """The drivers that the last time slice for applying entries did not reach."""
@@ -108,15 +126,46 @@ class TurnScheduler:
         """The delay of the timer if it is longer than usual, and otherwise 0."""
         self._on_tick = on_tick
 
+    def call_every(self, ticks: int, callback: Callable[[], None]) -> None:
+        """Sets the one periodic task that shares the timer."""
+        self._periodic, self._period_ticks, self._period_end = callback, ticks, self.ticks + ticks
+
     def add(self, driver: ScheduledDriver) -> None:
+        self._sleeping.pop(driver, None)
         self._drivers[next(self._slots) % CHECK_INTERVAL][driver] = None
         if self._timer is None:
             self._start_timer()
 
-    def remove(self, driver: ScheduledDriver) -> None:
+    def add_sleeping(self, driver: ScheduledDriver) -> None:
+        """Stops the ticks of a driver until it is added again."""
         for drivers in self._drivers:
             drivers.pop(driver, None)
-        if self._timer is not None and not any(self._drivers):
+        self._plan_check(driver)
+
+    def _plan_check(self, driver: ScheduledDriver) -> None:
+        ticks, idle_ms = self.ticks, driver.idle_ms()
+        due = ticks - ticks % REST_TICKS_MAX + SLEEPING_CHECK_INTERVAL
+        if idle_ms < (due - ticks) * TICK_MS:
+            due = ticks + max(0, int(idle_ms)) // TICK_MS
+            due += CHECK_INTERVAL - due % CHECK_INTERVAL
+        serial = self._sleeping[driver] = next(self._serials)
+        heappush(self._checks, (due, serial, driver))
+
+    def _check_sleeping(self) -> None:
+        checks, sleeping = self._checks, self._sleeping
+        for _ in range(SLEEPING_CHECKS_MAX):
+            if not checks or checks[0][0] > self.ticks:
+                return
+            _, serial, driver = heappop(checks)
+            if sleeping.get(driver) == serial:
+                driver.check_deadlines()
+                if driver in sleeping:
+                    self._plan_check(driver)
+
+    def remove(self, driver: ScheduledDriver) -> None:
+        for drivers in (*self._drivers, self._sleeping):
+            drivers.pop(driver, None)
+        if self._timer is not None and not any(self._drivers) and not self._sleeping:
             self._timer.cancel()
             self._timer = None
 
@@ -143,13 +192,15 @@ class TurnScheduler:
 
     @property
     def _can_rest(self) -> bool:
-        return self._may_rest and 0 < sum(map(len, self._drivers)) <= RESTING_DRIVERS_MAX
+        return self._may_rest and self._timer is not None and sum(map(len, self._drivers)) <= RESTING_DRIVERS_MAX
 
     def _rest(self) -> None:
-        """Postpones the timer until the first driver is due. A rest is short enough not to count as a pause of the process."""
+        """Postpones the timer until something is due."""
         if self._can_rest:
-            due_ticks = min([driver.due for drivers in self._drivers for driver in drivers]) - self.ticks
-            if (rest_ticks := min(due_ticks, self._gap_ticks - 1, CHECK_INTERVAL)) > self._timer_ticks:
+            due = [driver.due for drivers in self._drivers for driver in drivers]
+            rest_ticks_max = min(self._gap_ticks - 1, CHECK_INTERVAL) if due else REST_TICKS_MAX
+            due += self._period_end, *(check[0] for check in self._checks[:1])
+            if (rest_ticks := min(min(due) - self.ticks, rest_ticks_max)) > self._timer_ticks:
                 self._start_timer(rest_ticks)
 
     def end_rest(self) -> None:
@@ -161,8 +212,8 @@ class TurnScheduler:
 
     def _on_timer(self) -> None:
         self._on_tick()
-        self._start_timer()
         ticks = self.read_clock()
+        self._start_timer()
         passed = min(ticks - self._timer_at, CHECK_INTERVAL) if self._can_rest else self._timer_ticks
         first, self._timer_count, self._timer_at = self._timer_count + 1, self._timer_count + passed, ticks
         for drivers in self._drivers:
@@ -172,6 +223,11 @@ class TurnScheduler:
         for position in range(first, self._timer_count + 1):
             for driver in list(self._drivers[position % CHECK_INTERVAL]):
                 driver.check_deadlines()
+        if self._checks and self._checks[0][0] <= ticks:
+            self._check_sleeping()
+        if ticks >= self._period_end:
+            self._period_end = ticks - ticks % self._period_ticks + self._period_ticks
+            self._periodic()
         if not self._has_worked:
             self._rest()
         self._has_worked = False
@@ -183,8 +239,12 @@ class TurnScheduler:
         self._read_ms += elapsed * TICK_MS
         if elapsed > 0:
             self.ticks += min(elapsed, ELAPSED_TICKS_MAX)
-            self.running_ticks += min(elapsed, self._gap_ticks)
+            self.running_ticks += min(elapsed, max(self._gap_ticks, self._rest_ticks + 1))  # A rest is not a pause.
         return self.ticks
+
+    def read_running_ticks(self) -> int:
+        self.read_clock()
+        return self.running_ticks
 
     def _turn(self) -> None:
         self._turn_due = False

@@ -6,6 +6,7 @@ Invariant: the runtime learns the optional abilities of a state machine only fro
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from math import inf
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from quorate.protocols.core.values import Entry
@@ -192,6 +193,8 @@ class MachineHooks:
     """Turns a stored result into the result to send."""
     effort_of: Callable[[bytes], int] = lambda command: 0
     """Estimates the microseconds that applying a command takes. Raises a QuorateError for a command that must not enter the log."""
+    next_due_ms: Callable[[], float] = lambda: 0
+    """Returns the time from which `due` needs its usual interval. Until then, a sleeping group calls it only once a second."""
     batching: BatchingMachine | None = None
     is_plain_write: Callable[[bytes], bool] = lambda command: False
     """Recognizes the most common command of a batching machine. A small one needs no estimate, and can be merged with others."""
@@ -214,9 +217,11 @@ def hooks_of(machine: StateMachine) -> MachineHooks:
 
 def public_hooks_of(machine: StateMachine) -> MachineHooks:
     """Returns the hooks of the documented interfaces that a state machine implements."""
+    has_deadlines = getattr(type(machine), "due", None) is not StateMachine.due
     return MachineHooks(
         start_command=machine.apply,
         start_query=machine.query,
+        next_due_ms=lambda: 0 if has_deadlines else inf,
         versioned=machine if isinstance(machine, VersionedMachine) else None,
         begin_anew=machine.begin_anew if isinstance(machine, RenumberedMachine) else None,
         adds_data=machine.adds_data if isinstance(machine, ShrinkingMachine) else None,

@@ -60,7 +60,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
     ) -> None:
         self.state: PaxosState = PaxosState(node, members, options, self.rules, rng, incarnation, promise, snapshot, entries)
         self.acceptor = Acceptor(self.state)
-        self.elections = Elections(self.state, self.acceptor)
+        self.elections: Elections = Elections(self.state, self.acceptor)
         self.prepares = Prepares(self.state, self.acceptor)
         self.proposals = Proposals(self.state, self.acceptor, self.prepares)
         self.leading = PaxosLeaderHandler(self.state, self.proposals)

@@ -75,6 +75,10 @@ class Votes:
             for slot in [slot for slot in block if slot <= index]:
                 del block[slot]
 
+    @property
+    def is_freeing(self) -> bool:
+        return bool(self._dropped)
+
     def free(self) -> None:
         """Releases the memory of one dropped block, if there is one."""
         if self._dropped:
@@ -201,6 +205,10 @@ class Slots:
         self.entries.drop(index)
         self.changes = {slot for slot in self.changes if slot > index}
         self.base, self.base_term = index, term
+
+    @property
+    def is_freeing(self) -> bool:
+        return self.entries.is_freeing
 
     def keep_from(self, index: int, entries_max: int, bytes_max: int) -> int:
         """Returns the slot up to which the log may be compacted while keeping a margin of entries below `index`.

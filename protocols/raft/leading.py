@@ -13,9 +13,6 @@ from quorate.protocols.shared.voting import core
 from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 from quorate.protocols.shared.voting.handover import Handover
 
-LEASE_KEPT_ELECTIONS = 10
-"""The number of election timeouts after a lease read during which a group does not count as idle, so that its lease stays valid."""
-
 
 class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
     """Replicates the leader's log to its followers."""
@@ -107,7 +104,7 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
     def _is_idle(self, me: RaftLeader) -> bool:
         """Returns True if heartbeats are needed only to prevent an election, and not to renew the lease or to reveal lost appends."""
         state, election_ticks = self.state, self.state.options.election_ticks
-        if me.lease_read_at is not None and state.now - me.lease_read_at < LEASE_KEPT_ELECTIONS * election_ticks:
+        if me.needs_lease(state):
             return False
         return all(peer.match == state.log.last or state.timer - peer.heard >= election_ticks for peer in me.peers.values())
 

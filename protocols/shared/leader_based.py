@@ -1,12 +1,17 @@
 """Base classes for cores. `NodeCore` reports the leader, and `LeaderBasedCore` handles reads, membership changes and transfers."""
 
-from typing import Generic
+from typing import Generic, Protocol
 
 from quorate.protocols.core import Configuration, MembershipChange, NodeId, Reason, Token
 from quorate.protocols.shared.handover import LeadershipTransfer
 from quorate.protocols.shared.membership import Membership
 from quorate.protocols.shared.reads import Reads, Role
 from quorate.protocols.shared.state import LeaderRole, NodeState
+
+
+class LeaderTimeout(Protocol):
+    def leader_heard(self) -> None:
+        """Restarts the time for which a follower waits for its leader."""
 
 
 class NodeCore:
@@ -32,6 +37,7 @@ class LeaderBasedCore(NodeCore, Generic[Role]):
     Subclasses handle ticks, messages, proposals, snapshots and the end of a batch of inputs.
     """
 
+    elections: LeaderTimeout
     reads: Reads[Role]
     membership: Membership[Role]
     handover: LeadershipTransfer

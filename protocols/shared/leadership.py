@@ -18,6 +18,9 @@ from quorate.protocols.shared.quorum import reached
 from quorate.protocols.shared.rules import LeaseRules
 from quorate.protocols.shared.state import LeaderRole, NodeState
 
+LEASE_KEPT_ELECTIONS = 10
+"""The number of election timeouts after a lease read during which a group does not count as idle, so that its lease stays valid."""
+
 
 @dataclass(slots=True)
 class Leadership(LeaderRole):
@@ -46,6 +49,9 @@ class Leadership(LeaderRole):
 
     def is_expedited(self, peer: NodeId, now: int) -> bool:
         return now < self.expedited_until.get(peer, 0)
+
+    def needs_lease(self, state: "ElectedState[Leadership]") -> bool:
+        return self.lease_read_at is not None and state.now - self.lease_read_at < LEASE_KEPT_ELECTIONS * state.options.election_ticks
 
     def open_round(self, round_: int, now: int, every: int) -> None:
         """Records that a heartbeat round is being sent, and schedules the next one. `every` is the interval in ticks.

@@ -67,6 +67,10 @@ class Elections:
         """Returns how long a peer may be silent before the broadcast phase, when every reply waits for a sync."""
         return self.timeout_ticks(peer) + self.backoff.ticks
 
+    def leader_heard(self) -> None:
+        if isinstance(me := self.state.role, Follower):
+            me.heard = self.state.timer
+
     def reset_timeouts(self) -> None:
         self.round_trips.clear()
         self.backoff.reset()

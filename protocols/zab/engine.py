@@ -69,7 +69,7 @@ class Zab(LeaderBasedCore[Leader]):
     ) -> None:
         self.state: ZabState = ZabState(node, members, options, self.rules, rng, incarnation, promise, snapshot, entries)
         self.promises = LeasePromise(self.state)
-        self.elections = Elections(self.state)
+        self.elections: Elections = Elections(self.state)
         self.snapshots = Snapshots(self.state)
         self.following = ZabFollowerHandler(self.state, self.promises, self.snapshots)
         self.leading = ZabLeaderHandler(self.state, self.elections, self.following)

@@ -1,5 +1,7 @@
 """Runs one seed: a safety phase in which anything can fail, followed by a liveness phase in which the cluster must make progress.
 
+Some seeds have a sleep phase between the two. The faults continue, but the clients take long breaks, in which the group falls asleep.
+
 Liveness is checked only where consensus guarantees it. Once a quorum of voters is running, is fully connected and has working disks, a
 proposal must commit within `LIVENESS_TIMEOUTS` election timeouts, regardless of the other nodes and links. The limit restarts whenever an
 entry from before the faults were healed commits, because new proposals queue behind those entries. If the other nodes can only send to the
@@ -39,6 +41,8 @@ SETTLING_TIMEOUTS = 15
 STABLE_TIMEOUTS = 5
 # A snapshot transfer may fail several times before it succeeds.
 CONVERGENCE_TIMEOUTS = 30
+# The clients' break in the sleep phase is long enough for an election and for falling asleep.
+BREAK_TIMEOUTS = 8
 
 PROGRESS = "a quorum commits within the time limit once its faults are healed"
 SLOW_PROGRESS = "a quorum with uniformly slow disks and links elects a leader and commits"
@@ -47,7 +51,7 @@ CONVERGENCE = "all members converge once the faults are healed"
 
 EVENTS = 10_000
 
-SAFETY, LIVENESS, AGREEMENT = "safety", "liveness", "convergence"
+SAFETY, SLEEP, LIVENESS, AGREEMENT = "safety", "sleep", "liveness", "convergence"
 """The phases of a run."""
 
 
@@ -105,6 +109,7 @@ class Campaign:
         self.seed = seed
         self.settings = swarm(seed, nodes) if settings is None else settings
         self._omitted = omitted
+        self._break_ends_ns = 0
         application = Registers() if application is None else application
         machine = with_sessions(application.machine, sessions)
         self.world = World(
@@ -124,6 +129,8 @@ class Campaign:
     # --- the clients' view of the cluster ---
 
     def serving(self) -> list[NodeId]:
+        if self.world.schedule.now < self._break_ends_ns:
+            return []
         return [name for name, node in self.world.nodes.items() if node.core is not None]
 
     def request(self, name: NodeId, operation: Operation) -> bool:
@@ -139,6 +146,9 @@ class Campaign:
         try:
             self._safety(events)
             if liveness:
+                if self.settings.sleeps and not self.world.engine.manual_failover:
+                    result.phase = SLEEP
+                    self._sleep(events)
                 result.phase = LIVENESS
                 self._liveness()
                 result.phase = AGREEMENT
@@ -169,6 +179,18 @@ class Campaign:
         step = world.step
         for _ in range(events):
             step()
+
+    def _sleep(self, events: int) -> None:
+        world = self.world
+        world.trace.record("--", "the group is allowed to sleep")
+        world.allows_sleep = True
+        for node in world.nodes.values():
+            node.allow_sleep()
+        for _ in range(events):
+            if world.schedule.now > self._break_ends_ns + self.settings.timeout_ns:
+                self._break_ends_ns = self._timeouts(BREAK_TIMEOUTS)
+            world.step()
+        self._break_ends_ns = 0
 
     def _liveness(self) -> None:
         world, quorum = self.world, self._quorum()

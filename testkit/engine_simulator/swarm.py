@@ -59,6 +59,8 @@ SLOWNESSES = (
 )
 SLOW_SHARE = 0.05
 """The fraction of seeds that have a slow phase. It is small because that phase takes longer than the rest of a run."""
+SLEEP_SHARE = 0.2
+"""The fraction of seeds that have a sleep phase, which doubles the length of a run."""
 
 
 @dataclass(slots=True)
@@ -116,6 +118,8 @@ class Settings:
     """Random bits from which an engine chooses its own options."""
     slowness: Slowness | None = None
     """If this is set, the healed quorum must also replace its leader while all disks and links are this slow."""
+    sleeps: bool = False
+    """True if the faults continue after the safety phase, while the clients pause and the group is allowed to sleep."""
 
     @property
     def clocks_jump(self) -> bool:
@@ -171,6 +175,7 @@ def swarm(seed: int, nodes: int | None = None) -> Settings:
         settings.read_ppm, settings.lease_ppm, settings.read_back_ppm = 500_000, 800_000, pick((200_000, 1_000_000))
     settings.variant = rng.getrandbits(32)
     settings.slowness = pick(SLOWNESSES) if rng.random() < SLOW_SHARE else None
+    settings.sleeps = rng.random() < SLEEP_SHARE
     return settings
 
 

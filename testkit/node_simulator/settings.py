@@ -63,6 +63,8 @@ class RunSettings:
     """The mean time until a crashed node restarts. The mean time until a disconnected link is restored is four times this value."""
     groups: int = 0
     """The number of additional groups, named "g1", "g2" and so on. Each group has its own worker and its own history."""
+    break_ns: int = 0
+    """The length of the breaks that all clients take together, so that the groups fall asleep between bursts of requests."""
 
     @property
     def group_names(self) -> tuple[str, ...]:
@@ -104,4 +106,5 @@ def swarm(seed: int, engine: EngineName = "raft") -> RunSettings:
         repair_ns=pick((100, 500, 1_500)) * MILLISECOND,
         groups=pick((0, 0, 2)),
         burst=pick((1, 2, 3)),
+        break_ns=pick((0, 0, 0, 2, 3)) * SECOND,
     )

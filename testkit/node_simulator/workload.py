@@ -20,7 +20,7 @@ from quorate.protocols.core import NodeId
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, SimulatedTiming
 
 MODEL = "kv"
@@ -93,11 +93,19 @@ class Workload:
         name = f"{function} {outcome.value}"
         self.counts[name] = self.counts.get(name, 0) + 1
 
+    async def _continues(self) -> bool:
+        """Waits for the end of the clients' break, and returns False if the workload is over."""
+        now_ns, break_ns = self._cluster.loop.now_ns, self._settings.break_ns
+        rested_ns = now_ns % (SECOND + break_ns) - SECOND
+        if rested_ns >= 0 and now_ns < self._settings.faults_ns:
+            await sleep(self._timing, min(break_ns - rested_ns, self._settings.faults_ns - now_ns) // MILLISECOND + 1)
+        return self.on
+
     async def _work(self, client: Client, name: str) -> None:
         settings, rng = self._settings, Random(f"{self._cluster.seed}/{name}")
         first, *others = (RecordedClient(self._behavior.client(client), self.recorder) for _ in range(settings.burst))
         for number in count(1):
-            if not self.on:
+            if not await self._continues():
                 break
             if others and rng.random() < BURST_SHARE:
                 await asyncio.gather(*(self._operate(each, f"{name}/{number}.{at}", rng) for at, each in enumerate((first, *others))))
@@ -133,7 +141,7 @@ class Workload:
         rng = Random(f"{self._cluster.seed}/{group}")
         recorded = RecordedClient(self._behavior.client(client.group(group)), recorder)
         for number in count(1):
-            if not self.on:
+            if not await self._continues():
                 break
             outcome = Outcome.OK
             try:
@@ -186,7 +194,7 @@ class Workload:
         the lease's keys.
         """
         for number in count(1):
-            if not self.on:
+            if not await self._continues():
                 break
             key = f"lease/{name}/{number}"
             try:

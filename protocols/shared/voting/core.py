@@ -98,7 +98,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         self.handover: Handover[Peer] = handover
         self.leading = leading
         self.following = following
-        self.elections = Elections(state)
+        self.elections: Elections[Peer] = Elections(state)
         self.reads = Reads(state, leading)
         self.membership = LogMembership(state, commits)
         self.succession = RoleTransitions(state, self.elections, commits, handover, self.reads, follower)

@@ -24,6 +24,8 @@ from quorate.protocols.core import (
     Transfer,
     Transport,
 )
+from quorate.protocols.shared.leader_based import LeaderBasedCore
+from quorate.protocols.shared.sleeping import SleepReport
 from quorate.testkit.engine_simulator.coverage import Coverage
 from quorate.testkit.engine_simulator.engines.engine import Engine, on_disk
 from quorate.testkit.engine_simulator.invariants.consensus import InvariantChecker
@@ -37,6 +39,7 @@ from quorate.testkit.engine_simulator.world.machine import Image, MakeMachine
 from quorate.testkit.engine_simulator.world.observed import ObservedNode
 from quorate.testkit.engine_simulator.world.requests import Requests
 from quorate.testkit.engine_simulator.world.schedule import Schedule
+from quorate.testkit.engine_simulator.world.sleep import SimulatedSleep
 
 
 class Host(Protocol):
@@ -49,6 +52,8 @@ class Host(Protocol):
     trace: Trace
     coverage: Coverage
     rng: Random
+    nodes: dict[NodeId, "Node"]
+    allows_sleep: bool
     machine: MakeMachine
     """Creates an empty replicated state."""
 
@@ -101,7 +106,16 @@ class Node(ObservedNode):
         self.core = factory(self.name, self.bootstrap, options, rng, self.counted, recovered.promise, recovered.snapshot, recovered.entries)
         self.host.checker.started(self, self.core)
         self.crash_point = crash_point
+        if self.host.allows_sleep:
+            self.allow_sleep()
         self.turn()
+
+    def allow_sleep(self) -> None:
+        if isinstance(self.core, LeaderBasedCore):
+            self.sleep = SimulatedSleep(self.core, self.transport, self.host.coverage, self._is_settled)
+
+    def _is_settled(self) -> bool:
+        return not self._backlog and not self._must_wait() and all(each.kind in ("read", "lease") for each in self.requests.open.values())
 
     def _next_incarnation(self) -> int:
         """Returns the next incarnation number. The number is incremented durably at each start, so that no proposal ID is ever reused."""
@@ -117,6 +131,7 @@ class Node(ObservedNode):
         self._held_serial: int | None = None
         self._backlog: deque[Entry] = deque()
         self._ticks = 0
+        self.sleep: SimulatedSleep | None = None
         self._turn_due = False
         self.crash_point = None
         self.paused = False
@@ -156,6 +171,8 @@ class Node(ObservedNode):
         requests.
         """
         if self.core is not None:
+            if self.sleep is not None:
+                self.sleep.sleeper.wake()
             event(self.core)
             self._wake()
 
@@ -212,13 +229,21 @@ class Node(ObservedNode):
                 self._receive(core, sender, message)
 
     def _receive(self, core: Core, sender: NodeId, message: Message) -> None:
-        core.receive(sender, message)
+        if self.sleep is not None and isinstance(message, SleepReport):
+            self.sleep.reports.receive(sender, message)
+        else:
+            core.receive(sender, message)
 
     def _tick(self, core: Core) -> None:
         now = self.clock.ticks(self.host.schedule.now)
         elapsed, self._ticks = now - self._ticks, now
-        if elapsed > 0:  # if the clock was set back, no time has passed and counting restarts from here
+        if self.sleep is not None and self.sleep.is_asleep:
+            self.sleep.sleeper.tick(max(0, elapsed))
+        elif elapsed > 0:  # if the clock was set back, no time has passed and counting restarts from here
             core.tick(elapsed)
+        if elapsed > 0:
+            if self.sleep is not None:
+                self.sleep.on_tick(self.host.nodes)
             if self.leads:
                 self.requests.propose_due(core, now)
 
@@ -226,6 +251,8 @@ class Node(ObservedNode):
         """Takes the core's effects and executes them."""
         if self.core is not None:
             effects = self.core.take()
+            if self.sleep is not None and self.sleep.sleeper.position:
+                self.sleep.sleeper.on_turn(effects)
             if effects is not None:
                 self.host.checker.took(self, self.core, effects)
                 self.execute(effects)

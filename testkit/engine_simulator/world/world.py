@@ -88,6 +88,7 @@ class World:
         self._wiped = False
         """True once a disk has been wiped. From then on, each connection must check the peer's disk ID."""
         self._numbers = 0
+        self.allows_sleep = False
         self.healthy = False
         """While this is True, no fsync is slow and no snapshot transfer fails, regardless of the settings."""
         self.fsync_delay_ns = 0
@@ -213,6 +214,8 @@ class World:
 
     def _unreachable(self, name: NodeId, peer: NodeId) -> None:
         self.trace.record(name, f"loses its connection to {peer}")
+        if sleep := self.nodes[name].sleep:
+            sleep.reports.forget(peer)
         self.nodes[name].notify(lambda core: core.unreachable(peer))
 
     def deliver(self, source: NodeId, destination: NodeId, message: Message) -> None:

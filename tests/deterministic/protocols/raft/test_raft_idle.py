@@ -8,8 +8,8 @@ import pytest
 
 from quorate.protocols.core import Message, Snapshot
 from quorate.protocols.raft import Raft, RaftOptions
-from quorate.protocols.raft.leading import LEASE_KEPT_ELECTIONS
 from quorate.protocols.raft.messages import Heartbeat, HeartbeatReply
+from quorate.protocols.shared.leadership import LEASE_KEPT_ELECTIONS
 from tests.deterministic.protocols.raft.raft_cluster import Cluster
 
 OPTIONS = RaftOptions(election_ticks=30, heartbeat_ticks=2, lease_ticks=3, idle_heartbeat_ticks=10, margin_entries=0)
