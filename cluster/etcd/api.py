@@ -23,6 +23,7 @@ from quorate.cluster.etcd.tasks import Work, abort, ending, fail
 from quorate.cluster.etcd.transport.port import STOPPING, EtcdPort
 from quorate.cluster.etcd.users import Users, refuse_without_access_control
 from quorate.cluster.etcd.watches import Watches
+from quorate.cluster.housekeeping import next_period
 from quorate.cluster.http.exposition import METRICS_TYPE, exposition
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.watch_rpc import machine_of
@@ -294,7 +295,7 @@ class EtcdApi:
         clock, logged = self._node.clock, ""
         started_ms = led_ms = clock.now_ms()
         while True:
-            await asyncio.sleep(CHECK_S)
+            await next_period(CHECK_S)
             problem = self._problem()
             if problem and problem != logged and (UNFINISHED_UPGRADE in problem or clock.now_ms() - started_ms > START_S * 1000):
                 logger().warning("the etcd port refuses calls", reason=problem)

@@ -1,6 +1,5 @@
 """etcd's health probes and gRPC's health service, which report the node's own liveness and readiness. They need no user."""
 
-import asyncio
 import json
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -10,6 +9,7 @@ from quorate.cluster.etcd.calls import TEXT, Call, Page
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.transport.port import STOPPING
+from quorate.cluster.housekeeping import next_period
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.steps import Steps
@@ -91,7 +91,7 @@ class Probes:
 
     async def _keep_reporting(self) -> None:
         while self._watchers:
-            await asyncio.sleep(WATCH_S)
+            await next_period(WATCH_S)
             await self._node.budgets.scheduler.run(self._report())
         self._is_watching = False
 

@@ -5,7 +5,6 @@ barrier fails and the client gets no confirmation. If the lease's expiry has alr
 that proposal has been applied or has failed. If a checkpoint has recorded the expiry, the response waits until another has removed it.
 """
 
-import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import BaseModel
 
 from quorate.clock import Clock
+from quorate.cluster.housekeeping import next_period
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.costs import is_coordination
 from quorate.cluster.kv.decoder import written_key
@@ -187,7 +187,7 @@ class KeyValueService(Service):
 
     async def _tick_watches(self) -> None:
         while True:
-            await asyncio.sleep(PROGRESS_S)
+            await next_period(PROGRESS_S)
             for watching in self._watching.values():
                 watching.tick()
 

@@ -14,6 +14,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 
+from quorate.cluster.housekeeping import next_period
 from quorate.cluster.node.services import Service
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -56,7 +57,7 @@ class MemberAlignment(Service):
         while True:
             before = default.applier.configuration
             for _ in range(CHECKS_PER_COMPARISON):
-                await asyncio.sleep(COMPARE_S / CHECKS_PER_COMPARISON)
+                await next_period(COMPARE_S / CHECKS_PER_COMPARISON)
                 if _lacks_new_member(replica, default, before):
                     break
                 before = default.applier.configuration  # A member that this group has had is not new if it is being removed again.

@@ -122,7 +122,7 @@ class WiredNode(ServingNode):
         witness = Witness(config.node, directory, journal, self.alarms, partial(self.readiness.is_caught_up, DEFAULT_GROUP))
 
         def on_synced() -> None:
-            self._outbox.flush()
+            scheduler.on_synced()
             witness.changed.set()
 
         journal.on_synced = on_synced
@@ -200,7 +200,7 @@ class WiredNode(ServingNode):
     def watch_disk(self) -> None:
         """Starts the tasks that watch the disk and its files."""
         stalls, scrubber = self.opened.stalls, self.opened.scrubber
-        self.start(self.space.keep_measuring(self._disk_queue()))
+        self.start(self.space.keep_measuring(self._disk_queue(), lambda: self.opened.journal.counters.sync_count))
         self.start(stalls.keep_probing(self._disk_queue()))
         for work in (stalls.watch, scrubber.keep_scrubbing, scrubber.keep_watching_files, scrubber.keep_watching_tail):
             self.start(work())

@@ -4,7 +4,7 @@ The node's scheduler (turns.py) runs the driver in a scheduler pass whenever inp
 clock is read, and then the pending writes and reads are passed to the core. The effects of all these inputs are executed together. Messages
 that can be sent only after a log sync wait in `_held`.
 
-If a pass starts a log write that a peer is waiting for, applying committed entries is deferred to the next pass. Applying entries holds the
+If a pass starts a log write that a peer is waiting for, applying committed entries is deferred until its sync. Applying entries holds the
 GIL and would delay the log thread. The leader would then wait for the follower's state machine as well as for the follower's disk.
 
 A core can report how long it will be idle. Such a core gets no clock ticks during that time, and afterwards gets all missed ticks at once.
@@ -19,6 +19,7 @@ from typing import NamedTuple, Protocol
 
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.protocols.core import Core, Effects, Idling, InvalidMessage, Message, NodeId, Resting, Send, Storage, Transport
+from quorate.protocols.core.interface import Absorbing
 from quorate.protocols.shared.leader_based import LeaderBasedCore
 from quorate.protocols.shared.sleeping import Sleeper, SleepReports
 
@@ -83,6 +84,9 @@ class Driver:
         self.core = core
         self._idling = core if isinstance(core, Idling) else None
         self._resting = core if isinstance(core, Resting) else None
+        self._absorbing = core if isinstance(core, Absorbing) else None
+        self._is_replicating = False
+        """True if the last turn has handled entries. The driver then runs at the next tick, so an event without effect needs no turn."""
         self._storage = storage
         self._transport = transport
         self._send: Callable[[NodeId, Message], None] = transport.send
@@ -101,7 +105,7 @@ class Driver:
         self._durable = 0
         """The serial number of the last batch of effects that the log has made durable."""
         self._applies_later = False
-        """True if applying committed entries is deferred to the next scheduler pass. That pass runs after the log sync or on the next tick.
+        """True if applying committed entries is deferred until the log sync or the next tick.
 
         Applying is never deferred twice in a row.
         """
@@ -174,9 +178,11 @@ class Driver:
                     return
                 self._scheduler.end_rest()
                 self._tick()
-            self.wake()
             self.core.receive(sender, message)
+            if not self.is_woken and not (self._is_replicating and self._absorbing and self._absorbing._has_absorbed(sender, message)):
+                self._scheduler.wake(self)
         except InvalidMessage:
+            self.wake()
             raise
         except Exception as error:
             self._handler.fail(error)
@@ -247,15 +253,17 @@ class Driver:
             return
         self._handler.start_reads()
         effects = self.core.take()
+        self._is_replicating = False
         if effects is not None:
             self._execute(effects)
+            self._is_replicating = bool(effects.entries or effects.committed)
         if self._sleeper is not None and self._sleeper.position:
             self._sleeper.on_turn(effects)
             if self.is_asleep:
                 return
         is_awaited = effects is not None and bool(effects.committed and effects.sends_after_sync and effects.writes)
         self._applies_later = is_awaited and not self._applies_later
-        due = self._idling.due_ticks if self._idling is not None and not self._applies_later else 1
+        due = self._idling.due_ticks if self._idling is not None and not self._is_replicating else 1
         self._is_idle = due > 1
         self.due = self._ticked + due
 
@@ -316,4 +324,8 @@ class Driver:
             if self._is_idle:
                 self._tick()
             self.core.synced(released)
-            self.wake()
+            if self.is_woken or not (self._is_replicating and self._absorbing and self._absorbing._has_absorbed()):
+                self.wake()
+            elif self._applies_later:
+                self._applies_later = False
+                self._scheduler.unapplied.append(self)

@@ -114,8 +114,8 @@ class TurnScheduler:
         self._periodic: Callable[[], None] = lambda: None
         self._period_ticks = self._period_end = ELAPSED_TICKS_MAX
         self._woken: list[ScheduledDriver] = []
-        self._unapplied: list[ScheduledDriver] = []
-        """The drivers that the last time slice for applying entries did not reach."""
+        self.unapplied: list[ScheduledDriver] = []
+        """The drivers that have entries to apply, but need no turn."""
         self._turn_due = False
         self._timer: asyncio.TimerHandle | None = None
         self._may_rest = may_rest
@@ -258,11 +258,18 @@ class TurnScheduler:
                 break
             driver.work()
         self._flush()
-        if len(woken) == 1 and not self._unapplied:
+        if len(woken) == 1 and not self.unapplied:
             woken[0].apply()
         else:
             self._apply(woken)
         self._flush()
+
+    def on_synced(self) -> None:
+        """Sends the acknowledgements of a log sync, and then applies the entries that have waited for it."""
+        self._flush()
+        if self.unapplied and not self._turn_due:
+            self._apply([])
+            self._flush()
 
     def _apply(self, woken: list[ScheduledDriver]) -> None:
         """Lets the drivers apply committed entries within one shared time slice.
@@ -270,12 +277,12 @@ class TurnScheduler:
         If the time runs out, the remaining drivers apply first in the next scheduler pass. They are not woken, because running a thousand
         cores again for every slice would take longer than the slices themselves.
         """
-        drivers = list(dict.fromkeys(self._unapplied + woken)) if self._unapplied else woken
-        self._unapplied = []
+        drivers = list(dict.fromkeys(self.unapplied + woken)) if self.unapplied else woken
+        self.unapplied = []
         until = self._work_s() + SLICE_S
         for position, driver in enumerate(drivers, 1):
             driver.apply()
             if position < len(drivers) and self._work_s() > until:
-                self._unapplied = drivers[position:]
+                self.unapplied = drivers[position:]
                 self._schedule_turn()
                 return

@@ -357,6 +357,17 @@ class Resting(Idling, Protocol):
         """
 
 
+@runtime_checkable
+class Absorbing(Protocol):
+    """A built-in core that recognizes the syncs and acknowledgements that have no effect, which are half of the events of a write."""
+
+    def _has_absorbed(self, sender: NodeId = "", message: Message | None = None) -> bool:
+        """Returns True if `take` can wait for the next tick after this message, or after a sync if there is no message.
+
+        The runtime asks only if all other events since the last call of `take` have been absorbed.
+        """
+
+
 @dataclass(frozen=True, slots=True)
 class PrimaryReport:
     """The information that a replica has received from its primary."""

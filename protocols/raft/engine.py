@@ -92,6 +92,16 @@ class Raft(TermCore[Peer]):
                 return ()
         return None
 
+    def _has_absorbed(self, sender: NodeId = "", message: Message | None = None) -> bool:
+        state = self.state
+        me = state.role
+        if type(me) is not Leader:
+            return message is None and type(me) is Follower
+        if message is not None and not (type(message) is Appended and self.leading.has_nothing_for(me, sender)):
+            return False
+        self.commits.count_commits(me)
+        return state.commit == state.delivered and not (me.round_counting_due or state.out.notes or self.handover.running)
+
     def tell_term(self, sender: NodeId, message: Message) -> None:
         state = self.state
         if isinstance(message, Append):

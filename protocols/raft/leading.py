@@ -179,6 +179,14 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
         entries = log.slice_bytes(first, state.options.append_bytes_max) if first <= log.last else []
         return Append(state.term, first - 1, previous_term, state.commit, me.round, pack(entries)), first - 1 + len(entries)
 
+    def has_nothing_for(self, me: RaftLeader, name: NodeId) -> bool:
+        """Returns True if a follower has been sent all entries, and can wait until the next tick for the commit index."""
+        peer, state = me.peers.get(name), self.state
+        if peer is None or peer.state != REPLICATE or peer.next <= state.log.last:
+            return False
+        is_paced = state.now < me.commit_sent_at + state.options.commit_ticks and not me.is_expedited(name, state.now)
+        return is_paced or peer.commit_sent >= state.commit
+
     def is_busy(self, me: RaftLeader) -> bool:
         """Returns True if the leader might have to send something before its next heartbeat, even if no message or request arrives.
 

@@ -12,9 +12,11 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 from quorate.cluster.config.settings import UNSAFE, NodeConfig
+from quorate.cluster.housekeeping import next_period
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshotting import FILLER_COUNT
@@ -28,6 +30,8 @@ CHECK_S = 0.25
 
 The interval is short enough that a log growing by 100 MiB per second uses only a tenth of the default reserve between two checks.
 """
+IDLE_CHECKS = 4
+"""The number of checks for which an idle node reuses a measurement."""
 NOTIFICATION_TTL_MS = 2_000
 """How long a peer is considered low on disk after its last notification."""
 RECOVERY_FACTOR = 1.125
@@ -63,10 +67,13 @@ class DiskSpace:
             with suppress(OSError):  # The directory no longer exists.
                 self.size_bytes = shutil.disk_usage(self._data).total
 
-    async def keep_measuring(self, disk: DiskQueue) -> None:
-        while True:
-            await asyncio.sleep(CHECK_S)
-            await disk.run(self.measure)
+    async def keep_measuring(self, disk: DiskQueue, sync_count: Callable[[], int]) -> None:
+        """Measures at every check while the log is growing, and otherwise once a second."""
+        for number in count():
+            before = sync_count()
+            await next_period(CHECK_S)
+            if sync_count() != before or number % IDLE_CHECKS == 0:
+                await disk.run(self.measure)
 
 
 class DiskReserve:
@@ -96,7 +103,7 @@ class DiskReserve:
             if self.is_low:
                 notify_peers()
             self._check_groups()
-            await asyncio.sleep(CHECK_S)
+            await next_period(CHECK_S)
 
     def _check_disk(self) -> None:
         free, reserve = self._free_bytes(), self._config.disk.reserve_mib << 20

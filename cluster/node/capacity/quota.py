@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from quorate.cluster.config.settings import NodeConfig, is_loopback
+from quorate.cluster.housekeeping import next_period
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit
 from quorate.cluster.node.monitoring.metrics import Reading
 from quorate.cluster.node.services import HostingNode, Service
@@ -267,7 +268,7 @@ class Quota(AdmissionControl):
         self._log.info("storage quota", quota_mib=self.own.size_bytes // MIB, source=self.own.source)
         while True:
             self._check()
-            await asyncio.sleep(CHECK_S)
+            await next_period(CHECK_S)
 
     def _check(self) -> None:
         self._unchecked_bytes = 0

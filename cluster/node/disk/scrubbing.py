@@ -16,6 +16,7 @@ from itertools import islice
 
 from quorate.backoff import Backoff
 from quorate.cluster.alarms import AlarmKind, Alarms
+from quorate.cluster.housekeeping import next_period
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.storage.background import DiskQueue
@@ -92,12 +93,12 @@ class Scrubber:
                 for file in part:
                     if file.path not in known or known[file.path] != earlier.get(file.path, known[file.path]):
                         await self._verify(file)
-                await asyncio.sleep(WATCH_S)
+                await next_period(WATCH_S)
 
     async def keep_watching_tail(self) -> None:
         """Checks the newest segment while no write does, and raises the alarm if either check stops the log."""
         while not self._journal.is_stopped:
-            await asyncio.sleep(WATCH_S)
+            await next_period(WATCH_S)
             await self._disk.run(self._journal.check_tail)
         if (failed := self._journal.failed) is not None and isinstance(failed.cause, LogReplaced):
             remedy = "The node acknowledges nothing more. Put the original directory back and restart the node, or replace the member."

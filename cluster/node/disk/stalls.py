@@ -12,12 +12,12 @@ once the disk hangs.
 Time is counted in checks, so a paused process or a clock jump is not mistaken for a stall.
 """
 
-import asyncio
 import os
 from contextlib import closing, suppress
 
 from quorate.cluster.alarms import AlarmKind, Alarms
 from quorate.cluster.config.settings import UNSAFE, NodeConfig
+from quorate.cluster.housekeeping import next_period
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.storage.background import DiskQueue
@@ -87,7 +87,7 @@ class StallDetector:
 
     async def watch(self) -> None:
         while True:
-            await asyncio.sleep(self._check_ms / 1000)
+            await next_period(self._check_ms / 1000)
             self._now += 1
             self._measure()
             if self._delay >= REPORTED_CHECKS:
@@ -101,7 +101,7 @@ class StallDetector:
         """Writes to the disk while the log does not, so that an idle leader notices a stall and a withdrawn node notices its end."""
         while True:
             sync_count = self._journal.counters.sync_count
-            await asyncio.sleep(self._check_ms * (1 if self._delay >= REPORTED_CHECKS else CHECKS_PER_TIMEOUT) / 1000)
+            await next_period(self._check_ms * (1 if self._delay >= REPORTED_CHECKS else CHECKS_PER_TIMEOUT) / 1000)
             if self._journal.is_stopped:
                 self._probe_took = 0
                 return

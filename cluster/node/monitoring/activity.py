@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.meters import RequestMeters
 from quorate.cluster.wire.permissions import OPERATOR
 from quorate.cluster.wire.rpc import Method
@@ -141,6 +142,8 @@ class ActivityRecorder:
         lags: Counter[str] = Counter()
         entry_count = 0
         for replica in self._node.replicas:
+            if replica.driver.is_asleep and self._is_recorded(replica):
+                continue
             group, status = replica.group, replica.core.status
             entry_count += max(0, status.last - self._last_indexes.get(group, status.last))
             self._last_indexes[group] = status.last
@@ -158,6 +161,15 @@ class ActivityRecorder:
         )
         self._points.append(point)
         self._totals, self._recorded_ms = totals, now_ms
+
+    def _is_recorded(self, replica: Replica) -> bool:
+        """Returns True if a sleeping group adds nothing to a point. The default group always reports its members, with a lag of 0."""
+        group = replica.group
+        return (
+            group != DEFAULT_GROUP
+            and self._last_indexes.get(group) == replica.applier.index
+            and self._leaders.get(group) == replica.core.leader
+        )
 
     def _record_leader(self, group: str, leader: str | None, now_ms: int) -> None:
         if leader is not None and self._leaders.setdefault(group, leader) != leader:

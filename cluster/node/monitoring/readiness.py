@@ -7,14 +7,14 @@ everything that the leader had committed when the barrier began.
 Lag is measured in time, because under load even a healthy follower is always many entries behind. A group counts as caught up when a
 barrier completes within a time limit, called the tolerance. The group falls behind when a barrier takes twice the tolerance, when no leader
 is known, or when the process has been paused. Once a group has caught up, it runs a new barrier only if its log has advanced or someone has
-queried its readiness. An idle group therefore costs nothing beyond its heartbeats.
+queried its readiness. A barrier does not wake a sleeping group.
 """
 
-import asyncio
 from collections.abc import Iterator
 
 from quorate.clock import Clock
 from quorate.cluster.config.settings import TimingConfig
+from quorate.cluster.housekeeping import next_period
 from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.reading import Read
 from quorate.cluster.replica.replica import Replica
@@ -83,15 +83,16 @@ class Readiness:
             self._detect_pause()
             self._polled_ms = self._clock.now_ms()
             interval_ms = max(BARRIER_INTERVAL_MS, BARRIER_INTERVAL_MS_PER_GROUP * len(self._lags))
-            room, is_waiting = BARRIERS_MAX - sum(lag.is_in_flight for lag in self._lags.values()), False
+            lags = [(group, lag) for group, lag in self._lags.items() if lag.was_queried or not (lag.is_settled and lag.driver.is_asleep)]
+            room, is_waiting = BARRIERS_MAX - sum(lag.is_in_flight for _, lag in lags), False
             # The group whose last barrier is oldest comes first, so groups that keep failing cannot starve the others.
-            for group, lag in sorted(self._lags.items(), key=lambda item: item[1].began_ms):
+            for group, lag in sorted(lags, key=lambda item: item[1].began_ms):
                 if group == DEFAULT_GROUP:
                     lag.poll(BARRIER_INTERVAL_MS, may_begin=True)
                 else:
                     room -= lag.poll(interval_ms, may_begin=room > 0)
                 is_waiting |= lag.is_catching_up
-            await asyncio.sleep(min(POLL_S, max(CATCHING_UP_POLL_S, POLL_S_PER_GROUP * len(self._lags))) if is_waiting else POLL_S)
+            await next_period(min(POLL_S, max(CATCHING_UP_POLL_S, POLL_S_PER_GROUP * len(self._lags))) if is_waiting else POLL_S)
 
     def _detect_pause(self) -> None:
         """Marks the groups as not caught up if the process has been paused.
@@ -118,6 +119,9 @@ class _Lag:
         self._tolerance_ms = tolerance_ms
         self._reporting = replica.core if isinstance(replica.core, HearsPrimary) else None
         self._is_caught_up = False
+        self.driver = replica.driver
+        self.is_settled = False
+        """True if the group has caught up and waits for no barrier. It then needs no polling while it sleeps."""
         self.was_queried = False
         """True if this group's readiness has been queried since the latest barrier began."""
         self._examined_ms = 0
@@ -136,11 +140,12 @@ class _Lag:
         """
         is_overdue = self._waiting_since_ms is not None and self._clock.now_ms() - self._waiting_since_ms > 2 * self._tolerance_ms
         if is_overdue or not self._has_leader:
-            self._is_caught_up = False
+            self._is_caught_up = self.is_settled = False
         return self._is_caught_up
 
     def forget(self) -> None:
         self._is_caught_up &= self._is_sole_voter
+        self.is_settled &= self._is_caught_up
 
     @property
     def is_catching_up(self) -> bool:
@@ -185,7 +190,7 @@ class _Lag:
         return replica.is_leader and replica.core.configuration.voters == {replica.node}
 
     def _begin(self, now_ms: int) -> None:
-        self._is_pending, self.was_queried = True, False
+        self._is_pending, self.was_queried, self.is_settled = True, False, False
         self.began_ms = self._examined_ms = now_ms
         self._position = self._current_position()
         if self._waiting_since_ms is None:
@@ -221,7 +226,7 @@ class _Lag:
 
     def reply(self, request_id: int, result: object) -> None:
         is_prompt = self._clock.now_ms() - self.began_ms <= self._tolerance_ms
-        self._is_caught_up = self.check() or is_prompt
+        self._is_caught_up = self.is_settled = self.check() or is_prompt
         self._is_pending, self._waiting_since_ms = False, None
 
     def fail(self, request_id: int, error: QuorateError) -> None:
