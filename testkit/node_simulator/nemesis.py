@@ -4,6 +4,7 @@ Each injection has its own random number generator, so adding or omitting one fa
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from random import Random
@@ -50,6 +51,7 @@ class Nemesis:
         self.injection_count = 0
         self.counts: dict[str, int] = {}
         """The number of times that each fault was injected."""
+        self.counts_while_asleep = Counter[str]()
         self._faults: dict[str, Callable[..., bool | None]] = {
             name: partial(self._link_fault, name) if name in LINK_FAULTS else getattr(self, "_" + re.sub("[ -]", "_", name))
             for name in NODE_FAULTS
@@ -78,7 +80,10 @@ class Nemesis:
         weights = {resolve(word): weight for word, weight in self._settings.weights.items()}
         name = self._rng.choices(NODE_FAULTS, [weights.get(fault, 0) for fault in NODE_FAULTS])[0]
         self._cluster.trace.record("--", name, hashed_as=recorded(name))
+        is_asleep = any(replica.is_leader and replica.driver.is_asleep for replica in self._cluster.replicas())
         if self._try_fault(name):
+            if is_asleep:
+                self.counts_while_asleep[name] += 1
             self.counts[name] = self.counts.get(name, 0) + 1
         self._next()
 

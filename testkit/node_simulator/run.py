@@ -71,6 +71,8 @@ class Result:
     verdict: Verdict | None = None
     lines: list[str] = field(default_factory=list)
     """The trace, if it was requested."""
+    faults_while_asleep: dict[str, int] = field(default_factory=dict)
+    """The number of times that each fault was injected while the default group was asleep."""
 
     @property
     def replay(self) -> str:
@@ -107,7 +109,7 @@ def run(
         result.calls = cluster.loop.call_count
         result.frames = cluster.streams.network.sent
         result.operations = workload.counts
-        result.faults = nemesis.counts
+        result.faults, result.faults_while_asleep = nemesis.counts, dict(nemesis.counts_while_asleep)
         result.events = cluster.trace.events
         result.lives = sum(host.life for host in cluster.hosts.values())
         result.history = workload.recorder.history()

@@ -90,6 +90,7 @@ METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     "match_index": ("gauge", "last index that the leader knows to be durable on the peer"),
     "proposals_waiting": ("gauge", "proposals on this node that are waiting for an outcome; writes that share a log entry count once"),
     "apply_backlog": ("gauge", "entries committed but not yet applied"),
+    "is_asleep": ("gauge", "1 while the replica is asleep because its group is idle"),
     "turns": ("counter", "iterations of the replica's main loop"),
     "sessions": ("gauge", "open client sessions"),
 }
@@ -220,6 +221,7 @@ def group_readings(replica: Replica) -> Iterator[Reading]:
     yield "snapshot_index", labels, replica.snapshots.index
     yield "proposals_waiting", labels, len(replica.applier.waiting)
     yield "apply_backlog", labels, replica.applier.backlog
+    yield "is_asleep", labels, replica.driver.is_asleep
     yield "turns", labels, replica.driver.turn_count
     if isinstance(sessions := replica.applier.machine, Sized):
         yield "sessions", labels, len(sessions)

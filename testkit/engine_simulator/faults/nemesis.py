@@ -121,8 +121,11 @@ class Nemesis:
     def _apply(self, injection: Injection, fault: str, act: Fault) -> None:
         world = self._world
         phase = world.phase()
+        is_asleep = any(node.sleep and node.sleep.is_asleep and node.leads for node in world.nodes.values())
         if not act(injection):
             return
+        if is_asleep:
+            world.coverage.reach(f"asleep: {fault}")
         for _, role in injection.hit:
             world.coverage.hit(fault, role, phase)
         self.injected_faults.append(InjectedFault(injection.number, world.schedule.now, fault, str(injection)))

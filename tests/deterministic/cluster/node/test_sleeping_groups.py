@@ -11,6 +11,7 @@ from quorate.testkit.engine_simulator.swarm import Slowness
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
+from quorate.transactions.topics.broker.machine import TopicsMachine
 from tests.support.seeds import first_in_gate
 
 every_engine = pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
@@ -200,3 +201,24 @@ def test_a_group_behind_slow_links_keeps_its_leader_between_rare_writes(engine):
         before = terms(cluster)["default"]
         call(client.put("x", "3"))
         assert before == terms(cluster)["default"]
+
+
+def test_a_state_machine_with_its_own_deadlines_is_still_polled_ten_times_a_second(monkeypatch):
+    polls = []
+    monkeypatch.setattr(TopicsMachine, "due", lambda self, now_ms, term: polls.append(now_ms) or ())
+    with running("raft") as (cluster, _, _):
+        polls.clear()
+        cluster.run_for(2 * SECOND)
+        assert 19 <= len(polls) <= 21
+
+
+def test_a_write_takes_two_turns_on_the_leader_and_one_on_a_follower():
+    with running("raft") as (cluster, client, call):
+
+        async def write():
+            for _ in range(50):
+                await client.put("x", "2")
+
+        before = {replica: replica.driver.turn_count for replica in cluster.replicas()}
+        call(write())
+        assert [1, 1, 2] == sorted(round((replica.driver.turn_count - count) / 50) for replica, count in before.items())

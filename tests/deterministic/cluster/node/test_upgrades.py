@@ -170,3 +170,10 @@ def test_a_value_above_one_mebibyte_is_stored_and_watched_only_after_an_upgrade_
 
         event = do(cluster, anext(do(cluster, client.watch("large", from_revision=replaced.revision, previous=True).__aenter__())))
         assert (first, first, second) == (replaced.previous.value, event.previous.value, event.current.value)
+
+
+def test_groups_sleep_only_once_no_member_can_run_an_older_release() -> None:
+    with unfinished_cluster(RunSettings()) as cluster:
+        assert not cluster.run_until(lambda: any(replica.driver.is_asleep for replica in cluster.replicas()), 2 * SECOND)
+        do(cluster, cluster.client("c1")[0].call("finish_upgrade"))
+        assert cluster.run_until(lambda: all(replica.driver.is_asleep for replica in cluster.replicas()), 2 * SECOND)
