@@ -4,10 +4,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from quorate.protocols.core import Effects
 from quorate.protocols.raft.engine import Raft
 from quorate.testkit.engine_simulator.case import Case, SystemUnderTest
 from quorate.testkit.engine_simulator.engines import load
+from quorate.testkit.engine_simulator.world.sleep import SimulatedSleep
 
 STEPS = 3_000
 
@@ -57,6 +60,14 @@ def _reported(name: str) -> Callable[..., object]:
 
 for _name in ("receive", "unreachable", "synced", "propose", "read", "reconfigure", "transfer", "compact", "received", "transferred"):
     setattr(IdleCheckingRaft, _name, _reported(_name))
+
+
+@pytest.fixture(autouse=True)
+def falling_asleep_and_waking_are_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    def set_asleep(self: SimulatedSleep, is_asleep: bool) -> None:
+        self.is_asleep, self.sleeper._core._is_due = is_asleep, True
+
+    monkeypatch.setattr(SimulatedSleep, "set_asleep", set_asleep)
 
 
 class OverstatesIdleTime(IdleCheckingRaft):

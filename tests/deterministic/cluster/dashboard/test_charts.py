@@ -96,6 +96,7 @@ def recorded_node():
     progress = {"n1": Progress(100, ""), "n2": Progress(60, ""), "n3": Progress(0, "", recently_active=False)}
     core = SimpleNamespace(status=SimpleNamespace(leader="n1", last=100, commit=100, progress=progress))
     replica = SimpleNamespace(group="default", node="n1", core=core, applier=SimpleNamespace(backlog=3), is_leader=True)
+    replica.driver = SimpleNamespace(is_asleep=False)
     node, meters = SimpleNamespace(clock=clock, unix_ms=clock.now_ms, replicas=[replica]), RequestMeters(lambda: 0)
     return node, meters, ActivityRecorder(node, meters, lambda: Readings(store_bytes=7))
 

@@ -14,6 +14,7 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.storage.snapshots import SnapshotStore, SnapshotWriter
 from quorate.protocols.core import Configuration, NodeId
 from quorate.protocols.raft.engine import Raft
+from quorate.protocols.shared.sleeping import SleepReports
 from quorate.protocols.shared.voting.state import Leader
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
@@ -51,8 +52,9 @@ def frames(cluster: SimulatedCluster) -> dict[NodeId, int]:
 
 
 @pytest.mark.parametrize("groups", [0, 1, 30])
-def test_any_number_of_idle_groups_cost_one_frame_each_way_per_node_pair(groups: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_any_number_of_awake_groups_cost_one_frame_each_way_per_node_pair(groups: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.cluster.peers.clocks.INTERVAL_S", 3_600)  # These frames belong to no group.
+    monkeypatch.setattr(SleepReports, "report", lambda self, peers: None)  # Neither do these, and the groups stay awake without them.
     with quiet_cluster(1, RunSettings(groups=groups)) as cluster:
         assert cluster.run_until(lambda: all_led(cluster), 5 * SECOND)
         cluster.run_for(SECOND)  # the last commit is announced, and the cluster becomes idle
@@ -66,13 +68,13 @@ def test_any_number_of_idle_groups_cost_one_frame_each_way_per_node_pair(groups:
     assert abs(4 * BEATS * len(leaders) - sent) <= 4 * len(leaders), (sent, leaders)
 
 
-def test_many_idle_groups_send_a_third_of_the_heartbeats_and_need_few_turns() -> None:
+def test_many_awake_groups_send_a_third_of_the_heartbeats_and_need_few_turns() -> None:
     def counts() -> tuple[int, int]:
         nodes = [host.node for host in cluster.hosts.values() if host.node is not None]
         turns = sum(replica.driver.turn_count for node in nodes for replica in node.groups.values())
         return sum(node.opened.network.sent_count for node in nodes), turns
 
-    with quiet_cluster(1, RunSettings(groups=MANY_GROUPS, timing=TimingConfig())) as cluster:
+    with quiet_cluster(1, RunSettings(groups=MANY_GROUPS, timing=TimingConfig(idle_groups_sleep=False))) as cluster:
         assert cluster.run_until(lambda: all_led(cluster), 5 * SECOND)
         cluster.run_for(3 * SECOND)
         before = counts()

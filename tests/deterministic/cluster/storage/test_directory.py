@@ -67,9 +67,9 @@ def test_a_directory_of_another_cluster_engine_or_node_is_refused_naming_its_own
 def test_a_newer_format_is_refused_naming_both_formats(tmp_path: Path) -> None:
     opened(tmp_path / "data").close()
     path = tmp_path / "data" / "identity.json"
-    path.write_text(json.dumps({**json.loads(path.read_text()), "format": 6}))
+    path.write_text(json.dumps({**json.loads(path.read_text()), "format": 7}))
 
-    with pytest.raises(NewerFormat, match=r"identity.json: format version 6 is not supported; the latest supported version is 5"):
+    with pytest.raises(NewerFormat, match=r"identity.json: format version 7 is not supported; the latest supported version is 6"):
         opened(tmp_path / "data")
 
 
