@@ -20,8 +20,7 @@ from typing import NamedTuple, Protocol
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.protocols.core import Core, Effects, Idling, InvalidMessage, Message, NodeId, Resting, Send, Storage, Transport
 from quorate.protocols.core.interface import Absorbing
-from quorate.protocols.shared.leader_based import LeaderBasedCore
-from quorate.protocols.shared.sleeping import Sleeper, SleepReports
+from quorate.protocols.shared.sleeping import Sleeper, SleepReports, able_to_sleep
 
 HELD_COUNT_MAX = 1_024
 """The number of held batches above which the messages that wait for the same log write replace each other.
@@ -140,8 +139,8 @@ class Driver:
             self.end_sleep()
 
     def allow_sleep(self, group: str, reports: SleepReports) -> None:
-        if isinstance(self.core, LeaderBasedCore) and not self._stopped:
-            self._sleeper = Sleeper(group, self.core, self, reports)
+        if (core := able_to_sleep(self.core)) and not self._stopped:
+            self._sleeper = Sleeper(group, core, self, reports)
 
     def may_sleep(self) -> bool:
         return not self.is_withdrawn and not self._held and self._handler._is_settled()

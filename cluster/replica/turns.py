@@ -163,7 +163,8 @@ class TurnScheduler:
                     self._plan_check(driver)
 
     def remove(self, driver: ScheduledDriver) -> None:
-        for drivers in (*self._drivers, self._sleeping):
+        self._sleeping.pop(driver, None)
+        for drivers in self._drivers:
             drivers.pop(driver, None)
         if self._timer is not None and not any(self._drivers) and not self._sleeping:
             self._timer.cancel()

@@ -140,6 +140,11 @@ def _digest_of(positions: bytes) -> bytes:
     return blake2b(positions, digest_size=12).digest()
 
 
+def able_to_sleep(core: object) -> LeaderBasedCore[Any] | None:
+    """Returns the core if it elects its leader, and can pass time without running its timers."""
+    return core if isinstance(core, LeaderBasedCore) and isinstance(core, Idling) else None
+
+
 class Sleeper:
     """Decides when one replica sleeps."""
 

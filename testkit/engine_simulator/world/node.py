@@ -24,8 +24,7 @@ from quorate.protocols.core import (
     Transfer,
     Transport,
 )
-from quorate.protocols.shared.leader_based import LeaderBasedCore
-from quorate.protocols.shared.sleeping import SleepReport
+from quorate.protocols.shared.sleeping import SleepReport, able_to_sleep
 from quorate.testkit.engine_simulator.coverage import Coverage
 from quorate.testkit.engine_simulator.engines.engine import Engine, on_disk
 from quorate.testkit.engine_simulator.invariants.consensus import InvariantChecker
@@ -69,6 +68,7 @@ class Node(ObservedNode):
 
     requests_class = Requests
     """The class that tracks client requests. Ablations replace it with a broken subclass."""
+    sleep: SimulatedSleep | None
 
     def __init__(
         self, host: Host, member: Member, bootstrap: Configuration, disk: SimulatedDisk, clock: NodeClock, transport: Transport
@@ -111,8 +111,8 @@ class Node(ObservedNode):
         self.turn()
 
     def allow_sleep(self) -> None:
-        if isinstance(self.core, LeaderBasedCore):
-            self.sleep = SimulatedSleep(self.core, self.transport, self.host.coverage, self._is_settled)
+        if core := able_to_sleep(self.core):
+            self.sleep = SimulatedSleep(core, self.transport, self.host.coverage, self._is_settled)
 
     def _is_settled(self) -> bool:
         return not self._backlog and not self._must_wait() and all(each.kind in ("read", "lease") for each in self.requests.open.values())
@@ -131,7 +131,7 @@ class Node(ObservedNode):
         self._held_serial: int | None = None
         self._backlog: deque[Entry] = deque()
         self._ticks = 0
-        self.sleep: SimulatedSleep | None = None
+        self.sleep = None
         self._turn_due = False
         self.crash_point = None
         self.paused = False

@@ -52,6 +52,7 @@ def test_sleeping_nodes_survive_the_fault(fault, engine):
     pytest.fail("the fault never met a sleeping group")
 
 
+@pytest.mark.full
 def test_followers_that_sleep_through_the_silence_of_their_leader_are_noticed(monkeypatch):
     monkeypatch.setattr(SleepReports, "forget", lambda self, peer: None)
     results = (Campaign(load("raft"), seed, settings=replace(swarm(seed), sleeps=True, read_ppm=0)).run(2_000) for seed in range(100))
