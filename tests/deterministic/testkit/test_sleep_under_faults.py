@@ -45,7 +45,7 @@ def test_sleeping_nodes_survive_the_fault(fault, engine):
     if fault == "damage-snapshot":
         settings.weights["snapshot"] = 2
     for seed in range(SEEDS_MAX):
-        result = run(seed, settings)
+        result = run(seed, replace(settings, nodes=3 + 2 * (seed % 2)))
         assert "" == result.violation, seed
         if fault in result.faults_while_asleep:
             return
