@@ -2,6 +2,7 @@
 
 from itertools import islice
 
+from quorate.cluster.kv import lock_operations
 from quorate.cluster.kv import operations as op
 from quorate.cluster.kv.decoder import decode_request
 from quorate.cluster.kv.store import Store
@@ -39,12 +40,26 @@ def is_coordination(command: bytes) -> bool:
 
 def effort_of(store: Store, command: bytes) -> int:
     """Estimates the microseconds that applying a command takes. The size of the command itself does not count."""
+    if operations := lock_operations.decode(command):
+        return _effort_of_locks(store, operations)
     effort = 0
     for part in op.parts_of(decode_request(command)):
         effort += OPERATION_EFFORT + store.locks.check_effort + _effort_of_part(store, part)
         if effort >= EFFORT_MAX:
             return EFFORT_MAX
     return effort
+
+
+def _effort_of_locks(store: Store, operations: lock_operations.LockOperations) -> int:
+    """Returns the same estimate as for a general transaction, because the evaluator may have to run the command after all."""
+    samples, writes, _ = operations
+    effort = (OPERATION_EFFORT + store.locks.check_effort) * (len(samples) + len(writes))
+    for start, end, limit in samples:
+        effort += _effort_of_range(store, start, end, limit)
+    for key, value in writes.items():
+        if value is None:
+            effort += 3 * _effort_of_range(store, key, key + b"\0", 0)
+    return min(effort, EFFORT_MAX)
 
 
 def _effort_of_part(store: Store, part: op.Request | op.Condition) -> int:

@@ -26,6 +26,11 @@ def result_of(partial: PartialResult, revision: int) -> bytes:
     return _HEADERS[size] + pack(revision) + rest
 
 
+def outcome_head(succeeded: bool, revision: int) -> bytes:
+    """Encodes the result of a swap or a transaction, except for its last field."""
+    return b"\x94" + pack((OK, succeeded, revision))[1:]
+
+
 def pack_pair(key: bytes, record: bytes | None) -> bytes:
     """Encodes a [key, record] pair as msgpack. Returns the encoding of nil if there is no record."""
     return NIL if record is None else _PAIR + pack(key) + record

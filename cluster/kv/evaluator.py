@@ -10,7 +10,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from quorate.cluster.kv.drafts import Draft
-from quorate.cluster.kv.encoding import PartialResult, pack_pair, pack_pairs, range_result, result_of, selection_result
+from quorate.cluster.kv.encoding import PartialResult, outcome_head, pack_pair, pack_pairs, range_result, result_of, selection_result
 from quorate.cluster.kv.operations import Delete, Invalid, Put, Request, Selection, Stage, Swap, Transaction
 from quorate.cluster.kv.selection import Reader, Selected, holds, results_too_large
 from quorate.cluster.kv.store import Store, fields, lease_of, pack
@@ -90,7 +90,7 @@ def compare_and_put(store: Store, command: Request) -> bytes | None:
         return None
     store.put_each(((put.code, put.key, put.value),))
     if type(command) is Swap:
-        return _outcome(True, store.revision) + pack_pair(key, store.records[key])
+        return outcome_head(True, store.revision) + pack_pair(key, store.records[key])
     return pack((codes.OK, True, store.revision, ((put.code, (codes.OK, store.revision)),)))
 
 
@@ -114,7 +114,7 @@ class Evaluator:
         store, key = self._store, swap.condition.start
         if succeeded := holds(swap.condition, store.records.get(key)):
             yield from self.write(swap.write)
-        return _outcome(succeeded, store.revision) + pack_pair(key, store.records.get(key))
+        return outcome_head(succeeded, store.revision) + pack_pair(key, store.records.get(key))
 
     def transact(self, transaction: Transaction) -> Work[bytes]:
         store, draft, before = self._store, self._draft, self._store.revision
@@ -244,11 +244,6 @@ def _key_not_found(key: bytes) -> Refusal:
     return Refusal(codes.KEY_NOT_FOUND, StoredMessage.KEY_NOT_FOUND.format(key=f"{key!r:.80}"))
 
 
-def _outcome(succeeded: bool, revision: int) -> bytes:
-    """Encodes the result of a swap or a transaction, except for its last field."""
-    return b"\x94" + pack((codes.OK, succeeded, revision))[1:]
-
-
 def _encoded(path: _Path, results: list[tuple[int, PartialResult]], revisions: list[int], position: int) -> tuple[bytes, int]:
     """Encodes a branch whose results start at `position`, and also returns where they end. `revisions[n]` applies after n results."""
     parts = []
@@ -259,4 +254,4 @@ def _encoded(path: _Path, results: list[tuple[int, PartialResult]], revisions: l
             (code, result), position = results[position], position + 1
             encoded = result_of(result, revisions[position])
         parts.append(b"\x92" + pack(code) + encoded)
-    return _outcome(path.succeeded, revisions[position]) + pack_pairs(parts), position
+    return outcome_head(path.succeeded, revisions[position]) + pack_pairs(parts), position

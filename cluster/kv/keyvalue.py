@@ -3,15 +3,15 @@
 The state depends only on the log. An invalid command produces an error result and changes nothing. Any unexpected exception propagates from
 `apply`, so that the replica stops instead of diverging from the others.
 
-An expensive command takes several steps. Between them, readers see the store either before or after the command. There are two fast paths,
-for plain puts and for a simple compare-and-swap.
+An expensive command takes several steps. Between them, readers see the store either before or after the command. There are fast paths for
+plain puts, for the operations of locks and for a simple compare-and-swap.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
 from operator import methodcaller
 
-from quorate.cluster.kv import costs, decoder
+from quorate.cluster.kv import costs, decoder, lock_operations
 from quorate.cluster.kv import operations as op
 from quorate.cluster.kv.drafts import Draft
 from quorate.cluster.kv.encoding import pack_pair, result_of
@@ -131,6 +131,8 @@ class KeyValueMachine(ExtendedMachine):
         if entry.data[:2] == decoder.PLAIN_PUT and not self._prepared and (puts := decoder.decode_plain_puts((entry.data,))):
             self.store.put_each(puts)
             return pack((OK, self.store.revision))
+        if (operations := lock_operations.decode(entry.data)) and (result := lock_operations.apply(self.store, operations)):
+            return result
         store, command = self.store, decoder.decode_command(entry.data, self._value_bytes_max)
         introduced_in = codes.version_of(entry.data)
         if (introduced_in is None or introduced_in > store.version) and command is not decoder.NOT_MSGPACK:

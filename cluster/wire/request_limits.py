@@ -2,6 +2,8 @@
 effect.
 """
 
+from collections.abc import Iterable
+
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
 from quorate.units import format_size
@@ -14,15 +16,22 @@ def exceeds(value: object, bytes_max: int) -> bool:
     """Returns True if a value's encoding is certain to exceed `bytes_max` bytes. This function copies no data, and stops counting once the
     limit is reached.
     """
-    left, waiting = bytes_max, [value]
+    left = bytes_max
+    waiting: list[Iterable[object]] = [(value,)]
     while waiting and left >= 0:
-        each = waiting.pop()
-        if isinstance(each, (bytes, str, bytearray, memoryview)):
-            left -= len(each)
-        elif isinstance(each, (tuple, list, dict)):
-            left -= len(each)
-            if left >= 0:
-                waiting += (*each, *each.values()) if isinstance(each, dict) else each
+        for each in waiting.pop():
+            if type(each) is bytes:  # Operations consist of bytes and integers, and `isinstance` takes several times as long.
+                left -= len(each)
+            elif type(each) is int:
+                continue
+            elif isinstance(each, (tuple, list)):
+                left -= len(each)
+                waiting.append(each)
+            elif isinstance(each, (bytes, str, bytearray, memoryview)):
+                left -= len(each)
+            elif isinstance(each, dict):
+                left -= len(each)
+                waiting += each, each.values()
     return left < 0
 
 

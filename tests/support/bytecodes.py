@@ -18,7 +18,7 @@ from types import FrameType
 
 from quorate import Lock
 from quorate.cluster.config.settings import TimingConfig
-from quorate.cluster.kv import decoder
+from quorate.cluster.kv import decoder, lock_operations
 from quorate.cluster.storage.verification import TailGuard
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator import host, loop
@@ -38,8 +38,14 @@ def take_the_paths_of_real_nodes() -> None:
     """Replaces the simulator's defaults, which force the paths of an overloaded node."""
     host.WORK_STEP_S = 1e-6
     TailGuard.check = lambda self: None  # A real node limits the check to 0.2 % of its time.
-    caches = defaultdict(lambda: lru_cache(decoder.CACHED_COUNT)(decoder._command))  # Real nodes do not share this cache.
-    decoder._small_command = lambda *arguments: caches[loop._PROCESS.get()](*arguments)
+    decoder._small_command = cached_per_process(decoder._command)
+    lock_operations._decode_cached = cached_per_process(lock_operations._decode)
+
+
+def cached_per_process(function: Callable[..., object]) -> Callable[..., object]:
+    """Gives each simulated node its own cache, as real nodes have."""
+    caches = defaultdict(lambda: lru_cache(decoder.CACHED_COUNT)(function))
+    return lambda *arguments: caches[loop._PROCESS.get()](*arguments)
 
 
 def count_bytecodes(work: Callable[[], object]) -> Counter[str]:

@@ -4,7 +4,7 @@ from collections.abc import Awaitable
 
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Comparison, Operation
-from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult
+from quorate.cluster.kv_api.results import DeleteResult, RangeResult
 from quorate.errors import LeaseNotFound, QuorateError, SessionExpired, Uncertain
 from quorate.primitives.backends.interface import LockRequest, prefix_of
 from quorate.primitives.backends.keys.sessions import LeaseSession, LeaseSessionPool, WriteBatch
@@ -64,8 +64,8 @@ class QueueEntry:
             try:
                 # The read precedes the write because the queue is nearly always empty at that point, and an empty range is cheapest to
                 # read.
-                pending, self.writing = session.add_to_batch(self.prefix, (*self._deletions, put), (sample,))
-                result = await pending
+                pending, self.writing = session.add_to_batch(self.prefix, (*self._deletions, put), sample)
+                found = await pending
             except LeaseNotFound:
                 self.detach()
                 session.forget()
@@ -75,7 +75,6 @@ class QueueEntry:
                 if session.lease._has_reconnected:  # Another copy of this process could revoke that lease.
                     self.is_repeated = True
                     continue
-                found = result.results[0]
                 assert isinstance(found, RangeResult), found
                 return found
 
@@ -110,7 +109,7 @@ class QueueEntry:
     async def delete(self) -> bool:
         """Deletes a holder's key, and retries in the background if the first attempt fails. Returns True if the key was already gone."""
         try:
-            deletion = (await self._send_removal()).results[0]
+            deletion = await self._send_removal()
         except GeneratorExit:
             raise  # The event loop was closed without finishing this task, so no background task can be started.
         except BaseException as error:
@@ -121,7 +120,8 @@ class QueueEntry:
         assert isinstance(deletion, DeleteResult), deletion
         return not deletion.deleted
 
-    def _send_removal(self) -> Awaitable[TxnResult]:
+    def _send_removal(self) -> Awaitable[object]:
+        """Sends the operations that release the lock, and returns the result of the key's deletion."""
         return self.session.add_to_batch(self.key, (commands.delete(self.key),))[0]
 
     def removed(self) -> LockLost:

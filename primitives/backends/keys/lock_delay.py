@@ -3,13 +3,11 @@
 A holder writes a marker key next to its own key and deletes both together. The marker has no lease, so a dead holder leaves it behind.
 """
 
-from collections.abc import Awaitable
-
 from quorate.clock import sleep, to_ms
 from quorate.cluster.client.transaction import create_revision, exists
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Comparison, Operation
-from quorate.cluster.kv_api.results import RangeResult, TxnResult
+from quorate.cluster.kv_api.results import RangeResult
 from quorate.primitives.backends.keys.entry import QueueEntry
 from quorate.primitives.backends.keys.recipe import KeyWaiter
 
@@ -26,8 +24,8 @@ class MarkedEntry(QueueEntry):
     def _removal_conditions(self) -> list[Comparison]:
         return [exists(self.key)]  # Once this key is gone, the marker may be that of the next holder.
 
-    def _send_removal(self) -> Awaitable[TxnResult]:
-        return self.store.transaction(self._removal_conditions, self.removal, super().removal)
+    async def _send_removal(self) -> object:
+        return (await self.store.transaction(self._removal_conditions, self.removal, super().removal)).results[0]
 
 
 class DelayedWaiter(KeyWaiter):

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
-from typing import NamedTuple
+from dataclasses import dataclass
 from weakref import WeakSet
 
 from quorate.clock import sleep
@@ -34,12 +34,13 @@ half for locks.
 """
 
 
-class BatchEntry(NamedTuple):
-    """One transaction in a batch, with the positions of its operations in the batch's lists of reads and writes."""
+@dataclass(slots=True)
+class BatchEntry:
+    """One transaction in a batch."""
 
-    result: "asyncio.Future[TxnResult]"
-    reads: slice
-    writes: slice
+    result: "asyncio.Future[object]"
+    read: Operation | None
+    writes: Sequence[Operation]
 
 
 def _fail(parts: list[BatchEntry], error: QuorateError) -> None:
@@ -52,10 +53,7 @@ class WriteBatch:
     """A batch of small transactions that were submitted in one event loop iteration. The batch is written as one log entry."""
 
     def __init__(self) -> None:
-        self.names: set[bytes] = set()
-        self.reads: list[Operation] = []
-        self.writes: list[Operation] = []
-        self.waiting: list[BatchEntry] = []
+        self.entries: dict[bytes, BatchEntry] = {}
         self.has_ended = asyncio.Event()
 
 
@@ -110,34 +108,31 @@ class LeaseSession:
             self.lease.lost.set()
 
     def add_to_batch(
-        self, name: bytes, writes: Sequence[Operation], reads: Sequence[Operation] = ()
-    ) -> tuple["asyncio.Future[TxnResult]", WriteBatch]:
-        """Adds a transaction to the current batch. Returns a pair: a future for the transaction's result, and the batch.
+        self, name: bytes, writes: Sequence[Operation], read: Operation | None = None
+    ) -> tuple["asyncio.Future[object]", WriteBatch]:
+        """Adds a transaction to the current batch. Returns a pair: a future for the result of its first operation, and the batch.
 
         A batch never contains two transactions with the same `name`, so writes with the same name always get different revisions. All reads
         in a batch run before its writes. Cancelling one future does not affect the other transactions.
         """
         batch = self._batch
-        if not batch.names or name in batch.names or len(batch.names) >= BATCH_COUNT_MAX:
+        if not batch.entries or name in batch.entries or len(batch.entries) >= BATCH_COUNT_MAX:
             batch = self._batch = WriteBatch()
             self._store.background.start(self._write_batch(batch))
-        future: asyncio.Future[TxnResult] = self._loop.create_future()
-        batch.names.add(name)
-        batch.reads += reads
-        batch.writes += writes
-        read_count, write_count = len(batch.reads), len(batch.writes)
-        batch.waiting.append(BatchEntry(future, slice(read_count - len(reads), read_count), slice(write_count - len(writes), write_count)))
-        return future, batch
+        entry = batch.entries[name] = BatchEntry(self._loop.create_future(), read, writes)
+        return entry.result, batch
 
     async def _write_batch(self, batch: WriteBatch) -> None:
         if batch is self._batch:
             self._batch = WriteBatch()
         try:
-            await self._write_all(batch.reads, batch.writes, batch.waiting)
+            await self._write_all(list(batch.entries.values()))
         finally:
             batch.has_ended.set()
 
-    async def _write_all(self, reads: list[Operation], writes: list[Operation], waiting: list[BatchEntry]) -> None:
+    async def _write_all(self, waiting: list[BatchEntry]) -> None:
+        # Nodes recognize a transaction of this form, and run it without the general evaluator (see cluster/kv/lock_operations.py).
+        reads, writes = [part.read for part in waiting if part.read], [write for part in waiting for write in part.writes]
         try:
             result = await self._store.transaction([], reads + writes)
         except (TooLarge, LimitReached, Forbidden) as error:
@@ -145,17 +140,19 @@ class LeaseSession:
                 _fail(waiting, error)
             else:  # A single transaction may have caused the error, so each transaction is retried separately.
                 for part in waiting:
-                    await self._write_all(reads[part.reads], writes[part.writes], [BatchEntry(part.result, slice(None), slice(None))])
+                    await self._write_all([part])
         except QuorateError as error:
             _fail(waiting, error)
         except asyncio.CancelledError:
             _fail(waiting, Uncertain("the client was closed before the response arrived"))
             raise
         else:
-            read, written = result.results[: len(reads)], result.results[len(reads) :]
+            read_index, write_index = 0, len(reads)
             for part in waiting:
                 if not part.result.done():
-                    part.result.set_result(TxnResult(result.succeeded, result.revision, read[part.reads] + written[part.writes]))
+                    part.result.set_result(result.results[read_index if part.read else write_index])
+                read_index += part.read is not None
+                write_index += len(part.writes)
 
     async def write(
         self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None

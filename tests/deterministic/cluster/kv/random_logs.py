@@ -13,6 +13,8 @@ KEYS = [bytes((first, second)) for first in b"abc" for second in b"012345"] + [b
 JUNK = [None, True, False, -1, 0, 1, 5, 13, 1.0, 0.0, 22.0, 1 << 63, "text", b"", b"a1", b"x" * 5_000, [], [1], {}, ExtType(2, b"a1")]
 LIMITS = {
     "TXN_OPERATIONS_MAX": 24,
+    "LOCK_OPERATIONS_MAX": 24,
+    "LOCK_BYTES_MAX": 300,
     "TXN_DEPTH_MAX": 3,
     "SCANNED_KEYS_MAX": 20,
     "SCANNED_CHANGES_MAX": 25,
