@@ -85,9 +85,9 @@ class Cluster(ABC):
         """Returns each member's cumulative number of fdatasync calls, or None if the system does not count them."""
         return None
 
-    def start(self) -> None:
+    def start(self, timeout_s: float = READY_TIMEOUT_S) -> None:
         self.members = [self.start_member(number, restart=False) for number in range(MEMBERS)]
-        self.wait_ready()
+        self.wait_ready(timeout_s)
 
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
         deadline = time.monotonic() + timeout_s

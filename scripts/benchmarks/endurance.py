@@ -7,26 +7,24 @@ import json
 import signal
 import subprocess
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from statistics import median
 
 from benchmarks.cluster import MEMBERS, Durations, Row, System, cell, fill
 from benchmarks.processes import BenchError, resident_bytes
 from benchmarks.quorate_cluster import Quorate
+from benchmarks.rounds import progress
 
 LOAD_TIMEOUT_S = 900.0
 STOP_TIMEOUT_S = 60.0
 RESTART_TIMEOUT_S = 300.0
 SNAPSHOT_TIMEOUT_S = 400.0
 IN_FLIGHT_DURING_SNAPSHOT = 16
-SOAK_IN_FLIGHT = 256
-SOAK_CELL_S = 20.0  # Short enough for the client's per-request records to fit in memory.
-
-Progress = Callable[[str], None]
+SUSTAINED_IN_FLIGHT = 256
+SUSTAINED_CELL_S = 20.0  # Short enough for the client's per-request records to fit in memory.
 
 
-def measure_state(system: System, cluster: Quorate, keys: int, progress: Progress) -> Row:
+def measure_state(system: System, cluster: Quorate, keys: int) -> Row:
     """Measures the memory per small key, the maximum latency during a snapshot, and the time to restart a member."""
     fill(system)
     before = [resident_bytes(member.pid) for member in cluster.members]
@@ -66,7 +64,7 @@ def _restart(cluster: Quorate, number: int, end: signal.Signals) -> float:
     return round(time.monotonic() - begun, 2)
 
 
-def soak(system: System, cluster: Quorate, seconds: float, durations: Durations, progress: Progress) -> Row:
+def sustain(system: System, cluster: Quorate, seconds: float, durations: Durations) -> Row:
     """Applies full write load for the given number of seconds, and counts elections. No faults are injected, so every new term indicates a
     spurious election.
     """
@@ -75,10 +73,10 @@ def soak(system: System, cluster: Quorate, seconds: float, durations: Durations,
     deadline = time.monotonic() + seconds
     cells: list[Row] = []
     while time.monotonic() < deadline:
-        length = max(1.0, min(SOAK_CELL_S, deadline - time.monotonic()))
-        cells.append(cell(system, "write", SOAK_IN_FLIGHT, replace(durations, warm=0.0, measured=length)))
+        length = max(1.0, min(SUSTAINED_CELL_S, deadline - time.monotonic()))
+        cells.append(cell(system, "write", SUSTAINED_IN_FLIGHT, replace(durations, warm=0.0, measured=length)))
         elections = max(cluster.terms()) - max(before)
-        progress(f"soak: {deadline - time.monotonic():.0f} s left, {cells[-1]['ops_per_s']} writes/s, elections {elections:.0f}")
+        progress(f"{deadline - time.monotonic():.0f} s left, {cells[-1]['ops_per_s']} writes/s, elections {elections:.0f}")
     verified = json.loads(list(system.client.request("verify", timeout_s=LOAD_TIMEOUT_S))[-1])
     return {
         "system": system.name,

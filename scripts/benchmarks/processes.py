@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 GRACE_S = 3.0  # A server is killed if it does not exit this soon after SIGTERM. Its data is discarded anyway.
 PR_SET_PDEATHSIG = 1
@@ -118,8 +117,17 @@ class LoadGenerator:
 
 def cpu_seconds(pid: int) -> float:
     """Returns the user plus system time of a process, including all of its threads."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
+    clock = ctypes.c_int()  # /proc counts in steps of 10 ms, which is all that an idle cluster uses in a second.
+    if _libc.clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise BenchError(f"process {pid} has exited")
+    return time.clock_gettime(clock.value)
+
+
+def cores_used(pids: Sequence[int], seconds: float) -> list[float]:
+    """Waits, and returns the fraction of a core that each process has used meanwhile."""
+    began, before = time.monotonic(), list(map(cpu_seconds, pids))
+    time.sleep(seconds)
+    return [(cpu_seconds(pid) - start) / (time.monotonic() - began) for pid, start in zip(pids, before, strict=True)]
 
 
 def resident_bytes(pid: int) -> int:

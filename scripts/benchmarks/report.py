@@ -89,10 +89,20 @@ class Report:
                 self._costs(results, op, title)
         if results.systems("failover"):
             self._failovers(results)
-        for op, title in (("state", "State"), ("soak", "Soak test at full load"), ("verify", "Verification of all acknowledged writes")):
+        for op, title in (("state", "State"), ("soak", "Sustained full load"), ("verify", "Verification of all acknowledged writes")):
             for row in results.rows(op=op):
                 self._facts(title if row["system"] == "quorate" else f"{title} ({row['system']})", row)
         self._targets(results)
+
+    def comparison(self, results: Results, field: str = "value") -> None:
+        """Prints one figure of every system under each load, and the first system's ratio to it."""
+        for op in dict.fromkeys(str(row["op"]) for row in results.rows()):
+            first, *others = systems = results.systems(op)
+            table = self._table("", op, "median (range)", f"{first} / this" if others else "")
+            for system in systems:
+                values, ratios = results.values(field, results.rows(op=op, system=system)), results.quotients(field, op, (first, system))
+                table.add_row(system, spread(values, int(max(values) < 100)), spread(ratios, 2) if system != first else "")
+            self._console.print(table)
 
     def _table(self, title: str, *columns: str) -> Table:
         table = Table(title=title or None, box=box.SIMPLE_HEAD, title_justify="left", title_style="bold", pad_edge=False)

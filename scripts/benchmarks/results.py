@@ -40,7 +40,7 @@ class Results:
         """
         return self.quotients(field, op, ("quorate", peer), in_flight)
 
-    def quotients(self, field: str, op: str, systems: tuple[str, str], in_flight: int) -> list[float]:
+    def quotients(self, field: str, op: str, systems: tuple[str, str], in_flight: int | None = None) -> list[float]:
         """Returns the ratio of the first system's result to the second system's, for each repetition in which both were measured. `field`
         names the result.
         """

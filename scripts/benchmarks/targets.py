@@ -126,9 +126,9 @@ def _failover(results: Results) -> Iterator[Target]:
 
 
 def _endurance(results: Results) -> Iterator[Target]:
-    elections = results.median("elections", op="soak")
+    elections = results.median("elections", op="soak", system="quorate")
     yield _compare("no election under full load", elections, eq, 0, "elections")
-    stall, keys = results.median("snapshot_stall_ms", op="state"), results.median("keys", op="state") or 1_000_000
+    stall, keys = results.median("snapshot_stall_ms", op="state", system="quorate"), results.median("keys", op="state") or 1_000_000
     yield _compare(f"snapshot of {keys:,.0f} keys: no request waits over {STALL_MS_MAX:.0f} ms", stall, le, STALL_MS_MAX, "ms")
     lost = [int(str(row["lost"])) for row in results.rows(op="verify")]
     if lost:

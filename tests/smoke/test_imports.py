@@ -1,6 +1,6 @@
 """Lists the modules that commands, clients and nodes must not import, because every start would pay for them.
 
-`python -m scripts.benchmarks.starts` measures the starts themselves.
+`scripts/bench starts` measures the starts themselves.
 """
 
 import re

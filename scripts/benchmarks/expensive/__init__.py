@@ -1,5 +1,5 @@
 """Expensive but permitted requests, which must not stall a node.
 
 loads.py generates the requests, and ports.py sends them. check.py counts the work that they cause in a node (counted_node.py), and
-latency.py measures their effect on another client.
+workloads/expensive.py measures their effect on another client.
 """

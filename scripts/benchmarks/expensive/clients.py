@@ -1,4 +1,4 @@
-"""A client process of latency.py. Each line of its input calls a method of `Commands`, and is answered with a line of JSON."""
+"""A client process of the workload. Each line of its input calls a method of `Commands`, and is answered with a line of JSON."""
 
 import asyncio
 import gc

@@ -7,6 +7,8 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from benchmarks.rounds import turns
+
 SLICE_S = 0.08
 """The CPU time, in seconds, for which one library runs before the next library is measured."""
 
@@ -44,12 +46,7 @@ async def slice_count(work: Workload) -> int:
 async def run_comparison(comparison: Comparison, rounds: int) -> list[dict[str, object]]:
     counts = {name: await slice_count(work) for name, work in comparison.workloads.items()}
     rows: list[dict[str, object]] = []
-    for number in range(rounds):
-        turn = list(comparison.workloads.items())
-        turn = turn[number % len(turn) :] + turn[: number % len(turn)]
-        for name, work in turn:
-            per_s = counts[name] / await cpu_s(work, counts[name])
-            rows.append(
-                {"op": comparison.title, "system": name, "round": number, "per_cpu_s": round(per_s), "target": comparison.speedup_min}
-            )
+    for number, title, name in turns(rounds, [comparison.title], counts):
+        per_s = counts[name] / await cpu_s(comparison.workloads[name], counts[name])
+        rows.append({"op": title, "system": name, "round": number, "per_cpu_s": round(per_s), "target": comparison.speedup_min})
     return rows

@@ -28,7 +28,7 @@ PACKAGES = {
 }
 # The versions are pinned so that later runs compare with the same clients.
 PYTHON_CLIENTS = ("aetcd==1.0.0", "grpcio==1.85.1", "protobuf==7.36.2", "kazoo==2.11.0", "redis==8.1.0", "hiredis>=3", "uvloop>=0.19")
-LOCAL_LIBRARIES = (  # The libraries for scripts/bench --local. Quorate itself needs the last two.
+LOCAL_LIBRARIES = (  # The libraries for scripts/bench local. Quorate itself needs the last two.
     "aiobreaker==1.2.0",
     "aiolimiter==1.3.0",
     "circuitbreaker==2.1.3",
@@ -138,6 +138,8 @@ def check_server(name: str) -> None:
     }
     if not there[name]:
         raise BenchError(f"{name} is not installed; run apt-get install {' '.join(PACKAGES[name])} or scripts/bench --install-peers")
+    if name == "etcd":
+        print(subprocess.check_output(["etcd", "--version"], text=True).splitlines()[0], flush=True)
 
 
 def _native(name: str) -> Command | None:

@@ -1,1 +1,1 @@
-"""Benchmarks that run a cluster at ten times its usual size, in order to find costs that grow faster than the work."""
+"""Links to forwarder.py, which keep the earlier commands of four workloads working."""

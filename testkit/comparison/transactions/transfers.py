@@ -1,7 +1,7 @@
 """A transfer from an account at the bank to an account at the shop, implemented in every transaction mode.
 
 An account's money is the sum of its `balance` and `held` columns. A transfer never changes the total of all accounts. `quorate compare
---transactions`, `scripts/bench --transactions` and scripts/transactions/modes.py all measure these classes.
+--transactions`, `scripts/bench transactions` and scripts/transactions/modes.py all measure these classes.
 """
 
 from collections.abc import Awaitable, Callable

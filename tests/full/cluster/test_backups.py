@@ -3,15 +3,12 @@
 import json
 import os
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.filled_cluster import cluster
-from tests.support.paths import ROOT
 from tests.support.shell import QUORATE, shell
 from tests.support.tmpfs import tmpfs
 
@@ -86,10 +83,3 @@ def test_the_disk_of_a_stopped_node_gives_the_same_state_and_is_not_modified(clu
 
 def contents(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file() and path.name != "lock"}
-
-
-def test_the_benchmark_of_backups_runs() -> None:
-    command = [sys.executable, "-m", "scripts.benchmarks.backups", "--keys", "1000", "--rounds", "1"]
-    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=200)
-
-    assert "restored 1,000 keys" in ran.stdout, ran.stderr

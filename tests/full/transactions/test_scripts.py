@@ -57,9 +57,3 @@ def test_every_mode_except_none_preserves_the_total() -> None:
     totals = {name: cells[2] for name, cells in output.items() if name != "MODE"}
     uncoordinated, messages = totals.pop("no coordination"), totals.pop("messages")
     assert ("1,900", "1,900", {"2,000"}) == (uncoordinated, messages, set(totals.values()))
-
-
-def test_the_message_benchmark_measures_every_load() -> None:
-    _, *rows = play("messages", "4", "1", "1").items()
-
-    assert ["writes", "sent", "decided", "alone", "half", "consumed"] == [name for name, (rate, _) in rows if rate != "0"]

@@ -23,7 +23,9 @@ options = importlib.import_module("benchmarks.options")
 results = importlib.import_module("benchmarks.results")
 targets = importlib.import_module("benchmarks.targets")
 comparison = importlib.import_module("benchmarks.local.comparison")
-running = importlib.import_module("benchmarks.local.running")
+running = importlib.import_module("benchmarks.workloads.local")
+page, requests = (importlib.import_module(f"benchmarks.workloads.{name}") for name in ("page", "requests"))
+rounds = importlib.import_module("benchmarks.rounds")
 
 
 def test_an_invalid_option_lists_the_accepted_values() -> None:
@@ -112,7 +114,7 @@ def test_the_chart_draws_the_median_of_each_system_to_one_scale() -> None:
 def test_watches_are_measured_at_their_own_counts() -> None:
     given = options.parse(["--ops", "separate-write,watch,failover", "--in-flight", "64"])
 
-    assert [("separate-write", 64), ("watch", 1_000), ("watch", 10_000)] == given.cells
+    assert [("separate-write", 64), ("watch", 1_000), ("watch", 10_000)] == requests.cells_of(given)
 
 
 def test_the_ledger_accepts_only_writes_that_can_be_the_last_one() -> None:
@@ -179,7 +181,7 @@ def test_dbos_is_measured_only_on_request(capsys: pytest.CaptureFixture[str]) ->
     assert ["saga", "dbos"] == options.parse(["--transactions", "--workloads", "saga,dbos"]).workloads
     with pytest.raises(SystemExit):
         options.parse(["--workloads", "saga,dbos"])
-    assert "--workloads requires --transactions" in capsys.readouterr().err
+    assert "--workloads cannot be combined with the workload requests" in capsys.readouterr().err
 
 
 def test_the_chart_omits_a_round_in_which_a_system_was_stuck() -> None:
@@ -193,7 +195,7 @@ def test_the_production_table_compares_within_rounds_and_omits_the_cpu_time_of_t
     rates = {"etcd": (1000, 2000, 3000), "etcd-api": (2000, 1000, 6000)}
     rows = [shared | {"system": system, "ops_per_s": rate} for system in rates for rate in rates[system]]
 
-    table = importlib.import_module("benchmarks.production").table(rows)
+    table = importlib.import_module("benchmarks.workloads.production").table(rows)
 
     assert "| get, 64 in flight | etcd-api | 2,000 | 2.00 | 300 | 0.50 | 5.0 | 3 |" == table.splitlines()[-1]
 
@@ -201,4 +203,21 @@ def test_the_production_table_compares_within_rounds_and_omits_the_cpu_time_of_t
 def test_the_production_load_refuses_options_that_it_would_ignore(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         options.parse(["--production", "--in-flight", "8"])
-    assert "--production can be combined only with" in capsys.readouterr().err
+    assert "--in-flight cannot be combined with the workload production" in capsys.readouterr().err
+
+
+def test_the_page_has_a_valid_command_for_every_workload() -> None:
+    lines = [re.sub(r"\.\./\w+", ".", line).split() for _, line in page.commands() if line.startswith("scripts/bench")]
+    used = {options.parse([str(ROOT) if word == "." else word for word in words[1:]]).workload for words in lines}
+
+    assert options.WORKLOADS.keys() - {"page"} == used
+
+
+def test_all_systems_run_a_load_before_the_next_and_the_first_system_changes() -> None:
+    order = [f"{round_}{load}{system}" for round_, load, system in rounds.turns(1, "wr", "AB", warm_up=1)]
+
+    assert ["-1wB", "-1wA", "-1rB", "-1rA", "0wA", "0wB", "0rA", "0rB"] == order
+
+
+def test_the_sustained_load_keeps_its_earlier_name() -> None:
+    assert options.parse(["--sustained", "5"]) == options.parse(["--soak", "5"])

@@ -1,4 +1,4 @@
-"""Compares the etcd port with etcd under the load of a Kubernetes control plane, for `scripts/bench --production`.
+"""Compares the etcd port with etcd under the load of a Kubernetes control plane.
 
 All connections use mutual TLS, and Go's client is a user who may only read and write one prefix. load/etcd/production.go has the requests.
 """
@@ -8,24 +8,24 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Callable
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 from benchmarks import peers
-from benchmarks.cluster import FILL_TIMEOUT_S, MEMBERS, READY_TIMEOUT_S, Cluster, Row, System, cell
-from benchmarks.options import Options
+from benchmarks.cluster import FILL_TIMEOUT_S, MEMBERS, READY_TIMEOUT_S, Cluster, System, cell
 from benchmarks.peers.etcd import Etcd
-from benchmarks.processes import BenchError, Children, LoadGenerator, cpu_seconds
+from benchmarks.processes import BenchError, Children, LoadGenerator, cores_used
 from benchmarks.quorate_cluster import ETCD_API, QuorateAsEtcd
+from benchmarks.rounds import progress, turns
+from benchmarks.run import Run
 from quorate.cluster.security.tls import authority
 
 ADMINISTRATOR, USER, PREFIX = "root", "apiserver", "/registry/"
 LEASE_READS = f"{ETCD_API}-lease"
 CELLS = (("cas", 64), ("get", 64), ("mix", 64), ("keep-alive", 64), ("follower-write", 1))
 IDLE_FACTOR = 5
-"""How much longer than a load the idle clusters are measured. The kernel counts CPU time in steps of 10 ms."""
+"""How much longer than a load the idle clusters are measured, so that their periodic work is included."""
 ETCD_QUOTA_BYTES = 8 << 30  # Nothing compacts etcd's history during a run.
 
 
@@ -91,11 +91,11 @@ class SecuredQuorate(Secured, QuorateAsEtcd):
                 config.write('[tls]\nmode = "required"\n' + "".join(f"{name} = {json.dumps(str(path))}\n" for name, path in files))
 
 
-def measure(options: Options, data: Path, children: Children, emit: Callable[[Row], None], progress: Callable[[str], None]) -> bool:
-    """Measures the systems in turns and prints the comparison. Returns True if no request failed."""
+def measure(run: Run) -> None:
+    options, data, children, emit = run.options, run.data, run.children, run.emit
     peers.check_server("etcd")
     if shutil.which("etcdctl") is None:
-        raise BenchError("--production needs etcdctl; run apt-get install etcd-client or scripts/bench --install-peers")
+        raise BenchError("this workload needs etcdctl; run apt-get install etcd-client or scripts/bench --install-peers")
     command = peers.etcd_client()
     authority.create(data / "certificates", nodes={f"n{n + 1}": ["127.0.0.1"] for n in range(MEMBERS)}, users=[ADMINISTRATOR, USER])
     systems = []
@@ -111,28 +111,18 @@ def measure(options: Options, data: Path, children: Children, emit: Callable[[Ro
         systems.append(System(cluster.name, cluster, LoadGenerator(child, cluster.name, log), fails_over=False))
         list(systems[-1].client.request("fill-objects", timeout_s=FILL_TIMEOUT_S))
     rows = []
-    for round_ in range(options.rounds):
-        turn = round_ % len(systems)
-        for op, in_flight in CELLS:
-            progress(f"round {round_ + 1}: {op} at {in_flight}")
-            for system in systems[turn:] + systems[:turn]:
-                rows.append(cell(system, op, in_flight, options.durations) | {"round": round_})
-                emit(rows[-1])
+    for round_, (op, in_flight), system in turns(options.rounds, CELLS, systems):
+        rows.append(cell(system, op, in_flight, options.durations) | {"round": round_})
+        emit(rows[-1])
     print(table(rows))
     time.sleep(options.durations.measured)  # Snapshots and other deferred work of the last load must not count as idle time.
-    for name, cores in _idle_cores(systems, IDLE_FACTOR * options.durations.measured).items():
+    used = cores_used([member.pid for system in systems for member in system.cluster.members], IDLE_FACTOR * options.secs)
+    for index, system in enumerate(systems):
+        name, cores = system.name, sum(used[index * MEMBERS : (index + 1) * MEMBERS])
         emit({"system": name, "op": "idle", "cpu_cores": {"members": round(cores, 4)}})
-        print(f"Idle, the members of {name} together use {cores * 1000:.0f} ms of CPU time per second.")
-    return all(row["ops_per_s"] and not row["errors"] for row in rows)
-
-
-def _idle_cores(systems: list[System], duration_s: float) -> dict[str, float]:
-    def used_s() -> dict[str, float]:
-        return {system.name: sum(cpu_seconds(member.pid) for member in system.cluster.members) for system in systems}
-
-    before = used_s()
-    time.sleep(duration_s)
-    return {name: (after - before[name]) / duration_s for name, after in used_s().items()}
+        print(f"Idle, the members of {name} together use {cores * 1000:.1f} ms of CPU time per second.")
+    if any(row["errors"] or not row["ops_per_s"] for row in rows):
+        raise BenchError("some requests failed; see the table")
 
 
 def _ratio(dividend: float, divisor: float) -> float:

@@ -1,4 +1,4 @@
-"""Measures the latency of a light client beside each expensive load, for `scripts/bench --expensive`.
+"""Measures the latency of a light client beside each expensive load.
 
 Every measurement has a new cluster, so that no load inherits the data, the backlog or the longest step of another.
 """
@@ -6,6 +6,7 @@ Every measurement has a new cluster, so that no load inherits the data, the back
 import json
 import shutil
 import sys
+from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,24 +15,26 @@ from benchmarks.checkouts import ROOT
 from benchmarks.cluster import MEMBERS, Row, samples
 from benchmarks.expensive.loads import LOADS
 from benchmarks.expensive.ports import DONE, TIMEOUT_S
-from benchmarks.options import Options
 from benchmarks.peers.etcd import Etcd
-from benchmarks.processes import BenchError, Children, LoadGenerator, peak_resident_bytes
+from benchmarks.processes import BenchError, LoadGenerator, peak_resident_bytes
 from benchmarks.quorate_cluster import BASELINE, ETCD_API, Quorate, QuorateAsEtcd
+from benchmarks.rounds import progress
+from benchmarks.run import Run
 from quorate.quantiles import quantile
 
 ETCD_FLAGS = ("--max-txn-ops", "1024", "--quota-backend-bytes", str(8 << 30))
 """The limits that etcd needs to accept the same requests."""
 IDLE_S, IDLE_S_MIN = 8.0, 0.5
 """How long a system is measured without a load: on all of its clusters together, and at least on each."""
+QUICK_SCALE = 0.05
 KINDS = ("read", "write")
 COLUMNS = "Load", "System", "Read p99", "Write p99", "Slowest", "Longest step", "Elections", "Memory", "Load's time", "Failed (light, load)"
 
 Measured = Quorate | QuorateAsEtcd | Etcd
 
 
-def measure(options: Options, data: Path, children: Children, emit: Callable[[Row], None], progress: Callable[[str], None]) -> bool:
-    """Measures the loads and prints the table. Returns False if a measurement could not be completed."""
+def measure(run: Run) -> None:
+    options, data, children, emit = run.options, run.data, run.children, run.emit
     loads = options.loads or list(LOADS)
     if unknown := set(loads) - set(LOADS):
         raise BenchError(f"--loads must be among {', '.join(LOADS)}, got {min(unknown)!r}")
@@ -68,10 +71,11 @@ def measure(options: Options, data: Path, children: Children, emit: Callable[[Ro
         emit(row)
     for cells in (COLUMNS, ["---"] * 2 + ["---:"] * (len(COLUMNS) - 2), *(_cells(row, idle) for row in [*idle.values(), *rows])):
         print("|", " | ".join([*cells, *[""] * (len(COLUMNS) - len(cells))]), "|")
-    return not any("error" in row for row in rows)
+    if any("error" in row for row in rows):
+        raise BenchError("some measurements could not be completed; see the table")
 
 
-def _measure(cluster: Measured, port: str, load: str, options: Options, idle_s: float, idle_ms: dict[str, list[float]]) -> Row:
+def _measure(cluster: Measured, port: str, load: str, options: Namespace, idle_s: float, idle_ms: dict[str, list[float]]) -> Row:
     def ask(client: LoadGenerator, *words: object) -> dict:
         return json.loads(next(client.request(*words, timeout_s=options.durations.measured + 2 * TIMEOUT_S)))
 
@@ -88,7 +92,7 @@ def _measure(cluster: Measured, port: str, load: str, options: Options, idle_s: 
     for kind in KINDS:
         idle_ms[kind] += idle[kind]
     term = _term(cluster)
-    ask(heavy, "prepare", load, options.load_scale)
+    ask(heavy, "prepare", load, QUICK_SCALE if options.quick else 1)
     ask(light, "start")
     sent = ask(heavy, "send", options.durations.measured)
     loaded = ask(light, "stop", 0)

@@ -1,4 +1,4 @@
-"""scripts/bench --transactions: measures distributed transactions on two PostgreSQL databases, and the overhead of their coordinator.
+"""Measures distributed transactions on two PostgreSQL databases, and the overhead of their coordinator.
 
 The following variants are measured in turn, several times each. The first four run one UPDATE by primary key in each of two databases:
 
@@ -49,12 +49,14 @@ from rich.table import Table
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from benchmarks.cluster import MEMBERS, Row, longest_gap_ms
-from benchmarks.options import DBOS_WORKLOADS, Options
+from benchmarks.cluster import Row, longest_gap_ms
 from benchmarks.peers import LOAD, python_with
 from benchmarks.processes import BenchError, Children, LoadGenerator
 from benchmarks.quorate_cluster import Quorate
 from benchmarks.results import Results
+from benchmarks.rounds import progress, turns
+from benchmarks.run import Run
+from benchmarks.workloads import DBOS_WORKLOADS
 from quorate import QuorateError, connect
 from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -283,9 +285,9 @@ async def failover(load: Load, cluster: Quorate, client: Client) -> Row:
     return {"gap_ms": gap_ms, "rolled_back": driver.errors.total(), "first_failure": str(driver.first_error or "")}
 
 
-async def _measure(options: Options, data: Path, children: Children, emit: Callable[[Row], None], progress: Callable[[str], None]) -> bool:
-    for folder in (data, data.parent):
-        folder.chmod(0o755)  # PostgreSQL runs as another user, who must be able to reach the data directory inside these directories.
+async def _measure(run: Run) -> bool:
+    """Returns True if no money was created or lost and no branch is left prepared."""
+    options, data, children, emit = run.options, run.data, run.children, run.emit
     cluster = Quorate(children, data / "quorate", groups=GROUPS)
     cluster.start()
     async with AsyncExitStack() as running:
@@ -302,13 +304,9 @@ async def _measure(options: Options, data: Path, children: Children, emit: Calla
             cells |= {system: partial(dbos_cell, dbos, system) for system in DBOS_WORKLOADS}
         for system in systems:
             await cells[system](16, 0, options.durations.warm)
-        for round_ in range(options.rounds):
-            turn = round_ % len(systems)
-            for in_flight in options.in_flight:
-                for system in systems[turn:] + systems[:turn]:
-                    progress(f"round {round_ + 1}: {system} at {in_flight} in flight")
-                    row = await cells[system](in_flight, options.durations.warm / 4, options.durations.measured)
-                    emit({"system": system, "op": "transactions", "in_flight": in_flight, "round": round_} | row)
+        for round_, in_flight, system in turns(options.rounds, options.in_flight, systems):
+            row = await cells[system](in_flight, options.durations.warm / 4, options.durations.measured)
+            emit({"system": system, "op": "transactions", "in_flight": in_flight, "round": round_} | row)
         for trial in range(options.trials if "failover" in options.ops and "quorate" in systems else 0):
             progress(f"failover {trial + 1}")
             emit({"system": "quorate", "op": "transactions-failover", "round": trial} | await failover(load, cluster, client))
@@ -318,13 +316,14 @@ async def _measure(options: Options, data: Path, children: Children, emit: Calla
     return not total and not prepared
 
 
-def measure(options: Options, data: Path, children: Children, emit: Callable[[Row], None], progress: Callable[[str], None]) -> bool:
-    """Runs the benchmark. Returns True if no money was created or lost and no branch is left prepared."""
-    assert MEMBERS == 3, "the module docstring describes a three-node cluster"
+def measure(run: Run) -> None:
     try:
-        return uvloop.run(_measure(options, data, children, emit, progress))
+        is_intact = uvloop.run(_measure(run))
     except QuorateError as error:
         raise BenchError(str(error)) from None
+    report(run.rows)
+    if not is_intact:
+        raise BenchError("the final check failed")
 
 
 def _spread(figures: Sequence[float]) -> tuple[str, str]:
