@@ -125,6 +125,18 @@ def test_large_batches_agree_with_the_evaluator(steps):
         pair.apply(packb(command))
 
 
+def test_keys_that_a_large_deletion_has_not_freed_yet_are_gone():
+    pair = Pair()
+    pair.apply(packb([codes.LEASE_GRANT, 1_000, 0]))
+    for machine in pair.machine, pair.general:
+        machine.store.in_background = lambda work: None
+        machine.store.put_each([(codes.PUT, b"a%d" % number, b"v") for number in range(2 * limits.BULK_KEYS)])
+        machine.apply(entry(2, packb([codes.DELETE_RANGE, b"a", b"b", 0, 0])))
+        assert machine.store.deletions
+
+    pair.apply(packb([codes.TXN, [], [[codes.RANGE, b"a", b"b", 2, 0, 0], [codes.PUT, b"a1", b"v", 1, 0], [codes.DELETE, b"a2"]], []]))
+
+
 async def test_free_and_contended_locks_do_not_need_the_evaluator(monkeypatch):
     general, transact = [], Evaluator.transact
     monkeypatch.setattr(Evaluator, "transact", lambda self, transaction: general.append(transaction) or transact(self, transaction))
