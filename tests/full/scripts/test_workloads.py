@@ -15,7 +15,7 @@ from tests.support.paths import ROOT
 
 RATE = r" +[1-9]"
 OUTPUTS = {
-    "page --sections 'checkouts,distributed rate'": ["## Distributed rate limits", "strict", "took", "## Comparing two", "skipped"],
+    "page --sections checkouts,embedded": ["## Embedded node", "uvloop" + RATE, "took", "## Comparing two", "skipped"],
     "requests --state --state-keys 1000 --sustained 1 --baseline .": ["per key", r"State \(baseline", "per key", "Sustained", "lost +0"],
     "idle --counts 1,3 --rounds 1 --secs 1 --against etcd --baseline .": ["groups: 1", "baseline +", "etcd" + RATE, "groups: 3"],
     "keys --count 2500 --secs 0.2": [

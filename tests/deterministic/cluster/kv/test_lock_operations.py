@@ -116,10 +116,11 @@ def test_every_batch_with_one_wrong_element_agrees_with_the_evaluator():
         [[codes.RANGE, b"a", b"b", 2, 0, 0]] * 100,
         [[codes.DELETE, b"a"]],
         [[[]] * 20_000],
+        [[codes.PUT, b"b", b"v", 7, 0], [codes.PUT, b"c", b"v", 1, 0]],
     ],
-    ids=["operations", "value", "results", "deletion", "elements"],
+    ids=["operations", "value", "results", "deletion", "elements", "leases"],
 )
-def test_large_batches_agree_with_the_evaluator(steps):
+def test_batches_beyond_the_limits_agree_with_the_evaluator(steps):
     pair = Pair()
     for command in [codes.LEASE_GRANT, 1_000, 0], [codes.PUT, b"a", bytes(20_000)], [codes.TXN, [], steps, []]:
         pair.apply(packb(command))
