@@ -127,7 +127,12 @@ def decode_transaction(data: bytes) -> TxnResult:
 
 
 def _transaction(_: int, succeeded: bool, revision: int, nested: tuple[Any, ...], *__: object) -> TxnResult:
-    return TxnResult(succeeded, revision, tuple([_NESTED[each[0]](*each[1]) for each in nested]))
+    decoded, previous = [], None
+    for each in nested:
+        if each != previous:  # Consecutive writes, or the reads of a batch of free locks, have equal results.
+            result, previous = _NESTED[each[0]](*each[1]), each
+        decoded.append(result)
+    return TxnResult(succeeded, revision, tuple(decoded))
 
 
 _NESTED: dict[int, Callable[..., PutResult | DeleteResult | GetResult | RangeResult | TxnResult]] = {

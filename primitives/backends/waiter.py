@@ -54,7 +54,7 @@ class Waiter(ABC):
         self.note = ""
         self.entered_ms = 0
         """The Unix time at which the lock was acquired after a wait, or 0."""
-        self._timing = timing
+        self._timing = self._warning_timing = timing
         self._asked_ms = unix_ms()
         task = asyncio.current_task()
         self._task = f"{process}/{task.get_name() if task is not None else ''}"
@@ -76,7 +76,7 @@ class Waiter(ABC):
         return hold
 
     async def _acquire_in_time(self) -> LockHandle:
-        warning = self._timing.call_later(LONG_WAIT_MS, self._log_wait)
+        warning = self._warning_timing.call_later(LONG_WAIT_MS, self._log_wait)
         deadline = self._timing.call_later(to_ms(self.wanted.timeout), self._on_timeout) if self.wanted.timeout else None
         try:
             hold = await self._join_and_wait()

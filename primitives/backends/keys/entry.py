@@ -38,6 +38,7 @@ class QueueEntry:
         """True if an earlier attempt may have written the key. In that case, the key's queue position can come from that attempt rather
         than from the last write.
         """
+        self.timers = sessions.timers
         self._sessions = sessions
         self._deletions: tuple[Operation, ...] = ()
         """The deletions of the keys that earlier attempts wrote on other leases."""

@@ -28,7 +28,9 @@ class KeyHandle(LockHandle):
         self._announces = bool(waiter.entered_ms) and wanted.kind == "lock" and not wanted.is_shared and not wanted.delay
         """True if the release is announced (see recipe.py). That of a leader is not, because observers must see the current leader."""
         self._waiter = waiter
-        self._settling = None if waiter.wanted.is_idle else self.entry.store.timing.call_later(settled_ms, self._settle)
+        # A holder that deletes its predecessor's key must not settle early, or the predecessor would report a force-release.
+        timing = entry.store.timing if self._announces else entry.timers
+        self._settling = None if wanted.is_idle else timing.call_later(settled_ms, self._settle)
         self._watching: asyncio.Task[None] | None = None
 
     @property

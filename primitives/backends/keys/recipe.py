@@ -33,7 +33,7 @@ from quorate.primitives.backends.waiter import LONG_WAIT_MS, Waiter, contender_o
 class KeyWaiter(Waiter):
     def __init__(self, entry: QueueEntry, process: str, settled_ms: int) -> None:
         super().__init__(entry.wanted, entry.store.timing, process)
-        self.entry = entry
+        self.entry, self._warning_timing = entry, entry.timers
         self._settled_ms = settled_ms
         self._has_waited = False
         self._older: list[KeyValue] = []

@@ -20,6 +20,7 @@ from quorate.cluster.kv_api.results import LimitReached, TxnResult
 from quorate.errors import Forbidden, QuorateError, TooLarge, Uncertain
 from quorate.primitives.backends.keys.handover.subscription import TurnSubscription
 from quorate.primitives.backends.keys.store import KeyStore, StoreLease
+from quorate.primitives.backends.keys.timers import SharedTimers
 from quorate.primitives.backends.session_pool import SWEEP_MS, Dependent, SessionPool
 
 RETRY_MS = 200
@@ -206,6 +207,7 @@ class LeaseSessionPool(SessionPool[LeaseSession]):
     def __init__(self, store: KeyStore) -> None:
         super().__init__(store.timing, store.background)
         self._store = store
+        self.timers = SharedTimers(store.timing)
         self._overflow: LeaseSessionPool | None = None
         self._opened: WeakSet[LeaseSession] = WeakSet()
         """The pool's sessions, including the replaced ones that still have dependents."""

@@ -5,10 +5,9 @@ A key with an empty value is treated as having left its queue, because clients o
 
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import lru_cache
 from operator import attrgetter
 
-from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.cluster.replicated_log import Consistency
@@ -24,13 +23,9 @@ for the queue's state.
 """
 
 
-@lru_cache(maxsize=128)
 def sample_query(prefix: bytes) -> Operation:
-    """Returns the range read that accompanies each write of a contender's key.
-
-    The result is cached because building it takes 1% of the time of an acquisition.
-    """
-    return commands.range(prefix=prefix, limit=SAMPLE_COUNT)
+    """Returns the range read that accompanies each write of a contender's key. `commands.range` would check all of its options."""
+    return codes.RANGE, *commands.prefix(prefix), SAMPLE_COUNT, 0, 0
 
 
 async def read_queue(store: KeyStore, prefix: bytes, consistency: Consistency = Consistency.LINEARIZABLE) -> RangeResult:

@@ -22,7 +22,8 @@ class TurnSubscription:
         self._store = store
         self._lease = lease
         self._loop = asyncio.get_running_loop()
-        self._expected: dict[bytes, asyncio.Future[int | None]] = {}
+        self._expected: dict[bytes, asyncio.Future[int | None] | None] = {}
+        """The future of each registered key. It is created on demand, because most contenders never wait."""
         self._waiting: dict[bytes, int] = {}
         """The revision at which each waiter's key was written. Only keys whose write is committed are included."""
         self._revision = 0
@@ -39,8 +40,11 @@ class TurnSubscription:
 
         The caller must call `forget` when it has finished waiting.
         """
-        if key not in self._expected:
-            self._expected[key] = self._loop.create_future()
+        self._expected.setdefault(key)
+
+    def _result(self, key: bytes) -> "asyncio.Future[int | None]":
+        result = self._expected[key] = self._expected[key] or self._loop.create_future()
+        return result
 
     def forget(self, key: bytes) -> None:
         self._expected.pop(key, None)
@@ -58,7 +62,7 @@ class TurnSubscription:
         if self._reading is None:
             self._reading = self._store.background.start(self._read())
             self._timer = self._store.timing.call_later(IDLE_MS, self._end_if_idle)
-        return await self._expected[key]
+        return await self._result(key)
 
     def announce(self, key: bytes) -> None:
         """Announces to the leader that the key's holder has released the lock.
@@ -113,6 +117,5 @@ class TurnSubscription:
                         return
 
     def _resolve(self, key: bytes, token: int | None) -> None:
-        result = self._expected.get(key)
-        if result is not None and not result.done():
+        if key in self._expected and not (result := self._result(key)).done():
             result.set_result(token)
