@@ -2,9 +2,13 @@
 
 from typing import Protocol
 
+from quorate.cluster.kv_api.codes import PUT
 from quorate.cluster.wire.batches import encode_batch
 from quorate.cluster.wire.rpc import REQUEST, pack
 from quorate.protocols.shared.sessions import in_session
+
+PLAIN_PUT = pack((PUT, b"", b""))[:2]
+"""The start of a put without options, the only command that can make a batch long."""
 
 
 class WritingSession(Protocol):

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from quorate.cluster.client.batches import OpenBatch, WritingSession
+from quorate.cluster.client.batches import PLAIN_PUT, OpenBatch, WritingSession
 from quorate.cluster.security.tls.names import is_encrypted
-from quorate.cluster.wire.batches import WRITE_COUNT_MAX, decode_results
+from quorate.cluster.wire.batches import LONG_COUNT_MAX, LONG_PUT_BYTES_MAX, WRITE_COUNT_MAX, decode_results
 from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, DRAINED_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
 from quorate.cluster.wire.stream import BUSY_ID
@@ -69,7 +69,7 @@ class Connection(Stream):
     """
 
     # Python accesses attributes more slowly if a dictionary holds 30.
-    __slots__ = ("_futile_sweep_count", "_has_late_response", "_pinged_ms", "_quiet_since_ms", "_silence_ms_max")
+    __slots__ = ("_futile_sweep_count", "_has_late_response", "_pinged_ms", "_quiet_since_ms", "_silence_ms_max", "batch_count_max")
 
     def __init__(
         self, *, on_notification: Callable[["Connection", str, list[object]], None], on_closed: Callable[["Connection", str], None]
@@ -84,6 +84,7 @@ class Connection(Stream):
         """The number of writes in each batch that has no response yet, keyed by the batch's request ID."""
         self.accepts_batches = False
         """True once the node has reported a protocol version that includes write batches."""
+        self.batch_count_max = WRITE_COUNT_MAX
         self._last_id = IGNORED_ID
         self._is_write_paused = False
         self._has_received = False
@@ -136,13 +137,20 @@ class Connection(Stream):
         if loop is None or self._transport is None:
             raise NotSent
         batch = self._open_batches.get(session)
-        if batch is None or sequence - batch.first_sequence != (count := len(batch.commands)) or count == WRITE_COUNT_MAX:
+        if (
+            batch is None
+            or sequence - batch.first_sequence != (count := len(batch.commands))
+            or (
+                count >= WRITE_COUNT_MAX
+                and (count >= self.batch_count_max or len(command) > LONG_PUT_BYTES_MAX or command[:2] != PLAIN_PUT)
+            )
+        ):
             if batch is not None:
                 self._seal(batch)
             elif not self._outgoing and not self._open_batches:
                 self._outbox.add(self, loop)
             batch = self._open_batches[session] = OpenBatch(self._last_id + 1, group, session, sequence)
-            self._last_id += 1 + WRITE_COUNT_MAX
+            self._last_id += 1 + LONG_COUNT_MAX
             count = 0
         batch.commands.append(command)
         future: asyncio.Future[object] = loop.create_future()

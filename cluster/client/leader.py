@@ -13,7 +13,7 @@ from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Endpoint, Network
 from quorate.cluster.client.scheduling import Waiters, backoff_ms
 from quorate.cluster.client.status import NodeStatus, decode_status
-from quorate.cluster.wire.batches import BATCH_PROTOCOL_VERSION
+from quorate.cluster.wire.batches import BATCH_PROTOCOL_VERSION, LONG_COUNT_MAX, LONG_PROTOCOL_VERSION
 from quorate.errors import Forbidden, NotLeader, QuorateError, Unavailable
 
 STATUS_MS_MAX = 2000
@@ -219,6 +219,8 @@ class Leader:
             self._network.reject(endpoint, f"belongs to cluster {status.cluster}, not {self.cluster}")
             return
         connection.accepts_batches = status.protocol >= BATCH_PROTOCOL_VERSION
+        if status.protocol >= LONG_PROTOCOL_VERSION and status.upgrade_finished:  # Until then, the node would split a long batch.
+            connection.batch_count_max = LONG_COUNT_MAX
         group = status.groups.get(self._group)
         if not self._network.admits(endpoint, status.cluster_id, knows_leader=bool(group and group.leader)):
             return

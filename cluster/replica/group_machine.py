@@ -26,8 +26,10 @@ from quorate.cluster.wire.batches import (
     BATCH,
     BATCH_COMMANDS_VERSION,
     BATCHED_BYTES_MAX,
+    LONG_COMMANDS_VERSION,
     MERGED,
     MERGED_COMMANDS_VERSION,
+    WRITE_COUNT_MAX,
     decode_batch,
     decode_merged,
     encode_results,
@@ -128,7 +130,11 @@ class GroupMachine(Sessions):
 
     def can_batch(self, commands: list[bytes]) -> bool:
         """Returns True if every replica can apply these commands from one log entry."""
-        return self.version >= BATCH_COMMANDS_VERSION and self._batching is not None and self._batching.can_batch(commands)
+        if (rest := commands[WRITE_COUNT_MAX:]) and not (self.version >= LONG_COMMANDS_VERSION and all(map(self._is_plain_write, rest))):
+            return False
+        return (
+            self.version >= BATCH_COMMANDS_VERSION and self._batching is not None and self._batching.can_batch(commands[:WRITE_COUNT_MAX])
+        )
 
     def can_merge(self, envelope: bytes) -> bool:
         """Returns True for a small plain write of a session, if every replica can apply it from a merged entry. Others gain little."""

@@ -34,12 +34,16 @@ MERGED_COMMANDS_VERSION = 4
 """The command version from which a log may contain merged entries."""
 
 WRITE_COUNT_MAX = 32
-"""The maximum number of writes in a batch. Larger batches would save little, because a batch already costs far less than its writes."""
+"""The maximum number of writes of any kind in a batch, which bounds the time for which its entry holds up the log."""
+LONG_COUNT_MAX, LONG_PUT_BYTES_MAX = 128, 1 << 10
+"""A long batch continues with plain puts of at most this size, up to this number of writes. Applying them takes about a millisecond."""
+LONG_COMMANDS_VERSION, LONG_PROTOCOL_VERSION = 5, 9
+"""The command version from which a log may contain long batches, and the protocol version from which a node decodes them."""
 BATCHED_BYTES_MAX = 16 << 10
 """The maximum size of a command in a batch. The cost of a larger command depends mostly on its size, so batching would not reduce it."""
 
 _HEADER = Struct("<BQQQ")
-_SEQUENCE_MAX = (1 << 64) - 1 - WRITE_COUNT_MAX
+_SEQUENCE_MAX = (1 << 64) - 1
 _pack: Callable[[object], bytes] = Packer(autoreset=True).pack
 
 
@@ -65,13 +69,16 @@ def decode_batch(data: bytes) -> Batch:
     """Decodes a batch. Raises `BadRequest` if the batch is malformed."""
     try:
         kind, session, first_sequence, low_water = _HEADER.unpack_from(data)
-        commands = unpackb(data[_HEADER.size :], max_array_len=WRITE_COUNT_MAX, max_map_len=0, max_bin_len=BATCHED_BYTES_MAX)
+        commands = unpackb(data[_HEADER.size :], max_array_len=LONG_COUNT_MAX, max_map_len=0, max_bin_len=BATCHED_BYTES_MAX)
     except (error, ValueError, UnpackException) as problem:
-        raise BadRequest(f"a batch must contain 1 to {WRITE_COUNT_MAX} commands of at most {BATCHED_BYTES_MAX} bytes: {problem}") from None
+        raise BadRequest(f"a batch must contain 1 to {LONG_COUNT_MAX} commands of at most {BATCHED_BYTES_MAX} bytes: {problem}") from None
     if kind != BATCH or type(commands) is not list or set(map(type, commands)) != {bytes}:
         raise BadRequest(f"a batch must have the type code {BATCH} and contain a list of commands, got {data[:40]!r}")
-    if not low_water < first_sequence <= _SEQUENCE_MAX:
-        raise BadRequest(f"a batch's first sequence number must be from {low_water + 1} to {_SEQUENCE_MAX}, got {first_sequence}")
+    if len(commands) > WRITE_COUNT_MAX and (size := max(map(len, commands[WRITE_COUNT_MAX:]))) > LONG_PUT_BYTES_MAX:
+        raise BadRequest(f"a batch's commands after the first {WRITE_COUNT_MAX} must be at most {LONG_PUT_BYTES_MAX} bytes, got {size}")
+    first_max = _SEQUENCE_MAX - max(len(commands), WRITE_COUNT_MAX)
+    if not low_water < first_sequence <= first_max:
+        raise BadRequest(f"a batch's first sequence number must be from {low_water + 1} to {first_max}, got {first_sequence}")
     return Batch(session, first_sequence, low_water, commands)
 
 

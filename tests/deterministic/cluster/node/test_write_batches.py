@@ -8,8 +8,9 @@ import pytest
 from quorate import BadRequest, LeaseNotFound, Overloaded, Uncertain
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.kv_api import commands
+from quorate.cluster.node.monitoring import status
 from quorate.cluster.node.rpc import batches
-from quorate.cluster.wire.batches import BATCHED_BYTES_MAX, WRITE_COUNT_MAX
+from quorate.cluster.wire.batches import BATCHED_BYTES_MAX, LONG_COUNT_MAX, LONG_PUT_BYTES_MAX, WRITE_COUNT_MAX
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
@@ -52,7 +53,7 @@ def test_concurrent_writes_share_frames_and_log_entries_and_get_revisions_in_ord
         for side in (ServerConnection, Connection):
             monkeypatch.setattr(side, "_on_frame", lambda self, frame, on=side._on_frame: frames.append(frame) or on(self, frame))
         meters.measure(leader_of(cluster).ports.methods)
-        count = 3 * WRITE_COUNT_MAX
+        count = 3 * LONG_COUNT_MAX
 
         results = do(cluster, together(*(client.put("key", str(number)) for number in range(count))))
 
@@ -62,6 +63,20 @@ def test_concurrent_writes_share_frames_and_log_entries_and_get_revisions_in_ord
         assert_nothing_is_in_flight(cluster, client)
         assert cluster.run_until(cluster.has_converged, 10 * SECOND)
         assert 1 == len(set(cluster.states().values()))
+
+
+@pytest.mark.parametrize(
+    ("reported", "options"),
+    [({"protocol": 8}, {}), ({"upgrade_finished": False}, {}), ({}, {"previous": True}), ({}, {"value": bytes(LONG_PUT_BYTES_MAX)})],
+)
+def test_only_small_plain_puts_to_an_upgraded_node_make_a_batch_long(reported, options, monkeypatch):
+    monkeypatch.setattr(status, "status_of", lambda *args, status_of=status.status_of: status_of(*args) | reported)
+    with writing() as (cluster, client):
+        before = applied(cluster)
+
+        do(cluster, together(*(client.put("key", **{"value": ""} | options) for _ in range(WRITE_COUNT_MAX + 2))))
+
+        assert 2 == applied(cluster) - before
 
 
 def test_each_write_of_a_batch_has_its_own_result_or_error():

@@ -10,7 +10,16 @@ from quorate.cluster.kv import store
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.replica.group_machine import GroupMachine, UnknownCommands, version_mark
-from quorate.cluster.wire.batches import BATCHED_BYTES_MAX, WRITE_COUNT_MAX, decode_batch, decode_results, encode_batch, encode_merged
+from quorate.cluster.wire.batches import (
+    BATCHED_BYTES_MAX,
+    LONG_COUNT_MAX,
+    LONG_PUT_BYTES_MAX,
+    WRITE_COUNT_MAX,
+    decode_batch,
+    decode_results,
+    encode_batch,
+    encode_merged,
+)
 from quorate.protocols.core import Entry, Kind
 from quorate.protocols.shared import sessions
 from tests.support.seeds import first_in_gate
@@ -157,6 +166,19 @@ def test_a_log_of_the_previous_release_cannot_contain_a_batch():
         machine.apply(entry(4, encode_batch(SESSION, 1, 0, [PUT])))
 
 
+def test_a_long_batch_needs_the_upgrade_and_plain_puts_and_is_applied_once():
+    batched, single, puts = new_machine(5), new_machine(5), [PUT] * LONG_COUNT_MAX
+    assert batched.can_batch(puts)
+    assert not batched.can_batch([*puts[:WRITE_COUNT_MAX], commands.encode(commands.delete("key"))])
+    assert not new_machine(4).can_batch(puts[: WRITE_COUNT_MAX + 1])
+
+    for index, first in enumerate([1, 1, 100], 4):
+        data = encode_batch(SESSION, first, first // 2, puts)
+        results = decode_results(batched.apply(entry(index, data)))
+        assert [single.apply(entry(index, envelope)) for envelope in decode_batch(data).envelopes()] == results
+        assert list(single.freeze()()) == list(batched.freeze()())
+
+
 def test_a_batch_cannot_be_proposed_as_a_single_command():
     with pytest.raises(BadRequest, match="internal commands"):
         new_machine().check(encode_batch(SESSION, 1, 0, [PUT]))
@@ -173,7 +195,9 @@ def test_a_batch_cannot_be_proposed_as_a_single_command():
         encode_batch(SESSION, 1, 0, PUT),
         encode_batch(SESSION, 1, 0, [PUT, "text"]),
         encode_batch(SESSION, 1, 0, [[PUT]]),
-        encode_batch(SESSION, 1, 0, [PUT] * (WRITE_COUNT_MAX + 1)),
+        encode_batch(SESSION, 1, 0, [PUT] * (LONG_COUNT_MAX + 1)),
+        encode_batch(SESSION, 1, 0, [PUT] * WRITE_COUNT_MAX + [bytes(LONG_PUT_BYTES_MAX + 1)]),
+        encode_batch(SESSION, 2**64 - 100, 0, [PUT] * LONG_COUNT_MAX),
         encode_batch(SESSION, 1, 0, [bytes(BATCHED_BYTES_MAX + 1)]),
         encode_batch(SESSION, 1, 1, [PUT]),
         encode_batch(SESSION, 2**64 - 1, 0, [PUT, PUT]),
