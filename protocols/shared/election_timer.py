@@ -192,6 +192,17 @@ class ElectionTimer(ABC):
         self.yielded = self.yielded and not self.backoff.delay_ticks
         return True
 
+    def lost(self) -> None:
+        """Schedules the next attempt after a majority has refused its votes.
+
+        Candidates that start within the duration of an election split the votes, so a slow election needs a delay of that order.
+        """
+        state, election_ticks = self.state, self.state.options.election_ticks
+        took_ticks = 0 if self.awaited_since is None else state.timer - self.awaited_since
+        self.restart_timer_quickly()
+        if took_ticks > election_ticks and state.rules.backs_off():
+            self.timeout += state.rng.randrange(min(2 * took_ticks, BACKOFF_TIMEOUTS_MAX * election_ticks))
+
     def won(self) -> None:
         """Records that this node has been elected. The first responses to its heartbeats may take as long as the votes did."""
         # A candidacy begins with `await_outcome`, and whatever ends the wait also ends that role, so late votes are not counted.

@@ -128,7 +128,7 @@ class RoleTransitions(Generic[Peer]):
                 return
         if self.elections.has_lost(me):
             self.become_follower(state.term, None)
-            self.elections.restart_timer_quickly()
+            self.elections.lost()
 
     # Roles
 

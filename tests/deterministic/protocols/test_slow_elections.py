@@ -77,3 +77,11 @@ def test_the_backoff_delays_no_election_after_a_crash_or_a_partition(engine: str
     with_backoff = times_of_recovery()
     remove_the_backoff(monkeypatch)
     assert times_of_recovery() == with_backoff
+
+
+@pytest.mark.parametrize("seed", first_in_gate((3, 9, 16)))
+@pytest.mark.parametrize("engine", first_in_gate(("raft", "kraft")))
+def test_slow_candidates_that_split_the_votes_do_not_stay_in_step(engine: str, seed: int) -> None:
+    """Each candidate is refused before its timeout, so the backoff after timeouts does not separate them."""
+    settings = Settings(nodes=5, clients=1, slowness=Slowness(5, 5), variant=seed * 7919)
+    assert None is Campaign(load(engine), seed, settings=settings).run(300).violation
