@@ -32,16 +32,32 @@ class CatchUp:
     target: int
     since: int
     fast: bool = False
+    is_empty: bool = False
+    """True if the peer had every entry when the round began. The duration of such a round is that of the group's idleness."""
+    follows_empty: bool = False
+    behind_since: int | None = None
+    """The tick at which `keeps_up` first found entries missing in an empty round."""
 
     def advance(self, match: int, last: int, now: int, limit: int) -> None:
         """Records that the learner has acknowledged `match` while the leader's log ends at `last`."""
         if match >= self.target:
             self.fast = now - self.since < limit
             self.target, self.since = last, now
+            self.follows_empty, self.is_empty, self.behind_since = self.is_empty, match >= last, None
 
     def done(self, match: int, last: int, now: int, limit: int) -> bool:
         # A learner that has every entry has caught up, however long that took. Otherwise an idle group would never promote the learner.
         return match >= last or (self.fast and (match >= self.target or now - self.since < limit))
+
+    def keeps_up(self, match: int, last: int, now: int, limit: int) -> bool:
+        """Returns what status reports about a peer. Unlike `done`, it does not mistake the time between rare writes for lag."""
+        if match >= last:
+            return True
+        if not self.is_empty:
+            return (self.fast or self.follows_empty) and now - self.since < limit
+        if self.behind_since is None:
+            self.behind_since = now
+        return now - self.behind_since < limit
 
 
 class KnownPeer(Protocol):
@@ -77,7 +93,7 @@ def progress_of(peers: Mapping[NodeId, KnownPeer], last: int, timer: int, silenc
             peer.match,
             peer.state,
             peer.heard is not None and timer - peer.heard < silence_ticks,
-            peer.catch_up.done(peer.match, last, timer, silence_ticks),
+            peer.catch_up.keeps_up(peer.match, last, timer, silence_ticks),
         )
         for name, peer in peers.items()
     }

@@ -222,3 +222,21 @@ def test_a_write_takes_two_turns_on_the_leader_and_one_on_a_follower():
         before = {replica: replica.driver.turn_count for replica in cluster.replicas()}
         call(write())
         assert [1, 1, 2] == sorted(round((replica.driver.turn_count - count) / 50) for replica, count in before.items())
+
+
+@every_engine
+def test_followers_count_as_caught_up_during_rare_writes_unless_they_do_not_store_them(engine):
+    with running(engine, fsync_ns=30 * MILLISECOND) as (cluster, client, call):
+        leader = cluster.hosts[cluster.leader()].node.replica("default")
+        process = next(each for each in cluster.loop.processes if each.name == "c1")
+
+        def lagging():
+            return [name for name, peer in leader.core.status.progress.items() if not peer.caught_up]
+
+        for _ in range(2):
+            process.spawn(client.put("x", "2"))
+            assert not cluster.run_until(lagging, 2 * SECOND)
+        follower = min(cluster.hosts.keys() - {leader.node})
+        cluster.hosts[follower].disk.is_stalled = True
+        call(client.put("x", "3"))
+        assert cluster.run_until(lambda: [follower] == lagging(), 2 * SECOND)
