@@ -28,6 +28,8 @@ much earlier than its TTL implies.
 """
 KEEP_ALIVES_PER_TTL = 3
 """The number of keep-alives per TTL. With three, the lease survives lost keep-alives or a failover that takes a third of the TTL."""
+KEEP_ALIVE_MS_MAX = 12_000
+"""The longest interval between keep-alives. After 15 s, the leader would log a checkpoint, which costs more and wakes a sleeping group."""
 IN_USE = "this lease is already in use by another block, whose end revokes it; call `client.lease()` once for each block"
 
 
@@ -144,7 +146,7 @@ class Lease:
         return left_ms
 
     async def _renew_periodically(self) -> None:
-        interval_ms = max(1, self.ttl_ms // KEEP_ALIVES_PER_TTL)
+        interval_ms = max(1, min(self.ttl_ms // KEEP_ALIVES_PER_TTL, KEEP_ALIVE_MS_MAX))
         timing, sent_ms = self._requests.timing, self._expires_ms + ROUNDING_MS - self.ttl_ms
         while not self.lost.is_set():
             # The TTL counts from the request, so a slow response must not postpone the next renewal.

@@ -272,6 +272,14 @@ class RequestHandler:
         """
         self._writes.admit(responder, request_id, command, pacing)
 
+    def _refresh_session(self, responder: Responder, request_id: int, request: bytes) -> bool:
+        """Confirms a refresh with a read barrier, which does not wake the group. Returns False if the request must be proposed instead."""
+        machine, term = self._group_machine, self.current_leadership.term
+        if not self.is_leader or machine is None or not machine._refresh_locally(request, term):
+            return False
+        self.read_for(responder, request_id, lambda: bytes((sessions.Status.DONE,)), Consistency.LINEARIZABLE, term)
+        return True
+
     def propose_paced(self, connection: ServerConnection, responder: WriteResponder, request_id: int, command: bytes) -> None:
         """The earlier form of `propose_for` with a connection."""
         self.propose_for(responder, request_id, command, connection)

@@ -12,7 +12,7 @@ whether a command is applied. Logs that predate eviction refuse new commands ins
 
 A session is identified by the index of the log entry that opened it, and only another log entry can end it. Either the client closes the
 session, or the leader expires it after `ttl_ms` without a command. The request to expire a session contains the index of the session's last
-entry, and has no effect if the session has been used since.
+entry, and has no effect if the session has been used since. Only the leader times sessions, so a refresh usually needs no entry.
 
 Each request is encoded as a little-endian struct that consists of a type byte, fixed fields, and then the command. A result is a Status
 byte followed by a payload.
@@ -321,6 +321,13 @@ class Sessions(ExtendedMachine):
     def hooks(self) -> MachineHooks:
         return MachineHooks(start_command=self.start_command, start_query=self.inner_hooks.start_query)
 
+    def _refresh_locally(self, request: bytes, term: int) -> bool:
+        """Restarts a session's timer on the leader of `term`. Returns False if the request is no refresh, or must go through the log."""
+        if len(request) != _NAMED.size or request[0] != TOUCH:
+            return False
+        session = self._sessions.get(_NAMED.unpack(request)[1])
+        return session is not None and self._idleness.restart(session, term)
+
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
         yield from self._idleness.overdue(self._sessions, self.prefix_counts, now_ms, term)
         for command in self.inner.due(now_ms, term):
@@ -490,6 +497,14 @@ class _IdleTracker:
         self._scanned_ms = 0
         self._since: dict[int, tuple[int, int]] = {}
         """Maps each session to a pair: the index of the session's last log entry, and the time at which a scan first saw that index."""
+        self._expiring: dict[int, int] = {}
+        """The last index of each session whose expiry has been proposed. Only a later log entry can save such a session."""
+
+    def restart(self, session: Session, term: int) -> bool:
+        if term != self._term or self._expiring.get(session.id) == session.last_index:
+            return False
+        self._since.pop(session.id, None)
+        return True
 
     def overdue(self, sessions: dict[int, Session], prefix_counts: Counter[bytes], now_ms: int, term: int) -> list[bytes]:
         if term != self._term:
@@ -497,6 +512,7 @@ class _IdleTracker:
         if now_ms - self._scanned_ms < SCAN_INTERVAL_MS:
             return []
         before, self._since = self._since, {}
+        self._expiring = {id: index for id, index in self._expiring.items() if id in sessions}
         found: list[bytes] = []
         for session in sessions.values():
             last_index, since_ms = before.get(session.id, (-1, now_ms))
@@ -506,6 +522,7 @@ class _IdleTracker:
                 since_ms = now_ms
             elif now_ms - since_ms >= ttl_ms and len(found) < EXPIRIES_PER_CALL:
                 since_ms = now_ms - ttl_ms + RETRY_MS
+                self._expiring[session.id] = session.last_index
                 found.append(expire(session.id, session.last_index))
             self._since[session.id] = (session.last_index, since_ms)
         if len(found) < EXPIRIES_PER_CALL:

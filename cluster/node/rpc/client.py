@@ -20,6 +20,7 @@ from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR, audite
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, ChangeRefused, TooLarge
 from quorate.protocols.core import NUMBER_MAX, AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
+from quorate.protocols.shared.sessions import TOUCH
 
 CONSISTENCIES = tuple(Consistency)
 STORAGE_LENGTH_MAX = 128
@@ -74,6 +75,8 @@ class ClientService:
     def _propose(self, connection: ServerConnection, id: int, group: str, command: bytes) -> None:
         if len(command) > ENVELOPED_BYTES_MAX:
             raise TooLarge(f"a command must be at most {ENVELOPED_BYTES_MAX} bytes, got {len(command)}")
+        if command and command[0] == TOUCH and self._node.replica(group)._refresh_session(connection, id, command):
+            return
         responder = connection if connection.caller is None else self._log_permissions.redacting(group, connection, connection.caller)
         self._node.replica(group).propose_for(responder, id, command, connection)
 

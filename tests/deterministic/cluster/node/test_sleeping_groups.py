@@ -240,3 +240,12 @@ def test_followers_count_as_caught_up_during_rare_writes_unless_they_do_not_stor
         cluster.hosts[follower].disk.is_stalled = True
         call(client.put("x", "3"))
         assert cluster.run_until(lambda: [follower] == lagging(), 2 * SECOND)
+
+
+def test_an_idle_session_and_a_long_lease_stay_alive_without_log_entries():
+    with running("raft", nodes=1) as (cluster, client, call):
+        call(client.lease(ttl=60))
+        [leader] = cluster.replicas()
+        index = leader.applier.index
+        cluster.run_for(90 * SECOND)
+        assert (index, 1, 1) == (leader.applier.index, len(leader.applier.machine), len(leader.machine.leases))

@@ -266,6 +266,18 @@ def test_a_touch_keeps_an_idle_session_alive(world: World) -> None:
     assert world.command(session, 1)[0] == Status.DONE
 
 
+def test_a_refresh_needs_a_log_entry_only_if_it_has_to_overtake_an_expiry(world: World) -> None:
+    request = touch(world.open(ttl_ms=10_000))
+    for now_ms in range(0, 30_001, 5_000):
+        assert [] == list(world.machine.due(now_ms, 1))
+        assert world.machine._refresh_locally(request, 1)
+    assert not world.machine._refresh_locally(request, 2)
+    assert [0, 1] == [len(list(world.machine.due(now_ms, 1))) for now_ms in (31_000, 41_000)]
+    assert not world.machine._refresh_locally(request, 1)
+    world.apply(request)
+    assert world.machine._refresh_locally(request, 1)
+
+
 def test_ttls_restart_under_a_new_leader(world: World) -> None:
     world.open(ttl_ms=10_000)
     list(world.machine.due(0, 1))
