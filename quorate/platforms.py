@@ -52,6 +52,14 @@ def lock_file(fd: int, *, wait: bool, shared: bool = False) -> None:
         fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | (0 if wait else fcntl.LOCK_NB))
 
 
+def unlock_file(fd: int) -> None:
+    """Releases a file's lock, also for the forked children that have not closed their copy of the descriptor."""
+    if sys.platform != "win32":
+        import fcntl
+
+        fcntl.flock(fd, fcntl.LOCK_UN)
+
+
 def usable_core_count() -> int:
     """Returns the number of cores that this process may run on. Only Linux reports a restriction to some of the machine's cores."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

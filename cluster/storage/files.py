@@ -11,10 +11,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from errno import EINVAL, ENOSYS, EOPNOTSUPP, EROFS
+from functools import partial
 from typing import NamedTuple
 
 from quorate.cluster.storage import system_calls
-from quorate.platforms import lock_file
+from quorate.platforms import lock_file, unlock_file
 
 Buffer = bytes | bytearray | memoryview
 
@@ -200,6 +201,15 @@ def _lock_or_close(fd: int, path: str, *, shared: bool) -> None:
         raise BlockingIOError(taken.errno, holder, path) from None
 
 
+def _release_lock(fd: int, owner_pid: int) -> None:
+    """Closes a lock file. Closing alone would leave the lock with a child that has been forked but has not run yet."""
+    try:
+        if os.getpid() == owner_pid:
+            unlock_file(fd)
+    finally:
+        os.close(fd)
+
+
 class RealFile(File):
     """A file on the operating system's file system."""
 
@@ -329,7 +339,7 @@ class RealFiles(Files):
         _lock_or_close(fd, path, shared=False)
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
-        return lambda: os.close(fd)
+        return partial(_release_lock, fd, os.getpid())
 
 
 class ReadOnlyFile(RealFile):
@@ -380,4 +390,4 @@ class ReadOnlyFiles(RealFiles):
         except FileNotFoundError:
             return lambda: None
         _lock_or_close(fd, path, shared=True)
-        return lambda: os.close(fd)
+        return partial(_release_lock, fd, os.getpid())

@@ -101,7 +101,10 @@ async def test_after_fork_the_child_is_refused_and_the_parent_continues(tmp_path
     assert "of the parent" == item.text
 
 
-async def test_a_surviving_child_does_not_keep_the_directory_locked(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_child_run", [True, False])
+async def test_a_surviving_child_does_not_keep_the_directory_locked(tmp_path: Path, has_child_run: bool, monkeypatch) -> None:
+    if not has_child_run:
+        monkeypatch.setattr("quorate.cluster.node.node.Node.leave_to_parent", lambda self: None)
     reading, writing = os.pipe()
     async with embedded(tmp_path / "data"):
         child = os.fork()
