@@ -22,6 +22,7 @@ from .errors import (
     Refused as Refused,
     RolledBack as RolledBack,
     RollingBack as RollingBack,
+    UnknownRun as UnknownRun,
 )
 from .outbox.jetstream import JetStream as JetStream
 from .outbox.kafka import Kafka as Kafka
@@ -30,6 +31,8 @@ from .outbox.outbox import Outbox as Outbox
 from .outbox.publisher import Publisher as Publisher
 from .outbox.rabbitmq import RabbitMQ as RabbitMQ
 from .outbox.redis_streams import RedisStreams as RedisStreams
+from .sagas.api import Saga as Saga, SagaContext as SagaContext, SagaRun as SagaRun
+from .sagas.status import SagaStatus as SagaStatus, SagaStepStatus as SagaStepStatus
 from .sql.migrations import alembic_filter as alembic_filter
 from .topics.client.topics import TopicMessage as TopicMessage
 

@@ -24,6 +24,13 @@ class Command(IntEnum):
     """The array [BATCH, commands]. Its commands are applied in order, and its result is [OK, results]. See batches.py."""
     START = 11
     STORE_RESULT = 12
+    START_RUN = 13
+    """This and the following commands belong to durable sagas. See sagas/commands.py."""
+    CLAIM_RUN = 14
+    ADVANCE_RUN = 15
+    WAKE_RUNS = 16
+    SIGNAL_RUN = 17
+    INTERVENE_IN_RUN = 18
 
 
 BATCH_PREFIX = bytes((0x92, Command.BATCH))
@@ -42,6 +49,8 @@ class Query(IntEnum):
     LOCKS = 5
     LABELS = 6
     FIND_LABEL = 7
+    RUN = 8
+    RUNS = 9
 
 
 # Rows

@@ -71,6 +71,10 @@ class Closed(Refused):
     """The transaction has already been decided and accepts no further work. The operation had no effect."""
 
 
+class UnknownRun(Refused):
+    """No run of the durable saga has this id. It has not been started, or it has ended and its retention has expired."""
+
+
 class NotJoined(Refused):
     """A called service did not join the transaction, so the transaction was rolled back."""
 

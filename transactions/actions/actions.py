@@ -25,7 +25,7 @@ from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
 from quorate.tasks import run_in_context, timeout_after
 from quorate.transactions.actions.functions import Function, as_function
-from quorate.transactions.actions.retries import RetryPolicy
+from quorate.transactions.actions.retries import RetryOptions, RetryPolicy, durable_policy
 from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
 from quorate.transactions.actions.writes import StepWrites, WriteOutsideAction, running_step
 from quorate.transactions.client.context import TransactionContext
@@ -241,6 +241,9 @@ class CompensableAction(Action[P, T], BranchFinisher):
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         transaction, id = self._current(), ""
+        if transaction._is_durable:
+            result: T = await transaction._call_durably(self, args, kwargs)
+            return result
         # A refusal on entry does not fail the transaction. Once a step without a compensation has run, committing is better.
         async with Child(transaction._scopes, Effect(f"a call of {self.name}", lambda: transaction._withdraw(id))):
             transaction.check_open()
@@ -262,9 +265,13 @@ class CompensableAction(Action[P, T], BranchFinisher):
     def _check_irreversible_call(self, transaction: TransactionContext) -> None:
         """Raises an error unless the action may be called without a cancel handler."""
 
-    def _check_call(self, transaction: TransactionContext, args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
+    def _check_call(
+        self, transaction: TransactionContext, args: tuple[object, ...], kwargs: Mapping[str, object], *, has_committed: bool = False
+    ) -> None:
         """Refuses a call that could not be finished. Its failing handler would hold up the compensation of all earlier calls."""
-        if self._cancel is None:
+        if has_committed and self._confirm is not None:
+            raise BadRequest(f"{self.name} has a confirm handler, so it must be called before `saga.commit()`")
+        if self._cancel is None and not has_committed:
             self._check_irreversible_call(transaction)
         if self._is_retired:
             raise BadRequest(f"action {self.name} has been retired, so it cannot be called")
@@ -306,10 +313,10 @@ class SagaStep(CompensableAction[P, T]):
         name: str,
         function: Callable[..., Awaitable[T]] | Callable[..., T],
         current: Callable[[], TransactionContext],
-        retries: RetryPolicy,
+        retries: RetryOptions,
     ) -> None:
         super().__init__(name, function, current)
-        self._retries = retries
+        self._retries, self._durable_retries = RetryPolicy(**retries), durable_policy(retries)
 
     def _check_irreversible_call(self, transaction: TransactionContext) -> None:
         if transaction.phases == 3:

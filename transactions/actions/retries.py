@@ -1,11 +1,15 @@
 """The retry policy of a saga step."""
 
+from sys import maxsize
 from typing import TypedDict
 
 from quorate.backoff import Backoff
 from quorate.errors import BadRequest
 
 ExceptionTypes = type[Exception] | tuple[type[Exception], ...]
+
+DURABLE_BACKOFF_S_MAX = 60.0
+"""The default of `backoff_max` in a durable saga, which has no default limit on attempts."""
 
 
 class RetryOptions(TypedDict, total=False):
@@ -29,12 +33,17 @@ class RetryPolicy:
         kinds = retry_on if isinstance(retry_on, tuple) else (retry_on,)
         if not all(isinstance(kind, type) and issubclass(kind, Exception) for kind in kinds):
             raise BadRequest(f"retry_on must be an exception class or a tuple of such classes, got {retry_on!r:.80}")
-        self._attempts = attempts
+        self.attempts = attempts
         self._backoff_s = Backoff(float(backoff), float(max(backoff, backoff_max)))
         self._retry_on = kinds
 
     def allows_retry(self, error: Exception, attempt_count: int) -> bool:
-        return attempt_count < self._attempts and isinstance(error, self._retry_on)
+        return attempt_count < self.attempts and isinstance(error, self._retry_on)
 
     def delay_s(self, attempt_count: int) -> float:
         return self._backoff_s.delay(attempt_count - 1)
+
+
+def durable_policy(options: RetryOptions) -> RetryPolicy:
+    """Returns the policy that the options give in a durable saga."""
+    return RetryPolicy(**RetryOptions(attempts=maxsize, backoff_max=DURABLE_BACKOFF_S_MAX) | options)

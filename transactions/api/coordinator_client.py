@@ -8,11 +8,11 @@ import inspect
 import os
 import shlex
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from functools import partial
 from secrets import token_hex
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Concatenate, Literal, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -41,6 +41,9 @@ from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog, check_tag
 from quorate.transactions.owners import check_service, scoped_key
 from quorate.transactions.records import GROUP
 from quorate.transactions.resources import check_name
+from quorate.transactions.sagas.api import DURATION_S_MAX, RETENTION_S, Saga, SagaContext
+from quorate.transactions.sagas.registry import SagaRegistry
+from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 from quorate.transactions.topics.client.branch import TopicsResource
 from quorate.transactions.topics.client.topics import LEASE_S, WINDOW, TopicMessage, Topics
 
@@ -119,6 +122,7 @@ class Coordinator:
         self._participants = Participants(check_service(os.environ.get(SERVICE_VARIABLE) or None if service is None else service))
         self._messages = TopicsResource()
         self._participants.add_resource(self._messages)
+        self._sagas = SagaRegistry(self._participants, self._opened)
         self._log: CoordinatorLog | None = None
         self._worker: Worker
         self._cluster: Client | None = None
@@ -236,6 +240,7 @@ class Coordinator:
             function: The function. A synchronous function runs in a worker thread. Omit it to get a decorator.
             **retries: The retry policy. `attempts` is the maximum number of calls (5). `backoff` is the first delay in seconds (0.2), which
                 doubles up to `backoff_max` (2). `retry_on` is the exception class, or a tuple of classes, that is retried (`Exception`).
+                In a durable saga, the attempts are unlimited by default, and `backoff_max` is 60.
 
         Returns:
             The step. Await it inside a transaction, even if `function` is synchronous.
@@ -255,11 +260,11 @@ class Coordinator:
                 await airline.cancel(idempotency_key=branch_key())
             ```
         """
-        policy = RetryPolicy(**retries)
+        RetryPolicy(**retries)  # An invalid option is refused before a decorator is returned.
         if function is None:
             return partial(self.action, **retries)
         self._check_declaring(f"action {name_of(function)!r}")
-        step: SagaStep[..., object] = SagaStep(check_name(name_of(function), "action", 40), function, self._current, policy)
+        step: SagaStep[..., object] = SagaStep(check_name(name_of(function), "action", 40), function, self._current, retries)
         self._participants.add_action(step)
         return step
 
@@ -279,6 +284,7 @@ class Coordinator:
             running.push_async_callback(self._participants.stop_services)  # Services may use this Coordinator until they have stopped.
             await self._participants.start_services()
             running.push_async_callback(self._participants.transactions.wait)
+            running.push_async_callback(self._sagas.stop)
             self._running = running.pop_all()
         return self
 
@@ -292,6 +298,7 @@ class Coordinator:
         await self._participants.open_all(log.id)
         running.push_async_callback(log.close)
         worker = self._worker = Worker(log, self._participants)
+        worker.on_subscribed, worker.on_notification = self._sagas.on_subscription_changed, self._sagas.on_notification
         await worker.check_claims()
         working = asyncio.create_task(worker.run())
         running.push_async_callback(_cancel_and_wait, working)
@@ -326,6 +333,7 @@ class Coordinator:
                 await self._participants.late_steps.close()
             finally:
                 self._log = None
+                self._sagas.on_subscription_changed()
 
     # Transactions
 
@@ -433,6 +441,54 @@ class Coordinator:
 
     def _current(self) -> TransactionContext:
         return current_context(self._opened())
+
+    # Durable sagas
+
+    def saga(
+        self, name: str, *, version: int, timeout: float = DURATION_S_MAX, retention: float = RETENTION_S
+    ) -> Callable[[Callable[Concatenate[SagaContext, P], Awaitable[T]]], Saga[P, T]]:
+        """Declares a durable saga: a function that continues in another process after a crash or a deployment. Use it as a decorator.
+
+        The function receives a `SagaContext` and the arguments of `Saga.start`. To resume a run, the function is called again, and its
+        completed operations return their recorded results. It must therefore make the same calls each time, and leave all effects to
+        actions. Raising `Refused` rolls the run back. Any other exception makes the run stuck until an operator retries it.
+
+        Args:
+            name: The name of the saga. It has 1 to 40 letters, digits or underscores, and starts with a letter.
+            version: A positive integer. To change the sequence of calls, declare a new version, and keep the old one until its runs end.
+            timeout: The time after which a run that has not committed is rolled back, in seconds. The default is the maximum of 30 days.
+            retention: How long an ended run keeps its id, result and signals, in seconds. It is between a minute and 30 days.
+
+        Returns:
+            A decorator that turns the function into a `Saga`.
+
+        Raises:
+            BadRequest: If an argument is invalid, the service has no name, the version is already declared, or the coordinator has already
+                been entered.
+        """
+
+        def declare(function: Callable[Concatenate[SagaContext, P], Awaitable[T]]) -> Saga[P, T]:
+            self._check_declaring(f"the saga {name!r}")
+            return Saga(self._sagas, function, name, version=version, timeout=timeout, retention=retention)
+
+        return declare
+
+    def run_sagas(
+        self, *, concurrency: int = CONCURRENCY, shutdown_timeout: float = SHUTDOWN_TIMEOUT_S
+    ) -> AbstractAsyncContextManager[None]:
+        """Executes runs of the declared durable sagas in the background, for the duration of an `async with` block.
+
+        Leaving the block hands each run to another process, after its current step.
+
+        Args:
+            concurrency: The maximum number of runs that execute at once, up to 1,000. Waiting runs do not count.
+            shutdown_timeout: How long running steps may continue when the block ends, in seconds. Another process repeats a step that
+                takes longer.
+
+        Raises:
+            BadRequest: On entry, if an argument is invalid, no saga is declared, or this coordinator already runs sagas.
+        """
+        return self._sagas.running(concurrency, shutdown_timeout)
 
     # Messages
 

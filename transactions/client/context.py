@@ -9,11 +9,11 @@ Invariants:
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from enum import IntEnum, auto
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from quorate import isolation, tracing
 from quorate._renamed import RenamedMembers
@@ -95,6 +95,8 @@ class TransactionContext(RenamedMembers, ABC):
     """The error from the end of a session's block. It is the database's vote, so the transaction's block reports it as RolledBack."""
     _call_ids: tuple[str, ...] = ()
     """The ids of the revocable calls through which this process has joined the transaction. See calls.py."""
+    _is_durable = False
+    """True for the run of a durable saga, which calls actions through `_call_durably`."""
     _is_stale = False
     """True if the block was left from another context, as a discarded generator is. Its holder then keeps it as the current transaction."""
     can_be_decided_here = False
@@ -334,6 +336,9 @@ class TransactionContext(RenamedMembers, ABC):
                 open_branch = self.open_branches[resource.name] = OpenBranch(resource, work, branch.branch, self._span)
                 self._register_early(resource)
             return open_branch
+
+    async def _call_durably(self, action: BranchFinisher, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
+        raise NotImplementedError(type(self).__name__)
 
     async def register_action(self, action: BranchFinisher, arguments: bytes, *, resource: str = "") -> BranchId:
         """Registers an action call in the log before the action runs, so that the call is always confirmed or compensated."""

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter, defaultdict, deque
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -63,6 +64,9 @@ class Worker:
         """The number of orders that are being executed, by capability."""
         self.is_registered = asyncio.Event()
         """An event that is set once the worker has registered with the leader."""
+        self.on_subscribed: Callable[[], None] = lambda: None
+        self.on_notification: Callable[[list[object]], None] = lambda parameters: None
+        """Receives the leader's notifications that are not orders."""
         self._has_opened = asyncio.Event()
         participants.on_opened = self._has_opened.set
 
@@ -117,6 +121,7 @@ class Worker:
         async with self._log.work(offered) as orders:
             await self._log.alive()
             self.is_registered.set()
+            self.on_subscribed()
             taking = asyncio.create_task(self._receive_orders(orders))
             alive = asyncio.create_task(self._send_heartbeats(offered))
             try:
@@ -131,6 +136,8 @@ class Worker:
             match order:
                 case [str(gid), bool(commit), bytes(branch)]:
                     self._begin(gid, commit, branch)
+                case _:
+                    self.on_notification(order)
 
     async def _send_heartbeats(self, offered: set[str]) -> None:
         """Sends heartbeats until the leader reports that this process is not registered, or until the process has more to offer."""

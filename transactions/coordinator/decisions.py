@@ -44,6 +44,7 @@ from quorate.transactions.commands import (
     Registered,
     Report,
     Resolve,
+    ShowResult,
     Start,
     StoreResult,
 )
@@ -331,7 +332,12 @@ class Decisions:
                     note = note or f"{BranchState(report.state).name.lower().replace('_', ' ')}, against the decision"
                 transaction = transaction.with_branch(report.branch, state, note[:NOTE_LENGTH_MAX])
             self._store_or_end(now_ms, transaction)
+            if not transaction.has_ended and not transaction.open_branches:
+                self._on_branches_finished(now_ms, transaction)
         return Done()
+
+    def _on_branches_finished(self, now_ms: int, transaction: TransactionRecord) -> None:
+        """Is called when a transaction has ended, or when only its heuristic branches are left. Durable sagas continue from here."""
 
     def resolve(self, now_ms: int, command: Resolve) -> Done | Ended | Unknown:
         transaction = self.unfinished.get(command.gid)
@@ -374,6 +380,7 @@ class Decisions:
             self._free_rows(transaction.gid, transaction.branches)
         self._unfinished_bytes -= memory_bytes(self.unfinished.pop(transaction.gid, None))
         self._remember(now_ms, transaction)
+        self._on_branches_finished(now_ms, transaction)
 
     def _free_rows(self, gid: str, branches: Iterable[Branch]) -> None:
         self._releases += [self.locks.release(gid, branch.id) for branch in branches if (gid, branch.id) in self.locks.branches]
@@ -398,8 +405,12 @@ class Decisions:
         return self.has_record(gid) or (not self.has_clock and self._ended(gid) is not None)
 
     def outcome(self, gid: str) -> Decision | Ended | Unknown:
+        found = self.show(gid)
+        return Decision(found.transaction.state, found.transaction.reason) if isinstance(found, ShowResult) else found
+
+    def show(self, gid: str) -> ShowResult | Ended | Unknown:
         found = self.unfinished.get(gid)
-        return Decision(found.state, found.reason) if found else self._ended(gid) or Unknown()
+        return ShowResult(found) if found else self._ended(gid) or Unknown()
 
     def _ended(self, gid: str, *, is_new: bool = False) -> Ended | None:
         """Returns the result for a transaction that has or might have ended, or None. `is_new` is True if `admit` has admitted it."""

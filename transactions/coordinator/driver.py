@@ -70,6 +70,8 @@ class ConnectedWorker:
     heartbeat_ms: int
     lost_ms: int | None = None
     """The time at which the connection was closed."""
+    notify: Callable[[list[object]], None] = lambda parameters: None
+    """Sends a notification about durable sagas."""
 
     def is_gone(self, now_ms: int) -> bool:
         return now_ms - self.heartbeat_ms >= HEARTBEAT_TIMEOUT_MS or (
@@ -107,11 +109,11 @@ class Candidates:
         order.
 
         A saga step is an exception, because no database row guards it against concurrent execution. The step stays assigned to the process
-        that ran it until that process reports a failure. Only that process knows whether the step or its compensation is still running.
+        that ran it, or to one successor, until that process reports a failure. No other knows whether the step or its handler is running.
         """
         own_index = self._indexes.get(branch.worker)
-        if own_index is not None and branch.mode == Mode.ACTION and not branch.resource and not attempts.error:
-            return self.workers[own_index]
+        if branch.mode == Mode.ACTION and not branch.resource and not attempts.error:
+            return self.workers[own_index or 0]
         return self.workers[((own_index or 0) + attempts.count) % len(self.workers)]
 
 

@@ -27,13 +27,14 @@ from quorate.transactions.commands import (
     ListLocksResult,
     ListResult,
     LockedRows,
-    ShowResult,
     Start,
 )
-from quorate.transactions.coordinator.decisions import BRANCHES_MAX, CLOCK_VERSION, Decisions, memory_bytes
+from quorate.transactions.coordinator.decisions import BRANCHES_MAX, CLOCK_VERSION, memory_bytes
 from quorate.transactions.coordinator.idempotency import KEY_BYTES, IdempotencyKeys
 from quorate.transactions.coordinator.outcomes import Outcomes, packed_slices
 from quorate.transactions.coordinator.row_locks import RowLocks
+from quorate.transactions.coordinator.sagas.decisions import SAGA_VERSION, SagaDecisions
+from quorate.transactions.coordinator.sagas.table import RunTable
 from quorate.transactions.encoding import (
     MALFORMED,
     SMALL_BYTES_MAX,
@@ -42,7 +43,6 @@ from quorate.transactions.encoding import (
     Refusal,
     Rejected,
     ResultTag,
-    Unknown,
     by_tag,
     check_shape,
     page_of,
@@ -50,6 +50,8 @@ from quorate.transactions.encoding import (
     slices,
 )
 from quorate.transactions.records import KEYS_MAX, TransactionRecord, pack, unscoped
+from quorate.transactions.sagas.commands import GetRun, ListRuns, RunCommand, RunQuery, Runs
+from quorate.transactions.sagas.records import Run
 
 LIST_ITEMS_MAX, LIST_BYTES_MAX = 1_000, 2 << 20
 """The maximum number of items in one response, and the maximum memory size of the transactions in it."""
@@ -57,13 +59,15 @@ ARRAYS_MAX = 2_048
 """The maximum number of arrays in a large command. Only a batch can have more, and the client then sends its commands separately."""
 SLICE_ITEMS = 500
 """The number of transactions or outcomes in one slice of a snapshot. A snapshot is written and read one slice at a time."""
+SLICE_RUNS = 20
+"""The number of runs in one slice. Each can have a thousand steps."""
 CHUNK_BYTES = 1 << 20
 """The approximate size of the chunks into which an encoded slice of transactions is split.
 
 If the transactions have large arguments, an unsplit slice could take most of a node's memory.
 """
-SNAPSHOT_VERSION = 3
-"""The latest snapshot format. Format 2 added row locks, and format 3 added the clock, labels and idempotency keys.
+SNAPSHOT_VERSION = 4
+"""The latest snapshot format. Format 2 added row locks, format 3 the clock, labels and idempotency keys, and format 4 durable sagas.
 
 The oldest format that can hold the state is written, so that older releases can read the snapshot until an upgrade is finished.
 """
@@ -80,14 +84,20 @@ Larger commands are refused like any other new data. Otherwise a few hundred sag
 """
 
 _LIMITS = f"a branch can change at most {KEYS_MAX} rows, and a transaction can have at most {BRANCHES_MAX} branches"
-_COMMANDS: Mapping[int, type[AnyCommand]] = by_tag(AnyCommand)
-_OLDER_COMMANDS = {tag: kind for tag, kind in _COMMANDS.items() if tag < Command.START}
+_VERSIONS: Mapping[int, int] = dict.fromkeys((Command.START, Command.STORE_RESULT), CLOCK_VERSION) | dict.fromkeys(
+    by_tag(RunCommand), SAGA_VERSION
+)
+_COMMANDS: Mapping[int | None, Mapping[int, type[AnyCommand | RunCommand]]] = {
+    version: {tag: kind for tag, kind in by_tag(AnyCommand | RunCommand).items() if version is None or _VERSIONS.get(tag, 0) <= version}
+    for version in (None, *range(SAGA_VERSION + 1))
+}
+"""The commands that each version of the log accepts, by tag."""
 _FIRST_COMMANDS: Mapping[int, type[FirstCommand]] = by_tag(FirstCommand)
-_QUERIES: Mapping[int, type[AnyQuery]] = by_tag(AnyQuery)
+_QUERIES: Mapping[int, type[AnyQuery | RunQuery]] = by_tag(AnyQuery | RunQuery)
 
 
 class SnapshotHeader(NamedTuple):
-    """The header record of a snapshot. Slices of transactions, outcomes, row locks, labels and idempotency keys follow."""
+    """The header record of a snapshot. Slices of transactions, outcomes, row locks, labels, idempotency keys and runs follow."""
 
     version: int
     id: str
@@ -100,10 +110,12 @@ class SnapshotHeader(NamedTuple):
     """See `Outcomes.clock_row`. Format 2 ends before this field."""
     label_count: int = 0
     key_count: int = 0
+    run_count: int = 0
+    """The number of runs of durable sagas. Format 3 ends before this field."""
 
     def in_oldest_format(self) -> tuple[object, ...]:
         if self.clock_row:
-            return self
+            return self if self.run_count else self._replace(version=3)[:9]
         return self._replace(version=2)[:6] if self.locking_branch_count else self._replace(version=1)[:5]
 
 
@@ -117,26 +129,26 @@ def _invalid(problem: Exception) -> tuple[object, ...]:
 
 
 def extends_transaction(command: bytes) -> bool:
-    """Returns whether the command adds branches, row locks or results to a transaction that has begun."""
+    """Returns whether the command adds branches, row locks, results or signals to a transaction that has begun."""
     with suppress(*MALFORMED):
         match unpackb(command[STAMP.size :]):
-            case [Command.REGISTER | Command.STORE_RESULT, *_] | [Command.LOCK, _, _, 0, *_]:
+            case [Command.REGISTER | Command.STORE_RESULT | Command.ADVANCE_RUN | Command.SIGNAL_RUN, *_] | [Command.LOCK, _, _, 0, *_]:
                 return True
     return False
 
 
-class CoordinatorMachine(Decisions, ExtendedMachine):
+class CoordinatorMachine(SagaDecisions, ExtendedMachine):
     """One replica of the coordinator."""
 
     state_hash_version = 1
-    newest_version = CLOCK_VERSION
+    newest_version = SAGA_VERSION
     earlier_versions: Mapping[int, int] = {3: BATCH_VERSION, 4: CLOCK_VERSION}
 
     # Commands
 
     def version_of(self, command: bytes) -> int:
         tag = command[STAMP.size + 1 : STAMP.size + 2]  # It follows the one-byte header of the array.
-        return BATCH_VERSION if is_batch(command) else CLOCK_VERSION if tag and tag[0] in (Command.START, Command.STORE_RESULT) else 0
+        return BATCH_VERSION if is_batch(command) else _VERSIONS.get(tag[0], 0) if tag else 0
 
     @staticmethod
     def effort_of(command: bytes) -> int:
@@ -179,7 +191,7 @@ class CoordinatorMachine(Decisions, ExtendedMachine):
     def _execute(self, now_ms: int, row: Any) -> Steps[tuple[object, ...]]:
         try:
             tag, *arguments = row
-            result = yield from self._carry_out(now_ms, (_COMMANDS if self.has_clock else _OLDER_COMMANDS)[tag].checked(arguments))
+            result = yield from self._carry_out(now_ms, _COMMANDS[self.version][tag].checked(arguments))
         except Refusal as refusal:
             result = Rejected(str(refusal)).row
         except (*MALFORMED, LookupError) as problem:
@@ -189,7 +201,7 @@ class CoordinatorMachine(Decisions, ExtendedMachine):
         self._releases.clear()
         return result
 
-    def _carry_out(self, now_ms: int, command: AnyCommand, *, is_new: bool = False) -> Steps[tuple[object, ...]]:
+    def _carry_out(self, now_ms: int, command: AnyCommand | RunCommand, *, is_new: bool = False) -> Steps[tuple[object, ...]]:
         match command:
             case commands.Decide():
                 return command.reply(self.decide(now_ms, command, is_new=is_new))
@@ -213,6 +225,8 @@ class CoordinatorMachine(Decisions, ExtendedMachine):
                 return command.reply(self.store_result(command))
             case commands.Identify():
                 return command.reply(self.identify(now_ms, command))
+            case _:
+                return (yield from self.change_run(now_ms, command))
 
     def _carry_out_first(self, now_ms: int, start: Start) -> Steps[tuple[object, ...]]:
         row: Any = start.command
@@ -236,7 +250,7 @@ class CoordinatorMachine(Decisions, ExtendedMachine):
             return len(command) > SMALL_COMMAND_BYTES
         try:
             row = unpackb(command[STAMP.size :])
-            return (row[-1] if row[0] == Command.START else row)[0] in (Command.BEGIN, Command.LOCK)
+            return (row[-1] if row[0] == Command.START else row)[0] in (Command.BEGIN, Command.LOCK, Command.START_RUN)
         except (*MALFORMED, LookupError):
             return True
 
@@ -244,7 +258,8 @@ class CoordinatorMachine(Decisions, ExtendedMachine):
         """Returns the memory in use. Retained transaction outcomes are excluded, because their number is bounded and users cannot delete
         them to free space.
         """
-        return MemoryUse(self._unfinished_bytes + ROW_LOCK_BYTES * len(self.locks) + KEY_BYTES * len(self.idempotency_keys))
+        indexes_bytes = ROW_LOCK_BYTES * len(self.locks) + KEY_BYTES * len(self.idempotency_keys)
+        return MemoryUse(self._unfinished_bytes + self.runs.memory_bytes + indexes_bytes)
 
     # Queries
 
@@ -253,7 +268,12 @@ class CoordinatorMachine(Decisions, ExtendedMachine):
 
     def start_query(self, query: bytes) -> bytes | Steps[bytes]:
         asked = read_query(_QUERIES, query)
+        if isinstance(asked, ListRuns):
+            return self._list_runs(asked)
         return self._find_conflict(asked) if isinstance(asked, commands.FindLockConflict) else pack(self._answer(asked))
+
+    def _list_runs(self, query: ListRuns) -> Steps[bytes]:
+        return pack(query.reply(Runs((yield from self.runs.select(query)))))
 
     def _find_conflict(self, query: commands.FindLockConflict) -> Steps[bytes]:
         """Needs no frozen view, because the caller has locked the rows in the database, so that no transaction can newly lock them here."""
@@ -264,13 +284,15 @@ class CoordinatorMachine(Decisions, ExtendedMachine):
                 return pack(query.reply(conflict))
         return pack(query.reply(Done()))
 
-    def _answer(self, query: AnyQuery | None) -> tuple[object, ...]:
+    def _answer(self, query: AnyQuery | GetRun | None) -> tuple[object, ...]:
         match query:
             case commands.GetOutcome():
                 return query.reply(self.outcome(query.gid))
             case commands.Show():
-                found = self.unfinished.get(query.gid)
-                return query.reply(ShowResult(found) if found else self._ended(query.gid) or Unknown())
+                return query.reply(self.show(query.gid))
+            case GetRun():
+                run = self.runs.find(query.run)
+                return query.reply(Runs([] if run is None else [run if query.with_values else run.without_values()]))
             case commands.ListUnfinished():
                 later = nsmallest(min(query.limit, LIST_ITEMS_MAX), (gid for gid in self.unfinished if gid > query.after))
                 return query.reply(ListResult(list(page_of((self.unfinished[gid] for gid in later), memory_bytes, LIST_BYTES_MAX))))
@@ -292,19 +314,20 @@ class CoordinatorMachine(Decisions, ExtendedMachine):
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
         id, unfinished, outcomes, locks = self.id, list(self.unfinished.values()), self.outcomes.copy(), self.locks.copy()
-        keys = self.idempotency_keys.copy()
+        keys, runs = self.idempotency_keys.copy(), list(self.runs)
 
         def encode() -> Iterator[bytes]:
             counts = len(unfinished), outcomes.forgotten_ms, len(outcomes), len(locks.branches)
-            yield packb(
-                SnapshotHeader(SNAPSHOT_VERSION, id, *counts, outcomes.clock_row, len(outcomes.labels), len(keys)).in_oldest_format()
-            )
+            header = SnapshotHeader(SNAPSHOT_VERSION, id, *counts, outcomes.clock_row, len(outcomes.labels), len(keys), len(runs))
+            yield packb(header.in_oldest_format())
             for start in range(0, len(unfinished), SLICE_ITEMS):
                 yield from _packed_in_chunks(unfinished[start : start + SLICE_ITEMS])
             yield from outcomes.encode(SLICE_ITEMS)
             yield from map(packb, locks.encode(SLICE_ITEMS))
             yield from packed_slices(outcomes.labels.items(), SLICE_ITEMS)
             yield from packed_slices(keys.rows(), SLICE_ITEMS)
+            for start in range(0, len(runs), SLICE_RUNS):
+                yield from _packed_in_chunks(runs[start : start + SLICE_RUNS])
 
         return encode
 
@@ -339,11 +362,16 @@ class CoordinatorMachine(Decisions, ExtendedMachine):
         while len(idempotency_keys) < header.key_count:
             idempotency_keys.extend(next(stream))
             yield
-        self.id, self.unfinished, self.outcomes, self.locks = header.id, unfinished, outcomes, locks
+        runs = RunTable()
+        while len(runs) < header.run_count:
+            for row in next(stream):
+                runs.put(Run.from_row(row))
+            yield
+        self.id, self.unfinished, self.outcomes, self.locks, self.runs = header.id, unfinished, outcomes, locks, runs
         self._unfinished_bytes, self.idempotency_keys, self._releases = unfinished_bytes, idempotency_keys, []
 
 
-def _packed_in_chunks(transactions: list[TransactionRecord]) -> Iterator[bytes]:
+def _packed_in_chunks(transactions: Sequence[TransactionRecord | Run]) -> Iterator[bytes]:
     """Yields the bytes of `packb(transactions)` in chunks.
 
     The bytes must be exactly the same, because the digests of existing backups depend on them.

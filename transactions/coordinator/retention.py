@@ -29,7 +29,7 @@ async def cleanup_horizon_ms(node: HostingNode, log: "Replica", machine: Coordin
     await topics.barrier(timeout=CALL_TIMEOUT_S)
     await log.barrier(timeout=CALL_TIMEOUT_S)
     assert isinstance(topics.machine, TopicsMachine), topics.machine
-    oldest = [began_ms(min(gids)) for gids in (machine.unfinished, topics.machine.held) if gids]
+    oldest = [began_ms(min(gids)) for gids in (machine.unfinished, machine.runs.unfinished, topics.machine.held) if gids]
     return min([machine.outcomes.clock.past_ms, *oldest])
 
 

@@ -30,6 +30,8 @@ from quorate.transactions.coordinator.groups import GroupWorker, expire, finish_
 from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction, is_batch
 from quorate.transactions.coordinator.reassignment import reassign
 from quorate.transactions.coordinator.retention import cleanup_horizon_ms, expire_idempotency_keys
+from quorate.transactions.coordinator.sagas.service import SagaLeader
+from quorate.transactions.coordinator.sagas.summary import summarize
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.coordinator.unfinished import build_report, local_machine, samples, status_line
 from quorate.transactions.encoding import stamped
@@ -74,6 +76,7 @@ class TransactionsService(Service):
             import_module("quorate.transactions.coordinator.callbacks")
         self.driver: Driver | None = None
         """The driver, which exists only while this node is the leader."""
+        self.sagas: SagaLeader | None = None
         self._claims = ClaimTable({})
         self._connections: NodeClients | None = None
         self._waiting: dict[str, list[Callable[[], None]]] = {}
@@ -105,6 +108,9 @@ class TransactionsService(Service):
             "transactions_retry": Method(self._retry, (str, str), PARTICIPANT),
             "transactions_reassign": Method(self._reassign, (list, str, str), PARTICIPANT),
             "transactions_settled": Method(self._settled, (str, int), PARTICIPANT),
+            "transactions_poll_runs": Method(self._poll_runs, (str, str, int, str), PARTICIPANT),
+            "transactions_watch_run": Method(self._watch_run, (str, str), PARTICIPANT),
+            "transactions_sagas": Method(self._summarize_sagas, (), READER),
         }
 
     def routes(self) -> "Iterable[RouteDef]":
@@ -157,10 +163,13 @@ class TransactionsService(Service):
         if len(names) > CAPABILITIES_MAX:
             raise BadRequest(f"a process can offer at most {CAPABILITIES_MAX} kinds of branches; declare fewer actions")
 
-        def send(order: BranchOrder) -> None:
-            connection.notify("transactions_work", [number, order.transaction.gid, order.commit, packb(order.branch)])
+        def notify(parameters: list[object]) -> None:
+            connection.notify("transactions_work", [number, *parameters])
 
-        worker = ConnectedWorker(worker_id, frozenset(filter(None, names)), send, self.node.clock.now_ms())
+        def send(order: BranchOrder) -> None:
+            notify([order.transaction.gid, order.commit, packb(order.branch)])
+
+        worker = ConnectedWorker(worker_id, frozenset(filter(None, names)), send, self.node.clock.now_ms(), notify=notify)
         driver.on_worker(worker)
 
         def on_lost() -> None:
@@ -239,6 +248,21 @@ class TransactionsService(Service):
         for answer in list(self._waiting.pop(gid, ())):
             answer()
 
+    def _poll_runs(self, connection: ServerConnection, id: int, runner: str, sagas: str, free_count: int, executing: str) -> None:
+        connection.reply(id, self._leading_sagas().poll(runner, sagas, free_count, executing))
+
+    def _watch_run(self, connection: ServerConnection, id: int, worker_id: str, gid: str) -> None:
+        connection.reply(id, self._leading_sagas().watch(worker_id, gid))
+
+    def _summarize_sagas(self, connection: ServerConnection, id: int) -> None:
+        runners = self._leading_sagas().scheduler.live_runners(self.node.clock.now_ms())
+        connection.reply(id, summarize(local_machine(self.node).runs, runners))
+
+    def _leading_sagas(self) -> SagaLeader:
+        self._leading()
+        assert self.sagas is not None, "it exists for as long as the driver does"
+        return self.sagas
+
     def _leading(self) -> Driver:
         replica = self.node.replica(GROUP)
         if self.driver is None:
@@ -268,6 +292,9 @@ class TransactionsService(Service):
         groups = GroupWorker(self.node, replica, machine, driver)
         looking = self.node.start(roll_back_unknown(self.node, replica, machine))
         expiring = self.node.start(expire_idempotency_keys(self.node, replica, machine))
+        self.sagas = SagaLeader(self.node, replica, driver)
+        machine.runs.on_changed = self.sagas.on_changed
+        scheduling = self.node.start(self.sagas.run())
         try:
             async with self._calling_services(driver):
                 async for _ in replica.changes():
@@ -282,7 +309,8 @@ class TransactionsService(Service):
         finally:
             looking.cancel()
             expiring.cancel()
-            machine.on_decided = machine.on_settled = self.driver = None
+            scheduling.cancel()
+            machine.on_decided = machine.on_settled = machine.runs.on_changed = self.driver = self.sagas = None
             driver.workers.clear()  # This node's own workers refer to the driver, which is a reference cycle.
             for gid in list(self._waiting):
                 self._on_settled(gid)

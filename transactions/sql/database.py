@@ -13,6 +13,7 @@ from hashlib import blake2b
 from typing import Literal, TypeVar, get_args
 
 from sqlalchemy.engine import URL, Connection
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.errors import BadRequest, Refused, Unavailable, Uncertain
@@ -25,6 +26,7 @@ from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.evidence import Evidence
 from quorate.transactions.sql.migrations import guard_autogenerate
 from quorate.transactions.sql.open_transaction import OpenTransaction, Stage
+from quorate.transactions.sql.results import Results
 from quorate.transactions.sql.session_writes import holding
 from quorate.transactions.sql.tables import REMOVED_MAX, Mark, Row, Tables, check_branch, row
 
@@ -124,7 +126,7 @@ class SqlDatabase(DecidingResource, LocalResource):
                 f"into a new cluster. If that coordinator's data is permanently lost, run: DELETE FROM {tables.coordinator};"
             )
         self._isolation = await self.connections.isolation()
-        self._tables = tables
+        self._tables, self.results = tables, Results(self.connections, tables)
         self.connections.check_each = self._check_connection if creates_identity else None
 
     async def _check_connection(self, connection: AsyncConnection) -> None:
@@ -151,7 +153,8 @@ class SqlDatabase(DecidingResource, LocalResource):
 
     async def remove_old(self, horizon_ms: int) -> bool:
         async with self.connections.control() as connection:
-            return max([await remove(connection, horizon_ms) for remove in (self.tables.remove_old, *self.removers)]) >= REMOVED_MAX
+            removers = self.tables.remove_old, self.results.remove_old, *self.removers
+            return max([await remove(connection, horizon_ms) for remove in removers]) >= REMOVED_MAX
 
     async def close(self) -> None:
         await asyncio.gather(*(work.leave() for work in list(self.works.values())))
@@ -289,23 +292,43 @@ class SqlDatabase(DecidingResource, LocalResource):
     # TCC actions
 
     async def run(self, branch: BranchId, operation: Operation, work: Callable[[AsyncSession], Awaitable[T]]) -> T | None:
+        async with self._phase(branch, operation) as (transaction, is_admitted):
+            result = await _work_in(transaction, work) if is_admitted else None
+        last = self.in_own_role("" if is_admitted else self.evidence.proof())
+        await asyncio.shield(self.spawn(self.commit(transaction, lambda: self._has_committed(branch, operation), last)))
+        return result
+
+    async def try_once(
+        self, branch: BranchId, work: Callable[[AsyncSession], Awaitable[object]], encode: Callable[[object], bytes]
+    ) -> bytes:
+        async def is_known_to_have_committed() -> bool:
+            return False
+
+        await self.results.prepare()
+        async with self._phase(branch, Operation.TRY) as (transaction, is_admitted):
+            value = encode(await _work_in(transaction, work)) if is_admitted else await self.results.read(transaction.connection, branch)
+        last = self.in_own_role(self.results.insert(branch, value) if is_admitted else self.evidence.proof())
+        await asyncio.shield(self.spawn(self.commit(transaction, is_known_to_have_committed, last)))
+        return value
+
+    def is_transient(self, error: Exception) -> bool:
+        if isinstance(error, DBAPIError):
+            return isinstance(self.connections.explained(error), Unavailable)
+        return isinstance(error, Unavailable | Uncertain | ConnectionError | TimeoutError)
+
+    @asynccontextmanager
+    async def _phase(self, branch: BranchId, operation: Operation) -> AsyncIterator[tuple[OpenTransaction, bool]]:
+        """Yields the transaction of a phase, and whether its function has to run. An error rolls it back. Otherwise, it stays open."""
         transaction = await self.begin_for_application(None, ACTION_TIMEOUT_S)
-        result = None
         try:
             try:
                 is_admitted = await transaction.connection.run_sync(_admit, self.tables, branch, operation)
             except Exception as error:
                 raise self.connections.explained(error) from None
-            if is_admitted:
-                with holding(transaction.session.sync_session):
-                    result = await work(transaction.session)
-                await transaction.flush()
+            yield transaction, is_admitted
         except BaseException:
             await asyncio.shield(self.spawn(transaction.rollback()))
             raise
-        last = self.in_own_role("" if is_admitted else self.evidence.proof())
-        await asyncio.shield(self.spawn(self.commit(transaction, lambda: self._has_committed(branch, operation), last)))
-        return result
 
     async def commit(
         self, transaction: OpenTransaction, has_committed: Callable[[], Awaitable[bool]], last: str = "", *, has_written: bool = True
@@ -365,6 +388,13 @@ class SqlDatabase(DecidingResource, LocalResource):
         self._abandoned[branch] = True
 
 
+async def _work_in(transaction: OpenTransaction, work: Callable[[AsyncSession], Awaitable[T]]) -> T:
+    with holding(transaction.session.sync_session):
+        result = await work(transaction.session)
+    await transaction.flush()
+    return result
+
+
 def _admit(connection: Connection, tables: Tables, branch: BranchId, operation: Operation) -> bool:
     return admit(partial(tables.insert_now, connection), partial(tables.written_by_now, connection), branch, operation)
 
@@ -383,10 +413,12 @@ def admit(insert: Callable[[Row], bool], written_by: Callable[[Row], str | None]
     own, tried = row(branch, Mark(operation.value)), row(branch, Mark.TRY)
     if not insert(own):
         before = written_by(own)
+        if operation is Operation.TRY and before != Mark.TRY:
+            raise Refused(f"branch {branch} was cancelled before its try phase ran")
+        if operation is Operation.TRY and written_by(row(branch, Mark.CANCEL)) == Mark.CANCEL:
+            raise Refused(f"branch {branch} was cancelled after its try phase had run")
         if before == own.operation:
             return False
-        if operation is Operation.TRY:
-            raise Refused(f"branch {branch} was cancelled before its try phase ran")
         raise BadRequest(f"cannot {operation.value} branch {branch}, because its {before} phase has already run")
     if operation is Operation.CANCEL:
         # If the try phase never ran, this row blocks a late try.

@@ -17,6 +17,7 @@ CONTENTS = {
     "quorate_inbox": "the ids of the messages that must not be handled again",
     "quorate_outbox": "the unpublished messages",
     "quorate_outbox_claims": "",
+    "quorate_results": "the results of the actions of durable sagas",
     "quorate_undo": "the undo records of unfinished transactions",
 }
 """All of Quorate's tables, and what is lost with each. A table without a description has no witness."""

@@ -1,0 +1,5 @@
+"""The nodes' side of durable sagas.
+
+transitions.py changes one run, decisions.py applies the commands to the table of table.py, scheduler.py keeps the leader's timers and hands
+out runs, service.py connects it to the network, and summary.py reports on the runs.
+"""

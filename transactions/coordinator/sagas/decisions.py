@@ -1,0 +1,181 @@
+"""Applies the commands of durable sagas. A run becomes an ordinary transaction only when it is decided, so waiting runs are never scanned.
+
+Invariants:
+
+- Only the runner of a run's current epoch changes its journal (`_is_fenced`), and each of its commands applies once (`_is_duplicate`).
+- A key belongs to one run until that run's retention has expired.
+"""
+
+from quorate.steps import Steps
+from quorate.transactions.commands import RESOLVED_AS_MIXED, AlreadyDecided, Decide, Decision, Ended, ShowResult
+from quorate.transactions.coordinator.decisions import NOTE_LENGTH_MAX, Decisions
+from quorate.transactions.coordinator.sagas import transitions
+from quorate.transactions.coordinator.sagas.table import RunTable
+from quorate.transactions.encoding import Done, Refusal, Unknown, row_reader
+from quorate.transactions.records import ACTIVE, COMMITTED, ROLLED_BACK, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, TransactionRecord, is_gid
+from quorate.transactions.sagas import commands
+from quorate.transactions.sagas.commands import Accepted, Denied, Intervention, OtherValue, Started
+from quorate.transactions.sagas.records import RETENTION_MS_MIN, Run, RunState
+
+SAGA_VERSION = 3
+"""The version of the coordinator's commands that introduced durable sagas."""
+RUNS_MAX = 50_000
+"""The maximum number of unfinished runs. If all of them roll back at once, they leave room for as many ordinary transactions."""
+EVICTED_MAX = 1_000
+"""The maximum number of ended runs that one `WakeRuns` evicts, which takes a few milliseconds."""
+EVENTS_MAX = 4
+"""The maximum number of events in one command. A runner sends at most the end of one step and what follows it."""
+FENCED = Denied("this runner does not hold the run")
+
+_read_event, _read_wakeup = row_reader(commands.Event), row_reader(commands.Wakeup)
+
+
+class SagaDecisions(Decisions):
+    """Adds the runs of durable sagas to the coordinator's replicated state."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.runs = RunTable()
+
+    def begin_anew(self, index: int) -> None:
+        super().begin_anew(index)
+        for run in list(self.runs.unfinished.values()):
+            self.runs.put(transitions.restored(run))
+
+    def change_run(self, now_ms: int, command: commands.RunCommand) -> Steps[tuple[object, ...]]:
+        match command:
+            case commands.AdvanceRun():
+                return command.reply(self._advance(now_ms, command))
+            case commands.StartRun():
+                return command.reply(self._start_run(now_ms, command))
+            case commands.ClaimRun():
+                return command.reply(self._claim(now_ms, command))
+            case commands.SignalRun():
+                return command.reply(self._signal(now_ms, command))
+            case commands.InterveneInRun():
+                return command.reply(self._intervene(now_ms, command))
+            case commands.WakeRuns():
+                return command.reply((yield from self._wake(now_ms, command)))
+
+    def _start_run(self, now_ms: int, start: commands.StartRun) -> Started:
+        if (known := self.runs.find(start.key)) is not None:
+            return Started(known.gid)
+        transitions.check_value(start.arguments)
+        is_named = start.key.count("/") >= 2 and max(map(len, (start.key, start.trace, start.runner))) <= NOTE_LENGTH_MAX
+        is_timed = TIMEOUT_MS_MIN <= start.timeout_ms <= TIMEOUT_MS_MAX and RETENTION_MS_MIN <= start.retention_ms <= TIMEOUT_MS_MAX
+        if not (is_named and is_timed and is_gid(start.gid)) or self.has_record(start.gid):
+            raise Refusal(f"the run {start.key!r:.200} has an invalid key, gid, timeout or retention")
+        if len(self.runs.unfinished) >= RUNS_MAX:
+            raise Refusal(f"the limit of {RUNS_MAX} unfinished runs has been reached; `quorate sagas` shows what they are waiting for")
+        run = start.new_run(now_ms)
+        self.runs.put(transitions.claimed(run, start.runner, now_ms) if start.runner else run)
+        return Started(run.gid)
+
+    def _claim(self, now_ms: int, claim: commands.ClaimRun) -> Accepted | Denied:
+        run = self.runs.get(claim.gid)
+        if run is None or len(claim.runner) > NOTE_LENGTH_MAX:
+            return FENCED
+        if run.state <= RunState.RUNNING and (run.epoch, run.sequence) == (claim.epoch, claim.sequence):
+            run = self._update(now_ms, transitions.claimed(run, claim.runner, now_ms))
+        is_claimed = (run.runner, run.epoch, run.sequence) == (claim.runner, claim.epoch + 1, 0)
+        return Accepted(run.state == RunState.RUNNING) if is_claimed else FENCED
+
+    def _advance(self, now_ms: int, command: commands.AdvanceRun) -> Accepted | Denied:
+        run = self.runs.get(command.gid)
+        if run is None or self._is_fenced(run, command):
+            return FENCED
+        if not self._is_duplicate(run, command):
+            if not run.is_held:
+                return FENCED
+            if len(command.events) > EVENTS_MAX:
+                raise Refusal(f"a command can have at most {EVENTS_MAX} events, got {len(command.events)}")
+            events = list(map(_read_event, command.events))
+            run = self._update(now_ms, transitions.advanced(run._replace(sequence=command.sequence), events, now_ms))
+        return Accepted(run.state == RunState.RUNNING)
+
+    def _is_fenced(self, run: Run, command: commands.AdvanceRun) -> bool:
+        return run.epoch != command.epoch or run.runner != command.runner  # A restored cluster uses some epochs a second time.
+
+    def _is_duplicate(self, run: Run, command: commands.AdvanceRun) -> bool:
+        return command.sequence <= run.sequence
+
+    def _wake(self, now_ms: int, command: commands.WakeRuns) -> Steps[Done]:
+        for wakeup in list(map(_read_wakeup, command.wakeups)):
+            if (run := self.runs.unfinished.get(wakeup.gid)) is None:
+                continue
+            if wakeup.is_deadline:
+                self._update(now_ms, transitions.cancelled(run, "its deadline has passed", now_ms))
+            elif wakeup.epoch == run.epoch:
+                self._update(now_ms, transitions.woken(run, now_ms))
+            yield
+        self.runs.evict(self.outcomes.clock.steady_ms, EVICTED_MAX)
+        return Done()
+
+    def _signal(self, now_ms: int, command: commands.SignalRun) -> Done | Denied | OtherValue | Unknown:
+        if (run := self.runs.find(command.run)) is None:
+            return Unknown()
+        if (settled := run.signal(command.name)) is not None:
+            if settled.value is None:
+                return Denied("its wait for this signal has timed out")
+            return Done() if settled.value == command.value else OtherValue(settled.value)
+        if run.state >= RunState.FINISHING:
+            return Denied(f"it was rolled back: {run.reason}" if run.decision == ROLLED_BACK else "it has ended")
+        self._update(now_ms, transitions.signalled(run, command.name, command.value, now_ms))
+        return Done()
+
+    def _intervene(self, now_ms: int, command: commands.InterveneInRun) -> Done | Denied | Unknown:
+        if (run := self.runs.find(command.run)) is None:
+            return Unknown()
+        reason = command.reason[:NOTE_LENGTH_MAX]
+        match Intervention(command.intervention):
+            case Intervention.CANCEL if run.decision == COMMITTED:
+                return Denied("it has committed")
+            case Intervention.CANCEL:
+                self._update(now_ms, transitions.cancelled(run, reason, now_ms))
+            case Intervention.RETRY:
+                self._update(now_ms, transitions.retried(run, now_ms))
+            case Intervention.RESOLVE if (run.state, run.decision) == (RunState.STUCK, COMMITTED):
+                self._update(now_ms, transitions.become(run, RunState.FINISHING, now_ms, is_mixed=True, reason=reason))
+            case Intervention.RESOLVE if not (run.is_mixed and run.reason == reason):  # Otherwise the command is a retry.
+                return Denied("only a run that is stuck after its commit can be resolved")
+        return Done()
+
+    def _update(self, now_ms: int, run: Run) -> Run:
+        """Stores a run's next record, and starts phase two if the record calls for it."""
+        if (old := self.runs.unfinished.get(run.gid)) is None:
+            return run
+        if run.is_in_phase_two and not old.is_in_phase_two:
+            self._record_decision(now_ms, run.as_transaction(), commit=run.decision == COMMITTED, reason=run.reason)
+            if run.gid in self.unfinished:
+                self.outcomes.labels[run.gid] = run.key
+        if run.gid not in self.unfinished:
+            run = transitions.after_phase_two(run, now_ms, self.outcomes.clock.steady_ms)
+        self.runs.put(run)
+        return run
+
+    # Runs as ordinary transactions
+
+    def _on_branches_finished(self, now_ms: int, transaction: TransactionRecord) -> None:
+        if (run := self.runs.unfinished.get(transaction.gid)) is not None and run.is_in_phase_two:
+            is_resolved = run.is_mixed and run.decision == COMMITTED
+            self._update(now_ms, run._replace(is_mixed=transaction.is_mixed or is_resolved))
+
+    def decide(self, now_ms: int, command: Decide, *, is_new: bool = False) -> Decision | Ended | Unknown:
+        if command.gid in self.runs.unfinished and not command.commit:
+            self._update(now_ms, transitions.cancelled(self.runs.unfinished[command.gid], command.reason, now_ms))
+            return self.outcome(command.gid)
+        return super().decide(now_ms, command, is_new=is_new)
+
+    def has_record(self, gid: str) -> bool:
+        return super().has_record(gid) or self.runs.get(gid) is not None
+
+    def show(self, gid: str) -> ShowResult | Ended | Unknown:
+        run = self.runs.get(gid)
+        return ShowResult(run.as_transaction()) if run is not None and not run.is_in_phase_two else super().show(gid)
+
+    def _ended(self, gid: str, *, is_new: bool = False) -> Ended | None:
+        if (run := self.runs.get(gid)) is None:
+            return super()._ended(gid, is_new=is_new)
+        if run.decision == ACTIVE:
+            raise Refusal(f"transaction {gid} is a run of a durable saga, which only its function can extend or commit")
+        return AlreadyDecided(run.transaction_state, RESOLVED_AS_MIXED if run.is_mixed else "")

@@ -1,0 +1,189 @@
+"""The leader's schedule for durable sagas: fires timers and deadlines, and offers runs to runners. It has no clock and does no I/O.
+
+Invariant: everything here is derived from the log and from the runners' polls, and is repeated until the log shows its effect. An offer is
+only a hint, because the claim in the log decides who runs. A waiting run costs nothing until its timer is due.
+"""
+
+from collections import OrderedDict, defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from enum import IntEnum
+from heapq import heapify, heappop, heappush
+from itertools import islice, zip_longest
+
+from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS, ConnectedWorker
+from quorate.transactions.coordinator.sagas.table import RunTable
+from quorate.transactions.records import ACTIVE
+from quorate.transactions.sagas.commands import Offer, PollResult, Wakeup
+from quorate.transactions.sagas.records import Run, RunState
+
+REPEAT_MS = 2_000
+"""The time after which an offer or a wakeup that has had no effect is repeated."""
+CHECK_INTERVAL_MS = 500
+"""The interval at which the runners that hold runs are checked for signs of life."""
+WAKEUPS_MAX = 250
+"""The maximum number of timers that one command fires."""
+STALE_TIMERS_MAX = 1_000
+"""The number of cancelled timers, beyond one for each live timer, at which the heap is rebuilt."""
+
+
+class Timer(IntEnum):
+    WAKEUP = 0
+    DEADLINE = 1
+    OFFER = 2
+
+
+class Timers:
+    """At most one timer of each kind for each run."""
+
+    def __init__(self) -> None:
+        self.due_ms: dict[int, dict[str, int]] = {kind: {} for kind in Timer}
+        """The due times on the monotonic clock, by kind and gid. Removing an entry cancels its timer."""
+        self._heap: list[tuple[int, int, str]] = []
+
+    def set(self, kind: int, gid: str, due_ms: int) -> None:
+        self.due_ms[kind][gid] = due_ms
+        heappush(self._heap, (due_ms, int(kind), gid))
+        if len(self._heap) > 2 * sum(map(len, self.due_ms.values())) + STALE_TIMERS_MAX:
+            self._heap = [(due_ms, int(kind), gid) for kind, timers in self.due_ms.items() for gid, due_ms in timers.items()]
+            heapify(self._heap)
+
+    @property
+    def next_ms(self) -> int | None:
+        """A time before which no timer is due."""
+        return self._heap[0][0] if self._heap else None
+
+    def pop_due(self, now_ms: int) -> Iterator[tuple[int, str]]:
+        while self._heap and self._heap[0][0] <= now_ms:
+            due_ms, kind, gid = heappop(self._heap)
+            if self.due_ms[kind].get(gid) == due_ms:
+                del self.due_ms[kind][gid]
+                yield kind, gid
+
+
+@dataclass(slots=True)
+class ConnectedRunner:
+    sagas: Collection[str]
+    polled_ms: int
+    worker: ConnectedWorker | None
+    is_listening: bool = False
+    """True if the runner must be notified of the next ready run. Otherwise, it has a reason to poll again anyway."""
+
+
+class Scheduler:
+    """The schedule of one term. `workers` is the driver's table of connected processes."""
+
+    def __init__(self, runs: RunTable, workers: Mapping[str, ConnectedWorker], now_ms: int) -> None:
+        self._runs = runs
+        self._workers = workers
+        self._began_ms = self._checked_ms = now_ms
+        self._timers = Timers()
+        self._runners: dict[str, ConnectedRunner] = {}
+        self._held: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        """The gids that the log assigns to each runner."""
+        self._ready: defaultdict[str, OrderedDict[str, None]] = defaultdict(OrderedDict)
+        """The gids that can be offered, by `Run.saga`."""
+
+    def on_changed(self, old: Run | None, run: Run, now_ms: int, unix_ms: int) -> None:
+        gid, due_ms = run.gid, self._timers.due_ms
+        if old is not None and old.is_held:
+            self._held[old.runner].pop(gid, None)
+        if run.is_held:
+            self._held[run.runner][gid] = None
+        due_ms[Timer.OFFER].pop(gid, None)
+        if run.state == RunState.READY:
+            self._queue(run)
+        else:
+            self._ready[run.saga].pop(gid, None)
+        # The wall clock is consulted once for each timer, and cannot add to its duration.
+        if run.state != RunState.WAITING:
+            due_ms[Timer.WAKEUP].pop(gid, None)
+        elif gid not in due_ms[Timer.WAKEUP]:
+            self._timers.set(Timer.WAKEUP, gid, now_ms + run.due_ms - max(unix_ms, run.since_ms))
+        if run.decision != ACTIVE or not run.deadline_ms:
+            due_ms[Timer.DEADLINE].pop(gid, None)
+        elif gid not in due_ms[Timer.DEADLINE]:
+            self._timers.set(Timer.DEADLINE, gid, now_ms + min(run.timeout_ms, run.deadline_ms - unix_ms))
+
+    def _queue(self, run: Run) -> None:
+        saga = run.saga
+        self._ready[saga][run.gid] = None
+        self._notify((saga,))
+
+    def _notify(self, sagas: Collection[str]) -> None:
+        """Asks the runner that has waited longest to poll."""
+        for runner in self._runners.values():
+            if runner.is_listening and runner.worker is not None and any(saga in runner.sagas for saga in sagas):
+                runner.is_listening = False
+                runner.worker.notify([])
+                return
+
+    def on_poll(self, id: str, sagas: Collection[str], free_count: int, executing: Collection[str], now_ms: int) -> PollResult:
+        """Records a runner's heartbeat, and offers it runs. `executing` has the gids that it is executing or claiming."""
+        self._runners.pop(id, None)
+        runner = self._runners[id] = ConnectedRunner(sagas, now_ms, self._workers.get(id.partition(".")[0]))
+        held = [self._runs.unfinished[gid] for gid in self._held.get(id, ())]
+        # The poll may be older than a claim, so a run that seems to have been dropped is offered only to this runner, which knows.
+        offered = [run for run in held if run.gid not in executing and run.state == RunState.RUNNING][:free_count]
+        for run in held:
+            self._ready[run.saga].pop(run.gid, None)
+            if run.gid not in executing and run.state == RunState.CANCELLING:
+                self._abandon(run, now_ms)
+        in_turns = zip_longest(*filter(None, map(self._ready.get, sagas)))
+        gids = (gid for turn in in_turns for gid in turn if gid is not None and gid not in executing)
+        for gid in list(islice(gids, free_count - len(offered))):
+            offered.append(run := self._runs.unfinished[gid])
+            del self._ready[run.saga][gid]
+            self._timers.set(Timer.OFFER, gid, now_ms + REPEAT_MS)
+        backlog = [saga for saga in sagas if self._ready.get(saga)]
+        self._notify(backlog)
+        runner.is_listening = not backlog
+        current = (self._runs.get(gid) for gid in executing)
+        revoked = [run.gid for run in current if run is not None and (run.runner, run.state) != (id, RunState.RUNNING)]
+        return PollResult([Offer(run.gid, run.epoch, run.sequence) for run in offered], revoked, bool(backlog))
+
+    @property
+    def next_ms(self) -> int | None:
+        """The time at which `poll` must be called next, if there is one."""
+        timer_ms, check_ms = self._timers.next_ms, self._checked_ms + CHECK_INTERVAL_MS
+        return check_ms if self._held and (timer_ms is None or check_ms < timer_ms) else timer_ms
+
+    def poll(self, now_ms: int) -> list[Wakeup]:
+        """Takes the runs of lost runners back, and returns the wakeups that are due."""
+        if now_ms >= self._checked_ms + CHECK_INTERVAL_MS:
+            self._check_runners(now_ms)
+        wakeups = []
+        for kind, gid in islice(self._timers.pop_due(now_ms), WAKEUPS_MAX):
+            run = self._runs.unfinished[gid]
+            if kind != Timer.OFFER:
+                wakeups.append(Wakeup(gid, run.epoch, kind == Timer.DEADLINE))
+                self._timers.set(kind, gid, now_ms + REPEAT_MS)
+            elif run.state == RunState.READY:
+                self._queue(run)
+        return wakeups
+
+    def _check_runners(self, now_ms: int) -> None:
+        self._checked_ms = now_ms
+        live = self.live_runners(now_ms)
+        for id, gids in list(self._held.items()):
+            if not gids:
+                del self._held[id]
+            elif live is not None and id not in live:
+                for gid in gids:
+                    self._abandon(self._runs.unfinished[gid], now_ms)
+
+    def _abandon(self, run: Run, now_ms: int) -> None:
+        """Continues a run without its runner."""
+        if run.state == RunState.CANCELLING:
+            if run.gid not in self._timers.due_ms[Timer.WAKEUP]:
+                self._timers.set(Timer.WAKEUP, run.gid, now_ms)
+        elif run.gid not in self._timers.due_ms[Timer.OFFER]:
+            self._queue(run)
+
+    def live_runners(self, now_ms: int) -> Mapping[str, ConnectedRunner] | None:
+        """Returns the runners by id, or None until they have had time to find this leader."""
+        for id, runner in list(self._runners.items()):
+            worker = self._workers.get(id.partition(".")[0], runner.worker)
+            if now_ms - runner.polled_ms >= HEARTBEAT_TIMEOUT_MS or (worker is not None and worker.is_gone(now_ms)):
+                del self._runners[id]
+        return self._runners if now_ms - self._began_ms >= HEARTBEAT_TIMEOUT_MS else None

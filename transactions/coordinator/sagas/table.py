@@ -1,0 +1,93 @@
+"""The runs of durable sagas in one replica, with their indexes and counts.
+
+Invariant: a run leaves the table only after it has ended and its retention has expired.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from heapq import heappop, heappush, nsmallest
+
+from quorate.steps import Steps
+from quorate.transactions.encoding import slices
+from quorate.transactions.sagas.commands import ListRuns
+from quorate.transactions.sagas.records import Run, RunState
+
+RUN_BYTES, STEP_BYTES = 1_000, 400
+"""The memory overhead of one run, and that of one step or signal, without their values."""
+PAGE_COUNT = 200
+"""The maximum number of runs in one response. Each can have two long error messages."""
+
+
+class RunTable:
+    def __init__(self) -> None:
+        self.unfinished: dict[str, Run] = {}
+        self.ended: dict[str, Run] = {}
+        self.memory_bytes = 0
+        self.counts: Counter[tuple[str, int, bool]] = Counter()
+        """The number of unfinished runs by `Run.saga`, state and `Run.is_failing`."""
+        self.on_changed: Callable[[Run | None, Run], None] | None = None
+        """The callback that receives the old and the new record of a run. Only the leader sets it."""
+        self._gids: dict[str, str] = {}
+        self._expiries: list[tuple[int, str]] = []
+
+    def __len__(self) -> int:
+        return len(self._gids)
+
+    def __iter__(self) -> Iterator[Run]:
+        return iter([*self.unfinished.values(), *self.ended.values()])
+
+    def get(self, gid: str) -> Run | None:
+        return self.unfinished.get(gid) or self.ended.get(gid)
+
+    def find(self, gid_or_key: str) -> Run | None:
+        return self.get(self._gids.get(gid_or_key, gid_or_key))
+
+    def put(self, run: Run) -> None:
+        old = self.unfinished.get(run.gid)
+        self.memory_bytes += memory_bytes(run)
+        if old is None:
+            self._gids[run.key] = run.gid
+        else:
+            self.memory_bytes -= memory_bytes(old)
+            self._count(old, -1)
+        if run.state == RunState.ENDED:
+            self.unfinished.pop(run.gid, None)
+            self.ended[run.gid] = run
+            heappush(self._expiries, (run.due_ms, run.gid))
+        else:
+            self.unfinished[run.gid] = run
+            self._count(run, 1)
+        if self.on_changed is not None:
+            self.on_changed(old, run)
+
+    def _count(self, run: Run, change: int) -> None:
+        kind = run.saga, run.state, run.is_failing
+        self.counts[kind] += change
+        if not self.counts[kind]:
+            self.counts.pop(kind)
+
+    def has_expired(self, steady_ms: int) -> bool:
+        return bool(self._expiries) and self._expiries[0][0] <= steady_ms
+
+    def evict(self, steady_ms: int, count_max: int) -> None:
+        while count_max and self.has_expired(steady_ms):
+            run = self.ended.pop(heappop(self._expiries)[1])
+            del self._gids[run.key]
+            self.memory_bytes -= memory_bytes(run)
+            count_max -= 1
+
+    def select(self, query: ListRuns) -> Steps[list[Run]]:
+        limit = min(query.limit, PAGE_COUNT)
+        states = {state for state in RunState if state in query.states}
+        found: list[Run] = []
+        for part in slices(list(self if RunState.ENDED in states else self.unfinished.values())):
+            later = (run for run in part if run.state in states and run.gid > query.after and run.key.startswith(query.key_prefix))
+            found += (run for run in later if not query.only_failing or run.is_failing)
+            if len(found) > 2 * limit:
+                found = nsmallest(limit, found)
+            yield
+        return [run._replace(steps=run.steps[-1:], signals=()).without_values() for run in nsmallest(limit, found)]
+
+
+def memory_bytes(run: Run) -> int:
+    return RUN_BYTES + len(run.reason) + run.value_bytes + STEP_BYTES * (len(run.steps) + len(run.signals))

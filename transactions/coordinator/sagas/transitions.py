@@ -1,0 +1,189 @@
+"""The life cycle of one run, as functions from its record to its next record. A function that raises Refusal has changed nothing.
+
+Invariants:
+
+- A run is decided once, and only the last step of its journal changes.
+- A name is settled once, by a signal or by the timeout of its wait, whichever the log has first.
+- A waiting run always has a timer.
+"""
+
+from typing import Any
+
+from quorate.transactions.coordinator.decisions import BRANCHES_MAX, NOTE_LENGTH_MAX
+from quorate.transactions.encoding import Refusal
+from quorate.transactions.records import ACTIVE, BRANCH_BYTES_MAX, COMMITTED, LABEL_LENGTH_MAX, ROLLED_BACK, TIMEOUT_MS_MAX
+from quorate.transactions.sagas.commands import ATTEMPT_ENDS, Event, EventKind
+from quorate.transactions.sagas.records import JOURNAL_BYTES_MAX, STEPS_MAX, Run, RunState, Signal, Step, StepKind, StepState
+
+LOST_COUNT_MAX = 10
+"""The number of consecutive lost runners after which a run is stuck, because the run itself probably kills them."""
+RESTORED = "it was restored from a backup, and may have continued or been rolled back after the backup was taken"
+
+READY, RUNNING, WAITING, STUCK, CONFIRMING, FINISHING, CANCELLING, ROLLING_BACK, ENDED = RunState
+TRANSITIONS: dict[int, tuple[RunState, ...]] = {
+    READY: (RUNNING, STUCK, ROLLING_BACK),
+    RUNNING: (RUNNING, READY, WAITING, STUCK, CONFIRMING, FINISHING, CANCELLING, ROLLING_BACK),
+    WAITING: (READY, STUCK, ROLLING_BACK),
+    STUCK: (STUCK, READY, WAITING, CONFIRMING, FINISHING, ROLLING_BACK),
+    CONFIRMING: (READY, STUCK),
+    FINISHING: (ENDED,),
+    CANCELLING: (ROLLING_BACK,),
+    ROLLING_BACK: (ENDED,),
+}
+
+
+def become(run: Run, state: RunState, now_ms: int, **changes: Any) -> Run:
+    assert state in TRANSITIONS[run.state], f"run {run.gid} cannot go from {RunState(run.state).name} to {state.name}"
+    return run._replace(state=state, since_ms=now_ms, **changes)
+
+
+def claimed(run: Run, runner: str, now_ms: int) -> Run:
+    lost_count = run.lost_count + 1 if run.state == RUNNING else 0
+    if lost_count >= LOST_COUNT_MAX:
+        return become(run, STUCK, now_ms, reason=f"{lost_count} processes in a row died or stopped responding while they executed it")
+    return become(run, RUNNING, now_ms, runner=runner, epoch=run.epoch + 1, sequence=0, lost_count=lost_count, reason="")
+
+
+def advanced(run: Run, events: list[Event], now_ms: int) -> Run:
+    """Applies a runner's events. A run that has been rolled back in the meantime takes only the result of its last attempt."""
+    for event in events:
+        check_value(event.data)
+        if not 0 <= event.delay_ms <= TIMEOUT_MS_MAX or len(event.text) > NOTE_LENGTH_MAX:
+            raise Refusal(f"an event has an invalid delay or too long a text: {event!r:.100}")
+        if event.kind in ATTEMPT_ENDS:
+            run = _after_attempt(run, event)
+        elif run.state == RUNNING:
+            run = _after_event(run, event, now_ms)
+    return become(run, ROLLING_BACK, now_ms) if run.state == CANCELLING else run
+
+
+def _after_event(run: Run, event: Event, now_ms: int) -> Run:
+    match EventKind(event.kind):
+        case EventKind.ACTION | EventKind.RECORD:
+            if run.pending is not None and event.step_index == len(run.steps) - 1:
+                return _with_last_step(run, attempt_count=run.pending.attempt_count + 1)
+            return _with_step(run, event, Step(event.kind, event.text, now_ms, event.data, attempt_count=1))
+        case EventKind.SLEEP | EventKind.WAIT:
+            if (signal := run.signal(event.text)) is not None and signal.is_read:
+                raise Refusal(f"the run has already waited for the signal {event.text!r}; use another name for each wait")
+            run = _with_step(run, event, Step(event.kind, event.text, now_ms))
+            return _after_signals(become(run, WAITING, now_ms, due_ms=now_ms + event.delay_ms), now_ms)
+        case EventKind.COMMIT:
+            run = _with_step(run, event, Step(event.kind, "", now_ms, state=StepState.DONE))._replace(decision=COMMITTED)
+            return become(run, CONFIRMING, now_ms) if run.as_transaction().branches else run
+        case EventKind.RELEASE:
+            return become(run, WAITING if event.delay_ms else READY, now_ms, due_ms=now_ms + event.delay_ms, reason=event.text)
+        case EventKind.FINISH:
+            _check_next(run, event)
+            return become(run, FINISHING, now_ms, decision=COMMITTED, result=event.data)
+        case EventKind.ROLL_BACK if run.decision == ACTIVE:
+            return become(run, ROLLING_BACK, now_ms, decision=ROLLED_BACK, reason=event.text)
+        case _:
+            return become(run, STUCK, now_ms, reason=event.text)
+
+
+def _after_attempt(run: Run, event: Event) -> Run:
+    """Records the end of an attempt. No limit of the journal applies, because the attempt has had its effect."""
+    if run.pending is None or event.step_index != len(run.steps) - 1 or run.pending.kind > StepKind.RECORD:
+        return run  # An interrupted runner repeats the events whose response it has missed.
+    if event.kind == EventKind.FAILED:
+        return _with_last_step(run, error=event.text)
+    state = StepState.DONE if event.kind == EventKind.RETURNED else StepState.REFUSED
+    return _with_last_step(run._replace(lost_count=0) if run.lost_count else run, state=state, value=event.data, error=event.text)
+
+
+def signalled(run: Run, name: str, value: bytes, now_ms: int) -> Run:
+    check_value(value)
+    if not 0 < len(name) <= LABEL_LENGTH_MAX:
+        raise Refusal(f"the name of a signal must have 1 to {LABEL_LENGTH_MAX} characters, got {name!r:.120}")
+    if not _is_waiting_for(run, name):
+        _check_room(run, value)
+    return _after_signals(run._replace(signals=(*run.signals, Signal(name, value, False))), now_ms)
+
+
+def _after_signals(run: Run, now_ms: int) -> Run:
+    """Ends a wait whose name has been settled."""
+    signal = next((each for each in run.signals if _is_waiting_for(run, each.name)), None)
+    if signal is None or run.state != WAITING:
+        return run
+    signals = tuple(each._replace(is_read=True) if each is signal else each for each in run.signals)
+    return become(
+        _with_last_step(run, state=StepState.TIMED_OUT if signal.value is None else StepState.DONE), READY, now_ms, signals=signals
+    )
+
+
+def _is_waiting_for(run: Run, name: str) -> bool:
+    return run.pending is not None and (run.pending.kind, run.pending.name) == (StepKind.WAIT, name)
+
+
+def woken(run: Run, now_ms: int) -> Run:
+    """Fires the timer of a waiting run, or stops waiting for the runner of a cancelled one."""
+    if run.state != WAITING:
+        return become(run, ROLLING_BACK, now_ms) if run.state == CANCELLING else run
+    match run.pending:
+        case Step(kind=StepKind.WAIT, name=name):
+            return _after_signals(run._replace(signals=(*run.signals, Signal(name, None, False))), now_ms)
+        case Step(kind=StepKind.SLEEP):
+            run = _with_last_step(run, state=StepState.DONE)
+    return become(run, READY, now_ms)
+
+
+def cancelled(run: Run, reason: str, now_ms: int) -> Run:
+    """Rolls back a run on behalf of someone other than its runner, unless the run has been decided."""
+    if run.decision != ACTIVE:
+        return run
+    reason = f"{reason}; before that, {run.reason}" if run.reason else reason
+    state = CANCELLING if run.state == RUNNING and run.pending is not None else ROLLING_BACK
+    return become(run, state, now_ms, decision=ROLLED_BACK, reason=reason[:NOTE_LENGTH_MAX])
+
+
+def retried(run: Run, now_ms: int) -> Run:
+    """Continues a stuck run from the end of its journal, or ends the backoff of a failing one."""
+    is_in_wait = run.pending is not None and run.pending.kind in (StepKind.SLEEP, StepKind.WAIT)
+    if run.state != STUCK:
+        return become(run, READY, now_ms) if run.state == WAITING and not is_in_wait else run
+    if run.pending is not None:
+        run = _with_last_step(run, forgiven_count=run.pending.attempt_count)
+    state = WAITING if is_in_wait else CONFIRMING if run.decision == COMMITTED else READY
+    return _after_signals(become(run, state, now_ms, reason="", deadline_ms=run.deadline_ms or now_ms + run.timeout_ms), now_ms)
+
+
+def restored(run: Run) -> Run:
+    return become(run, STUCK, run.since_ms, reason=RESTORED, deadline_ms=0) if run.state < FINISHING else run
+
+
+def after_phase_two(run: Run, now_ms: int, steady_ms: int) -> Run:
+    """Continues or ends a run that has no unfinished branches."""
+    if run.state in (FINISHING, ROLLING_BACK):
+        return become(run, ENDED, now_ms, due_ms=steady_ms + run.retention_ms, arguments=b"", trace="", steps=())
+    return become(run, READY, now_ms) if run.state == CONFIRMING else run
+
+
+def _with_step(run: Run, event: Event, step: Step) -> Run:
+    _check_next(run, event)
+    _check_room(run, step.arguments)
+    steps = (*run.steps, step)
+    if len(steps) > BRANCHES_MAX and run.decision == ACTIVE and sum(each.kind == StepKind.ACTION for each in steps) > BRANCHES_MAX:
+        raise Refusal(f"a run can call at most {BRANCHES_MAX} actions before it commits; do more work in each action")
+    return run._replace(steps=steps)
+
+
+def _with_last_step(run: Run, **changes: Any) -> Run:
+    return run._replace(steps=(*run.steps[:-1], run.steps[-1]._replace(**changes)))
+
+
+def _check_next(run: Run, event: Event) -> None:
+    if event.step_index != len(run.steps) or run.pending is not None:
+        raise Refusal(f"step {event.step_index + 1} does not follow the last completed step of the journal")
+
+
+def _check_room(run: Run, value: bytes) -> None:
+    if len(run.steps) + len(run.signals) >= STEPS_MAX:
+        raise Refusal(f"a run can have at most {STEPS_MAX} steps and signals; split the work into several runs")
+    if run.value_bytes + len(value) > JOURNAL_BYTES_MAX:
+        raise Refusal(f"the values of a run must be at most {JOURNAL_BYTES_MAX} bytes in total; pass references to the data instead")
+
+
+def check_value(value: bytes) -> None:
+    if len(value) > BRANCH_BYTES_MAX:
+        raise Refusal(f"a value must be at most {BRANCH_BYTES_MAX} bytes, got {len(value)}; pass a reference to the data instead")

@@ -1,0 +1,268 @@
+"""The public classes of durable sagas: a declared saga, the handle of a run, and the object that a saga's function receives."""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, overload
+
+from quorate import tracing
+from quorate.inputs.arguments import check_number, require
+from quorate.tasks import timeout_after
+from quorate.transactions.actions.functions import Function, as_function
+from quorate.transactions.errors import Mixed, RolledBack
+from quorate.transactions.log import check_tag
+from quorate.transactions.records import COMMITTED, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
+from quorate.transactions.resources import check_name
+from quorate.transactions.sagas.commands import Intervention, StartRun
+from quorate.transactions.sagas.execution import Execution
+from quorate.transactions.sagas.records import RETENTION_MS_MIN, Step, StepKind
+from quorate.transactions.sagas.registry import SagaRegistry
+from quorate.transactions.sagas.status import SagaStatus, status_of
+from quorate.transactions.sagas.values import decode, encode, is_equal
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+DURATION_S_MAX = TIMEOUT_MS_MAX / 1000
+"""The longest timeout, wait and retention, which is 30 days."""
+RETENTION_S = 86_400.0
+
+
+def _seconds(argument: str, value: float, minimum: float = 0) -> float:
+    check_number(value, argument)
+    require(minimum <= value <= DURATION_S_MAX, argument, f"between {minimum:g} s and 30 days", value)
+    return float(value)
+
+
+class SagaContext:
+    """The first argument of a durable saga's function. Its operations, like the calls of actions, are recorded in the run's journal.
+
+    An invalid argument makes the run stuck.
+    """
+
+    def __init__(self, execution: Execution) -> None:
+        self._execution = execution
+
+    def __repr__(self) -> str:
+        return f"<SagaContext {self._execution.run.key}>"
+
+    @property
+    def id(self) -> str:
+        """The id that was passed to `start`."""
+        return self._execution.run.key.split("/", 2)[2]
+
+    @property
+    def gid(self) -> str:
+        """The id of the run's transaction."""
+        return self._execution.gid
+
+    async def sleep(self, seconds: float) -> None:
+        """Suspends the run. It holds no task, thread or connection, and time passes even while nothing is running.
+
+        Args:
+            seconds: The duration, which is at most 30 days. Only the first execution's value counts.
+        """
+        await self._execution.operate(lambda: self._execution.suspend(StepKind.SLEEP, "", _seconds("seconds", seconds)))
+
+    async def wait(self, name: str, *, timeout: float = DURATION_S_MAX) -> Any:
+        """Suspends the run until it has received a signal, which may have arrived earlier. A run can wait for each name once.
+
+        Args:
+            name: The name of the signal, 1 to 100 characters.
+            timeout: How long to wait, in seconds. The default is the maximum of 30 days. Only the first execution's value counts.
+
+        Returns:
+            The value of the signal.
+
+        Raises:
+            TimeoutError: If the signal did not arrive in time. A later signal with this name is refused.
+        """
+        execution = self._execution
+        return await execution.operate(lambda: execution.suspend(StepKind.WAIT, check_tag(name, "name"), _seconds("timeout", timeout)))
+
+    @overload
+    async def record(self, name: str, function: Callable[[], Awaitable[T]]) -> T: ...
+
+    @overload
+    async def record(self, name: str, function: Callable[[], T]) -> T: ...
+
+    async def record(self, name: str, function: Callable[[], object]) -> object:
+        """Records a value that could differ in a replay, such as the time, a random number or the result of a query.
+
+        Args:
+            name: A name for the value, 1 to 100 characters.
+            function: A function without arguments and without effects. After an error, it is retried with backoff.
+
+        Returns:
+            A copy of the function's result. A replay returns it without calling the function.
+
+        Raises:
+            Refused: If the function raised it.
+        """
+
+        def operation() -> Awaitable[Step]:
+            require(callable(function), "function", "a function, not its result", function)
+            return self._execution.record(check_tag(name, "name"), function)
+
+        return await self._execution.operate(operation)
+
+    async def commit(self) -> None:
+        """Passes the point of no return, and waits for the confirm handlers. A function that returns commits implicitly.
+
+        Afterwards, the run can be neither cancelled nor rolled back, and its timeout no longer applies. Later actions need no cancel
+        handler, and must have no confirm handler.
+        """
+        await self._execution.operate(self._execution.commit)
+
+
+class SagaRun(Generic[T]):
+    """The handle of one run of a durable saga, from `Saga.start` or `Saga.get`. Its methods raise `UnknownRun` if there is no such run."""
+
+    def __init__(self, registry: SagaRegistry, key: str, gid: str = "") -> None:
+        self._registry = registry
+        self._key = key
+        self._gid = gid
+
+    def __repr__(self) -> str:
+        return f"<SagaRun {self._key}>"
+
+    @property
+    def id(self) -> str:
+        """The id that was passed to `start`."""
+        return self._key.split("/", 2)[2]
+
+    async def signal(self, name: str, value: object = None) -> None:
+        """Sends a value to the run's `wait` with this name. The value is kept if the run is not waiting yet. Repeating the call is safe.
+
+        The run may still roll back afterwards.
+
+        Args:
+            name: The name of the signal, 1 to 100 characters.
+            value: The value, which can take up to 64 KiB when encoded.
+
+        Raises:
+            Closed: If the run will never see the value, because the wait has timed out, the name already has another value, or the run
+                has ended or been rolled back.
+            BadRequest: If the value cannot be stored, or the call is inside a transaction.
+            Uncertain: If the signal may have been accepted.
+        """
+        log = await self._registry.outside_transaction("signal")
+        await log.signal(self._key, name, encode("the value of the signal", value), is_equal)
+
+    async def cancel(self, reason: str = "it was cancelled") -> None:
+        """Rolls the run back. A running step ends first, and `result` waits for the compensations. Repeating the call is safe.
+
+        Args:
+            reason: The text that `status` and `RolledBack` report.
+
+        Raises:
+            Closed: If the run has committed.
+            BadRequest: If the call is inside a transaction.
+        """
+        require(isinstance(reason, str), "reason", "a string", reason)
+        await (await self._registry.outside_transaction("cancel")).intervene(self._key, Intervention.CANCEL, reason)
+
+    async def status(self) -> SagaStatus:
+        """Returns the progress of the run, as `quorate sagas show` does."""
+        return status_of(await self._registry.log.get(self._key))
+
+    async def result(self, *, timeout: float | None = None) -> T:
+        """Waits until the run has ended, even while it is stuck. Giving up does not affect the run.
+
+        Args:
+            timeout: How long to wait, in seconds. By default, there is no limit.
+
+        Returns:
+            A copy of the value that the saga's function has returned.
+
+        Raises:
+            RolledBack: If the run was rolled back, and all of its actions have been compensated.
+            Mixed: If an action could not be compensated, or an operator has ended the run.
+            TimeoutError: If the run did not end in time.
+        """
+        if timeout is not None:
+            check_number(timeout, "timeout")
+        try:
+            async with timeout_after(timeout and float(timeout)):
+                run = await self._registry.settled(self._gid or (await self._registry.log.get(self._key)).gid)
+        except TimeoutError:
+            run = await self._registry.log.get(self._gid or self._key, with_values=True)
+            if not run.is_settled:
+                state = status_of(run).state + (f": {run.reason}" if run.reason else "")
+                advice = "; a process with this version of the saga must call `run_sagas`" if state == "ready" else ""
+                raise TimeoutError(f"run {run.key} did not end within {timeout:g} s, and is {state}{advice}") from None
+        if run.is_mixed:
+            cause = "was ended by an operator" if run.decision == COMMITTED else "was rolled back, but not all of its actions were undone"
+            raise Mixed(f"run {run.key} {cause}: {run.reason or 'an action was not confirmed'}", gid=run.gid)
+        if run.decision != COMMITTED:
+            raise RolledBack(f"run {run.key} was rolled back: {run.reason}", gid=run.gid)
+        result: T = decode(run.result)
+        return result
+
+
+class Saga(Generic[P, T]):
+    """One version of a durable saga. Declare it with `Coordinator.saga`.
+
+    Attributes:
+        name: The name of the saga.
+        version: The version that `start` starts.
+    """
+
+    def __init__(
+        self,
+        registry: SagaRegistry,
+        function: Callable[Concatenate[SagaContext, P], Awaitable[T]],
+        name: str,
+        *,
+        version: int,
+        timeout: float,
+        retention: float,
+    ) -> None:
+        self.name = check_name(name, "saga", 40)
+        require(type(version) is int and 0 < version < 2**63, "version", "a positive integer", version)
+        self.version = version
+        self._timeout_ms = round(_seconds("timeout", timeout, TIMEOUT_MS_MIN / 1000) * 1000)
+        self._retention_ms = round(_seconds("retention", retention, RETENTION_MS_MIN / 1000) * 1000)
+        self._function: Function[T] = as_function(function, role=f"the saga {name}")
+        # The synchronous API passes a `Function` of its own.
+        is_awaitable = isinstance(function, Function) or not self._function.runs_in_thread
+        require(is_awaitable, f"the saga {name}", "an `async def` function, unless it is declared with quorate.sync", function)
+        self._registry = registry
+        registry.declare(name, version, self._call)
+
+    def __repr__(self) -> str:
+        return f"<Saga {self.name} version {self.version}>"
+
+    async def _call(self, execution: Execution, args: Sequence[object], kwargs: Mapping[str, object]) -> T:
+        return await self._function(SagaContext(execution), *args, **kwargs)
+
+    async def start(self, id: str, /, *args: P.args, **kwargs: P.kwargs) -> SagaRun[T]:
+        """Starts a run, and returns once the cluster has stored it. Any process of the service that calls `run_sagas` can execute it.
+
+        If a run of any version has this id, nothing is started, whatever the arguments, until that run's retention has expired.
+
+        Args:
+            id: A text that identifies the run, such as "order-7". It has 1 to 100 characters.
+            *args: The arguments that the function receives after its `SagaContext`. They can take up to 64 KiB when encoded.
+            **kwargs: Its keyword arguments.
+
+        Returns:
+            The handle of the run that has the id.
+
+        Raises:
+            BadRequest: If the arguments cannot be stored, 50,000 runs are unfinished, or the call is inside a transaction.
+            Overloaded: If the cluster's storage quota is exceeded.
+            Uncertain: If the run may have been started. Repeating the call is safe.
+        """
+        key, arguments = self.get(id)._key, encode(f"the arguments of the saga {self.name}", [list(args), kwargs])
+        self._function.check_binds(1 + len(args), kwargs)
+        log = await self._registry.outside_transaction("start")
+        with tracing.span(f"start {self.name}", {"quorate.saga.run": key}) as span:
+            command = StartRun(log.log.new_gid(), key, self.version, arguments, self._timeout_ms, self._retention_ms, span.carried, "")
+            return SagaRun(self._registry, key, await self._registry.start(command))
+
+    def get(self, id: str) -> SagaRun[T]:
+        """Returns the handle of the run with this id, whatever its version. It does not contact the cluster.
+
+        Args:
+            id: The id that was passed to `start`.
+        """
+        return SagaRun(self._registry, f"{self._registry.service}/{self.name}/{check_tag(id, 'id')}")

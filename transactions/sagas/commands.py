@@ -1,0 +1,194 @@
+"""The commands and queries of durable sagas, and their results. A field named `run` holds either a run's gid or its key."""
+
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import Any, NamedTuple, Self
+
+from quorate.transactions.commands import Command, Query
+from quorate.transactions.encoding import Done, Item, Record, Request, ResultTag, Unknown
+from quorate.transactions.sagas.records import Run
+
+CONCURRENCY_MAX, SAGAS_MAX = 1_000, 1_000
+"""The maximum number of runs that one runner executes at once, and of the versions of sagas that it offers. Each poll lists them all."""
+
+
+class EventKind(IntEnum):
+    """What a runner reports. The first five begin a step and have the numbers of `StepKind`, and the next three end an attempt."""
+
+    ACTION = 0
+    RECORD = 1
+    SLEEP = 2
+    WAIT = 3
+    COMMIT = 4
+    RETURNED = 5
+    REFUSED = 6
+    FAILED = 7
+    RELEASE = 8
+    """Any runner may continue the run after the delay."""
+    FINISH = 9
+    ROLL_BACK = 10
+    """The run rolls back, or is stuck if it has committed."""
+    HALT = 11
+    """The run is stuck."""
+
+
+ATTEMPT_ENDS = (EventKind.RETURNED, EventKind.REFUSED, EventKind.FAILED)
+
+
+class Event(NamedTuple):
+    kind: int
+    step_index: int = 0
+    text: str = ""
+    """The name of a step, or else a reason."""
+    data: bytes = b""
+    """The arguments of a step, or else a result."""
+    delay_ms: int = 0
+
+
+class Wakeup(NamedTuple):
+    """A deadline, or else a timer or the loss of a runner, which applies only while the run has this epoch."""
+
+    gid: str
+    epoch: int
+    is_deadline: bool
+
+
+class Offer(NamedTuple):
+    """A run that a runner may claim."""
+
+    gid: str
+    epoch: int
+    sequence: int
+
+
+class PollResult(NamedTuple):
+    """The leader's response to a runner's poll."""
+
+    offers: Sequence[Offer]
+    revoked: Sequence[str]
+    """The gids in the poll whose functions the runner may no longer continue."""
+    has_backlog: bool
+
+
+class Intervention(IntEnum):
+    CANCEL = 0
+    RETRY = 1
+    RESOLVE = 2
+
+
+# Results
+
+
+class Started(Record, tag=ResultTag.OK):
+    """The result of `StartRun`, with the gid of the run that has the key."""
+
+    gid: str
+
+
+class Accepted(Record, tag=ResultTag.OK):
+    """The result of a runner's command that has been applied."""
+
+    is_running: bool
+
+
+class Denied(Record, tag=ResultTag.CLOSED):
+    """The result of a command that the run's state or epoch does not allow. Nothing was changed."""
+
+    reason: str
+
+
+class OtherValue(Record, tag=ResultTag.DUPLICATE):
+    """The result of a signal whose name has been settled with other bytes, which might still encode an equal value."""
+
+    value: bytes
+
+
+class Runs(Record, tag=ResultTag.OK):
+    runs: Sequence[Run]
+
+    @classmethod
+    def from_row(cls, row: list[Any]) -> Self:
+        return cls([Run.from_row(each) for each in row[1]])
+
+
+# Commands. All of them are idempotent.
+
+
+class StartRun(Request[Started], tag=Command.START_RUN):
+    """Starts a run unless its key is taken. If a runner is named, it holds the run in epoch 1."""
+
+    gid: str
+    key: str
+    version: int
+    arguments: bytes
+    timeout_ms: int
+    retention_ms: int
+    trace: str
+    runner: str
+
+    def new_run(self, now_ms: int) -> Run:
+        times = now_ms, now_ms, now_ms + self.timeout_ms
+        return Run(self.gid, self.key, self.version, self.arguments, self.timeout_ms, self.retention_ms, self.trace, *times)
+
+
+class ClaimRun(Request[Accepted | Denied], tag=Command.CLAIM_RUN):
+    """Begins the next epoch, unless the run has changed since the leader offered it with this epoch and sequence number."""
+
+    gid: str
+    runner: str
+    epoch: int
+    sequence: int
+
+
+class AdvanceRun(Request[Accepted | Denied], tag=Command.ADVANCE_RUN):
+    """Applies all of a runner's events or none of them. A command whose sequence number is not new is a duplicate."""
+
+    gid: str
+    runner: str
+    epoch: int
+    sequence: int
+    events: Sequence[Item[Event]]
+
+
+class WakeRuns(Request[Done], tag=Command.WAKE_RUNS):
+    """Fires timers, and evicts the runs whose retention has expired."""
+
+    wakeups: Sequence[Item[Wakeup]]
+
+
+class SignalRun(Request[Done | Denied | OtherValue | Unknown], tag=Command.SIGNAL_RUN):
+    run: str
+    name: str
+    value: bytes
+
+
+class InterveneInRun(Request[Done | Denied | Unknown], tag=Command.INTERVENE_IN_RUN):
+    run: str
+    intervention: int
+    reason: str
+
+
+RunCommand = StartRun | ClaimRun | AdvanceRun | WakeRuns | SignalRun | InterveneInRun
+
+
+# Queries
+
+
+class GetRun(Request[Runs], tag=Query.RUN):
+    """Reads one run, or none if it is unknown."""
+
+    run: str
+    with_values: bool
+
+
+class ListRuns(Request[Runs], tag=Query.RUNS):
+    """Lists runs by gid, without their values and with only their last step. Only an empty page marks the end."""
+
+    key_prefix: str
+    states: Sequence[int]
+    only_failing: bool
+    after: str
+    limit: int
+
+
+RunQuery = GetRun | ListRuns

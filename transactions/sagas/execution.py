@@ -1,0 +1,215 @@
+"""Executes the function of a durable saga once, from the top: recorded operations return their results, and the others are carried out.
+
+Invariants:
+
+- The function sees only what the journal holds: decoded values, refusals and timeouts. Everything else stops it.
+- Operations run one at a time, in the function's own task. No other work can join the run's transaction.
+- A mistake in the program makes the run stuck. It never causes a compensation.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NoReturn
+
+from quorate import tracing
+from quorate.errors import BadRequest, Refused, Unavailable
+from quorate.logs import application_logger
+from quorate.tasks import cancellation_count
+from quorate.transactions.actions.actions import CompensableAction, TccAction
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.current import current
+from quorate.transactions.client.participants import BranchFinisher, Participants
+from quorate.transactions.client.scopes import Effect, ScopeTree, Stage
+from quorate.transactions.errors import error_text
+from quorate.transactions.owners import handlers_of, owner_of, plain_name
+from quorate.transactions.records import Branch
+from quorate.transactions.sagas.attempts import DatabaseAttempt, ExternalAttempt, RecordAttempt
+from quorate.transactions.sagas.commands import EventKind
+from quorate.transactions.sagas.journal import Journal, Suspended
+from quorate.transactions.sagas.log import SagaLog
+from quorate.transactions.sagas.records import Run, Step, StepKind, StepState
+from quorate.transactions.sagas.values import decode, encode, is_equal
+
+UNREACHABLE_DELAY_S = 5.0
+"""How long a run waits if its runner has not reached the database of the next action yet."""
+CANNOT_JOIN = (
+    "a durable saga cannot contain `begin()`, sessions, keys, messages, joined services or writes outside actions; use an action of a "
+    'database with mode="local", or do this work in a step inside `with detached():`'
+)
+NOT_IN_SEQUENCE = (
+    "the operations of a durable saga must be called one after another by its function, and not from a step, another task or another "
+    "thread; remove `gather`, `wait_for` or `create_task`"
+)
+CANCELLED = "an operation was cancelled, which a replay could not repeat; move the timeout into the step"
+
+SagaFunction = Callable[["Execution", Sequence[object], Mapping[str, object]], Awaitable[object]]
+
+
+class _SealedScopes(ScopeTree):
+    def admit(self, effect: Effect | None = None) -> NoReturn:
+        self.fail(refusal := BadRequest(CANNOT_JOIN))
+        raise refusal
+
+
+class Execution(TransactionContext):
+    """One epoch of a run in this process. It is the current transaction of the function and of its steps."""
+
+    _is_durable = True
+
+    def __init__(self, log: SagaLog, participants: Participants, run: Run) -> None:
+        super().__init__(log.log, participants, run.gid)
+        self.run = run
+        self.is_leaving = False
+        """True if the run must be given up before its next operation."""
+        self._journal = Journal(log, run)
+        self._scopes = _SealedScopes()
+        self._scopes.gid, self._scopes.holder = run.gid, asyncio.current_task()
+        self._is_in_operation = self._has_committed = False
+
+    async def execute(self, function: SagaFunction) -> None:
+        """Calls the function, and logs how it has ended."""
+        journal, run = self._journal, self.run
+        attributes = {"quorate.transaction.id": run.gid, "quorate.saga.run": run.key, "quorate.saga.version": str(run.version)}
+        with tracing.span(f"saga {run.key.split('/')[1]}", attributes, run.trace) as self._span:
+            try:
+                error = await self._call(function)
+                await journal.close(is_patient=not cancellation_count())
+                self._report(error)
+            finally:
+                self._scopes.advance(Stage.RELEASED if self._has_committed else Stage.REVOKED)
+                self._scopes.holder = None
+                if journal.unreported is not None:
+                    self._watch_steps([journal.unreported])
+
+    async def _call(self, function: SagaFunction) -> BaseException | None:
+        """Runs the function until the journal has stopped. Returns the function's exception, if it was unexpected."""
+        journal, token = self._journal, current.set(self)
+        try:
+            try:
+                result = await function(self, *decode(self.run.arguments))
+            except Refused as refusal:
+                self._end(EventKind.ROLL_BACK, error_text(refusal))
+            else:
+                self._end(EventKind.FINISH, data=encode("the result of the saga", result))
+        except (Exception, BaseExceptionGroup, Suspended, asyncio.CancelledError) as error:
+            journal.stop(EventKind.HALT, f"its function raised {type(error).__name__}: {error_text(error)}")
+            if isinstance(error, asyncio.CancelledError) and cancellation_count():  # The runner is stopping, or has lost the run.
+                journal.last_event = journal.last_event and journal.event(EventKind.RELEASE)
+            return error if isinstance(error, Exception) else None
+        finally:
+            if current.get() is self:  # The coroutine of a closed event loop is finalized in another context.
+                current.reset(token)
+        return None
+
+    def _end(self, kind: EventKind, text: str = "", data: bytes = b"") -> None:
+        if not self._journal.is_stopped:
+            self._check_intact()
+            self._journal.check_end()
+            self._journal.stop(kind, text, data)
+
+    def _report(self, error: BaseException | None) -> None:
+        if (event := self._journal.last_event) is None:
+            return
+        self._has_committed |= event.kind == EventKind.FINISH
+        if event.kind == EventKind.HALT or (event.kind == EventKind.ROLL_BACK and self._has_committed):
+            advice = "a saga is stuck; correct the cause, and then run `quorate sagas retry`"
+            application_logger().error(advice, run=self.run.key, reason=event.text, exc_info=error)
+            self._span.end(error or "stuck")
+        elif event.kind == EventKind.ROLL_BACK:
+            application_logger().info("a saga rolls back", run=self.run.key, reason=event.text)
+
+    def _check_intact(self) -> None:
+        if self.failure is not None:
+            raise BadRequest(error_text(self.failure))
+
+    # Operations
+
+    async def operate(self, operation: Callable[[], Awaitable[Step]]) -> Any:
+        """Carries out or replays an operation, and returns or raises what its step records."""
+        journal = self._journal
+        if self._is_in_operation or asyncio.current_task() is not self._scopes.holder:
+            journal.stop(EventKind.HALT, NOT_IN_SEQUENCE)
+            raise BadRequest(NOT_IN_SEQUENCE)
+        if self.is_leaving or journal.is_stopped:
+            journal.stop(EventKind.RELEASE)
+            await asyncio.sleep(0)  # A loop that catches every exception must not block the process.
+            raise Suspended
+        self._is_in_operation = True
+        try:
+            self._check_intact()
+            step = await operation()
+            value = decode(step.value)
+        except Exception as error:
+            raise journal.stop(EventKind.HALT, error_text(error)) from None
+        except asyncio.CancelledError:
+            journal.stop(EventKind.HALT, CANCELLED)
+            raise
+        finally:
+            self._is_in_operation = False
+        if step.state == StepState.REFUSED:
+            raise Refused(step.error)
+        if step.state == StepState.TIMED_OUT:
+            raise TimeoutError(f"the signal {step.name!r} did not arrive in time")
+        return value
+
+    async def _call_durably(self, action: BranchFinisher, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
+        assert isinstance(action, CompensableAction), action
+        return await self.operate(partial(self._action, action, args, kwargs))
+
+    async def _action(self, action: CompensableAction[..., Any], args: tuple[object, ...], kwargs: Mapping[str, object]) -> Step:
+        journal, arguments = self._journal, encode(f"the arguments of {action.name}", [list(args), kwargs])
+        step = journal.next_step(StepKind.ACTION, action.name, *map(plain_name, action.previous_names))
+        if step is not None and not is_equal(step.arguments, arguments):
+            raise journal.mismatch("the function now passes other arguments")
+        if step is None or step.state == StepState.PENDING:
+            self._check_reversible()
+            action._check_call(self, args, kwargs, has_committed=self._has_committed)
+            name = await self._qualified_name(action, step)
+            attempt = DatabaseAttempt if isinstance(action, TccAction) else ExternalAttempt
+            step = step or Step(StepKind.ACTION, name, 0, arguments)
+            step = await attempt(self, journal, step, action, is_undecided=not self._has_committed).run()
+        if step.state == StepState.DONE and "cancel" not in action.handlers:
+            self._last_step = action.name
+        return step
+
+    async def _qualified_name(self, action: BranchFinisher, earlier: Step | None) -> str:
+        """Returns the action's name for the log. Raises BadRequest if an earlier attempt may have had another kind of effect."""
+        try:
+            name = await self.participants.qualified_name(action, self.log.id)
+        except Unavailable as error:
+            raise self._journal.stop(EventKind.RELEASE, error.message, delay_s=UNREACHABLE_DELAY_S) from None
+        if earlier is not None:
+            is_same_owner = owner_of(earlier.name) in map(owner_of, (name, *action.previous_names))
+            if not is_same_owner or ("confirm" in handlers_of(earlier.name)) != ("confirm" in action.handlers):
+                raise self._journal.mismatch(f"it began as {earlier.name} and is now {name}", "restore its database and its handlers")
+        return name
+
+    def _check_reversible(self) -> None:
+        if self._last_step and not self._has_committed:
+            raise BadRequest(f"{self._last_step} has no cancel handler, so only `saga.commit()` can follow it; commit, or declare one")
+
+    async def record(self, name: str, function: Callable[[], object]) -> Step:
+        step = self._journal.next_step(StepKind.RECORD, name) or Step(StepKind.RECORD, name, 0)
+        return await RecordAttempt(self, self._journal, step, function).run() if step.state == StepState.PENDING else step
+
+    async def suspend(self, kind: StepKind, name: str, delay_s: float) -> Step:
+        if (step := self._journal.next_step(kind, name)) is not None:
+            signal = self.run.signal(name)
+            return step._replace(value=signal.value) if signal is not None and signal.value else step
+        self._check_reversible()
+        if kind == StepKind.SLEEP and not self._has_committed and delay_s * 1000 >= self.run.timeout_ms:
+            raise BadRequest(f"a sleep of {delay_s:g} s exceeds the saga's timeout of {self.run.timeout_ms / 1000:g} s; commit before it")
+        raise self._journal.stop(EventKind(kind), name, delay_s=delay_s)
+
+    async def commit(self) -> Step:
+        if not self._has_committed and self._journal.next_step(StepKind.COMMIT, "") is None:
+            await self._journal.write(self._journal.event(EventKind.COMMIT))
+        self._has_committed = True
+        return Step(StepKind.COMMIT, "", 0, state=StepState.DONE)
+
+    async def write_branches(self, branches: list[Branch]) -> NoReturn:
+        raise BadRequest(CANNOT_JOIN)
+
+    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> NoReturn:
+        raise BadRequest(CANNOT_JOIN)

@@ -1,0 +1,191 @@
+"""The records of durable sagas in the coordinator's log. Like all of its records, they are replaced instead of modified.
+
+A *run* is one start of a saga. Its *journal* has a step for each operation of the saga's function. A *runner* is a process that executes
+such functions, and each time that it claims a run, the run gets a new *epoch*.
+"""
+
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from quorate.transactions.owners import handlers_of, plain_name
+from quorate.transactions.records import ACTIVE, COMMITTED, STATES_BY_NUMBER, Branch, Mode, State, TransactionRecord
+from quorate.transactions.resources import BRANCH_LENGTH_MAX
+
+STEPS_MAX, JOURNAL_BYTES_MAX = 1_000, 1 << 20
+"""The maximum number of steps and signals of one run, and the maximum size of its values. Each resumption reads and replays all of them."""
+RETENTION_MS_MIN = 60_000
+"""The shortest retention of an ended run. A retried request must still find the run."""
+FAILING_ATTEMPT_COUNT = 10
+"""The number of attempts from which a step raises an alarm. With the default backoff, they take about two minutes."""
+STEM_LENGTH_MAX = BRANCH_LENGTH_MAX - len(f".{STEPS_MAX}")
+
+
+class RunState(IntEnum):
+    """What a run is waiting for. In the states before FINISHING, its function still has to be executed."""
+
+    READY = 0
+    RUNNING = 1
+    WAITING = 2
+    """The run waits for a timer or a signal."""
+    STUCK = 3
+    """The run waits for an operator."""
+    CONFIRMING = 4
+    """The function continues when the confirm handlers have finished."""
+    FINISHING = 5
+    """The run ends when the confirm handlers have finished."""
+    CANCELLING = 6
+    """The run has been rolled back, but compensation waits for the runner, which may be inside a step."""
+    ROLLING_BACK = 7
+    ENDED = 8
+
+
+class StepKind(IntEnum):
+    ACTION = 0
+    RECORD = 1
+    SLEEP = 2
+    WAIT = 3
+    COMMIT = 4
+
+
+class StepState(IntEnum):
+    PENDING = 0
+    DONE = 1
+    REFUSED = 2
+    TIMED_OUT = 3
+
+
+class Step(NamedTuple):
+    """One entry of a journal. Only the last one can be pending."""
+
+    kind: int
+    name: str
+    """The qualified name of an action (owners.py), or the name of a recorded value or a signal."""
+    began_ms: int
+    arguments: bytes = b""
+    state: int = StepState.PENDING
+    value: bytes = b""
+    error: str = ""
+    """The message of a refusal, or the error of the last failed attempt."""
+    attempt_count: int = 0
+    forgiven_count: int = 0
+    """The number of attempts that preceded an operator's last retry, and no longer count towards the action's limit."""
+
+    def as_branch(self, index: int, worker: str, trace: str) -> Branch:
+        """Returns the branch of an action. Its id depends only on the journal, so every runner uses the same idempotency key."""
+        id = f"{plain_name(self.name)[:STEM_LENGTH_MAX]}.{index + 1}"
+        return Branch(id, Mode.ACTION, "", self.name, self.arguments, self.value, worker, trace)
+
+
+class Signal(NamedTuple):
+    """A name that has been settled, by a value or by the timeout of a wait."""
+
+    name: str
+    value: bytes | None
+    """None after a timeout."""
+    is_read: bool
+
+
+class Run(NamedTuple):
+    """The coordinator's record of one run."""
+
+    gid: str
+    key: str
+    """The text `service/name/id`. Only the id can contain a slash."""
+    version: int
+    arguments: bytes
+    timeout_ms: int
+    retention_ms: int
+    trace: str
+    began_ms: int
+    since_ms: int
+    """The time at which the run entered its state."""
+    deadline_ms: int
+    """The time at which an undecided run is rolled back, or 0 while the deadline is suspended."""
+    state: int = RunState.READY
+    decision: int = ACTIVE
+    is_mixed: bool = False
+    reason: str = ""
+    """Why the run is stuck, was rolled back or waits for a retry."""
+    runner: str = ""
+    """The id of the last runner, which consists of the id of its process, a dot and a number."""
+    epoch: int = 0
+    sequence: int = 0
+    """The number of the last command of this epoch."""
+    lost_count: int = 0
+    """The number of consecutive runners that have disappeared without progress."""
+    due_ms: int = 0
+    """When the timer fires. For an ended run, it is the steady time (log_clock.py) at which the retention expires."""
+    result: bytes = b""
+    steps: tuple[Step, ...] = ()
+    signals: tuple[Signal, ...] = ()
+
+    @property
+    def saga(self) -> str:
+        """The text `service/name/version`, which a runner must offer."""
+        service, name, _ = self.key.split("/", 2)
+        return f"{service}/{name}/{self.version}"
+
+    @property
+    def pending(self) -> Step | None:
+        return self.steps[-1] if self.steps and self.steps[-1].state == StepState.PENDING else None
+
+    @property
+    def is_held(self) -> bool:
+        """True while the runner's commands are accepted."""
+        return self.state in (RunState.RUNNING, RunState.CANCELLING)
+
+    @property
+    def is_in_phase_two(self) -> bool:
+        """True from the moment at which the run's branches become an ordinary decided transaction."""
+        return self.decision != ACTIVE and self.state != RunState.CANCELLING
+
+    @property
+    def is_settled(self) -> bool:
+        """True if nothing more happens without an operator, so that the run's result is known."""
+        return self.state == RunState.ENDED or (self.is_mixed and self.state == RunState.ROLLING_BACK)
+
+    @property
+    def is_failing(self) -> bool:
+        step = self.pending
+        return step is not None and self.state < RunState.STUCK and step.attempt_count >= FAILING_ATTEMPT_COUNT
+
+    @property
+    def value_bytes(self) -> int:
+        size = len(self.arguments) + len(self.result)
+        for step in self.steps:
+            size += len(step.arguments) + len(step.value) + len(step.error)
+        for signal in self.signals:
+            size += len(signal.value or b"")
+        return size
+
+    def signal(self, name: str) -> Signal | None:
+        return next((each for each in self.signals if each.name == name), None)
+
+    def without_values(self) -> "Run":
+        """Returns the run as operators see it. Its values may be large or secret."""
+        steps = tuple(step._replace(arguments=b"", value=b"") for step in self.steps)
+        signals = tuple(each._replace(value=each.value and b"") for each in self.signals)
+        return self._replace(arguments=b"", result=b"", steps=steps, signals=signals)
+
+    def as_transaction(self) -> TransactionRecord:
+        """Returns the transaction whose branches are the actions that may have had an effect and need a second phase."""
+        worker = self.runner.partition(".")[0]
+        branches = tuple(
+            step.as_branch(index, worker, self.trace)
+            for index, step in enumerate(self.steps)
+            if step.kind == StepKind.ACTION
+            and step.state != StepState.REFUSED
+            and (self.decision != COMMITTED or "confirm" in handlers_of(step.name))
+        )
+        decided_ms, reason = (0, "") if self.decision == ACTIVE else (self.since_ms, self.reason)
+        return TransactionRecord(self.gid, "", self.began_ms, self.deadline_ms, 2, branches, self.transaction_state, decided_ms, reason)
+
+    @property
+    def transaction_state(self) -> State:
+        return STATES_BY_NUMBER[self.decision]
+
+    @classmethod
+    def from_row(cls, row: Sequence[Any]) -> "Run":
+        *fields, steps, signals = row
+        return cls._make((*fields, tuple(map(Step._make, steps)), tuple(map(Signal._make, signals))))

@@ -1,0 +1,137 @@
+"""The durable sagas of one `Coordinator`: their declarations, its runner, and the callers that wait for results."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+
+from msgpack import unpackb
+
+from quorate.errors import BadRequest, Overloaded, Unavailable, Uncertain
+from quorate.inputs.arguments import check_number, require
+from quorate.loops import running_loop
+from quorate.transactions.client.current import decided_owner, owning_transaction
+from quorate.transactions.client.participants import Participants
+from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.sagas.commands import CONCURRENCY_MAX, SAGAS_MAX, StartRun
+from quorate.transactions.sagas.execution import SagaFunction
+from quorate.transactions.sagas.log import SagaLog
+from quorate.transactions.sagas.records import Run
+from quorate.transactions.sagas.runner import Runner
+
+WATCH_INTERVAL_S, RETRY_DELAY_S = 30.0, 1.0
+"""The interval at which a caller that waits for a result asks again, and the interval while the leader has not promised a notification."""
+
+
+class SagaRegistry:
+    """`opened` returns the coordinator's log, or raises BadRequest if the coordinator has not been entered."""
+
+    def __init__(self, participants: Participants, opened: Callable[[], CoordinatorLog]) -> None:
+        self._participants = participants
+        self._opened = opened
+        self.functions: dict[str, SagaFunction] = {}
+        self.runner: Runner | None = None
+        self._runner_count = 0
+        self._shutdown_timeout_s = 0.0
+        self._waiters: defaultdict[str, list[asyncio.Future[Run | None]]] = defaultdict(list)
+
+    @property
+    def service(self) -> str:
+        return self._participants.service
+
+    @property
+    def log(self) -> SagaLog:
+        return SagaLog(self._opened())
+
+    def declare(self, name: str, version: int, function: SagaFunction) -> None:
+        if not self.service:
+            raise BadRequest(
+                f'the durable saga {name!r} needs a named service; use Coordinator(service="..."), QUORATE_SERVICE or Django\'s '
+                'QUORATE["SERVICE"]'
+            )
+        if len(self.functions) >= SAGAS_MAX:
+            raise BadRequest(f"a process can declare at most {SAGAS_MAX} versions of sagas; remove those that have no runs")
+        if self.functions.setdefault(f"{self.service}/{name}/{version}", function) is not function:
+            raise BadRequest(f"version {version} of the saga {name!r} is already declared; give this function another name or version")
+
+    async def outside_transaction(self, operation: str) -> SagaLog:
+        """Returns the log for an operation that takes effect at once. Raises BadRequest inside a transaction."""
+        await decided_owner(self._opened())
+        if (owner := owning_transaction()) is not None:
+            raise BadRequest(
+                f"`{operation}` cannot be called in transaction {owner.gid}, because a rollback would not undo it; call it afterwards, "
+                "from the consumer of a message, or inside `with detached():`"
+            )
+        return self.log
+
+    async def start(self, command: StartRun) -> str:
+        return await self.runner.start(command) if self.runner is not None else (await self.log.write(command)).gid
+
+    @asynccontextmanager
+    async def running(self, concurrency: int, shutdown_timeout: float) -> AsyncIterator[None]:
+        require(type(concurrency) is int and 0 < concurrency <= CONCURRENCY_MAX, "concurrency", f"1 to {CONCURRENCY_MAX}", concurrency)
+        check_number(shutdown_timeout, "shutdown_timeout")
+        require(shutdown_timeout >= 0, "shutdown_timeout", "at least 0", shutdown_timeout)
+        log = await self.outside_transaction("run_sagas")
+        if not self.functions:
+            raise BadRequest("no saga is declared; import the modules that use `@coordinator.saga` before the Coordinator is entered")
+        if self.runner is not None:
+            raise BadRequest("this Coordinator already runs sagas; use one `run_sagas` block, with a higher `concurrency` if necessary")
+        self._runner_count += 1
+        self._shutdown_timeout_s = float(shutdown_timeout)
+        runner = self.runner = Runner(f"{log.log.worker}.{self._runner_count}", log, self._participants, self.functions, concurrency)
+        try:
+            yield
+        finally:
+            if self.runner is runner and running_loop() is log.log.loop:
+                await self.stop()
+
+    async def stop(self) -> None:
+        if self.runner is not None:
+            try:
+                await self.runner.stop(self._shutdown_timeout_s)
+            finally:
+                self.runner = None
+
+    async def settled(self, gid: str) -> Run:
+        """Waits until the run's result is known, through any outage of the cluster."""
+        log = self.log
+        while True:
+            notified: asyncio.Future[Run | None] = asyncio.get_running_loop().create_future()
+            self._waiters[gid].append(notified)
+            try:
+                is_watched = False
+                with suppress(Unavailable, Uncertain, Overloaded):
+                    if not (is_watched := await log.watch(gid)) and (found := await log.get(gid, with_values=True)).is_settled:
+                        return found
+                await asyncio.wait([notified], timeout=WATCH_INTERVAL_S if is_watched else RETRY_DELAY_S)
+                if notified.done() and (run := notified.result()) is not None:
+                    return run
+            finally:
+                self._waiters[gid].remove(notified)
+                if not self._waiters[gid]:
+                    del self._waiters[gid]
+            try:
+                log = self.log
+            except BadRequest:
+                raise Unavailable(f"the Coordinator was closed before run {gid} had ended; the run is not affected") from None
+
+    def on_notification(self, parameters: list[object]) -> None:
+        """Handles a notification from the leader. See coordinator/sagas/service.py."""
+        match parameters:
+            case [] if self.runner is not None:
+                self.runner.should_poll.set()
+            case [bytes(packed)]:
+                run = Run.from_row(unpackb(packed))
+                self._wake(run.gid, run)
+
+    def on_subscription_changed(self) -> None:
+        """Makes up for the notifications that may have been lost."""
+        self.on_notification([])
+        for gid in self._waiters:
+            self._wake(gid, None)
+
+    def _wake(self, gid: str, run: Run | None) -> None:
+        for waiter in self._waiters.get(gid, ()):
+            if not waiter.done():
+                waiter.set_result(run)

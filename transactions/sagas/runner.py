@@ -1,0 +1,150 @@
+"""Takes the runs of durable sagas from the coordinator's leader, and executes each in a task.
+
+Invariant: every poll lists the runs that this runner has, so it can drop a run after any error, and the leader offers that run again. The
+polls are also its heartbeats, and continue until its last run has been handed over.
+"""
+
+import asyncio
+from collections.abc import Coroutine, Mapping
+from contextlib import suppress
+from contextvars import copy_context
+from dataclasses import dataclass
+
+from quorate.errors import QuorateError
+from quorate.logs import application_logger
+from quorate.tasks import BackgroundTasks, cancel_all, timeout_after, wait_until_set
+from quorate.transactions.client.participants import Participants
+from quorate.transactions.client.worker import HEARTBEAT_INTERVAL_S
+from quorate.transactions.errors import error_text
+from quorate.transactions.sagas.commands import Accepted, ClaimRun, Offer, StartRun
+from quorate.transactions.sagas.execution import Execution, SagaFunction
+from quorate.transactions.sagas.log import SagaLog
+from quorate.transactions.sagas.records import Run, RunState
+
+CONCURRENCY = 32
+"""The default number of runs that a runner executes at once. In the synchronous API, each takes a thread."""
+SHUTDOWN_TIMEOUT_S = 5.0
+"""The default time that running steps get at shutdown. With `HANDOVER_S`, it fits into the ten seconds that Docker allows."""
+HANDOVER_S = 2.0
+"""How long a cancelled execution is given to hand its run over. Otherwise, the leader takes the run back when the polls have stopped."""
+REVOKED_TIMEOUT_S = 30.0
+"""How long a step can continue after its run has been cancelled or taken over. Interrupting it leaves its outcome unknown."""
+
+
+@dataclass(slots=True)
+class Slot:
+    """The place of a run that is being started, claimed or executed."""
+
+    task: asyncio.Task[None] | None = None
+    execution: Execution | None = None
+    interruption: asyncio.TimerHandle | None = None
+
+
+class Runner:
+    """`functions` holds the function of each `Run.saga` that this process offers."""
+
+    def __init__(self, id: str, log: SagaLog, participants: Participants, functions: Mapping[str, SagaFunction], concurrency: int) -> None:
+        self._id = id
+        self._log = log
+        self._participants = participants
+        self._functions = functions
+        self._concurrency = concurrency
+        """The maximum number of slots, which is 0 once the runner is stopping."""
+        self._slots: dict[str, Slot] = {}
+        self._has_backlog = True
+        """True if runs may be waiting for a slot, which new runs must not overtake. It is also True until a poll has been answered."""
+        self._context = copy_context()
+        self._tasks = BackgroundTasks()
+        self.should_poll = asyncio.Event()
+        self._polling = asyncio.create_task(self._keep_polling())
+
+    @property
+    def _free_count(self) -> int:
+        return max(0, self._concurrency - len(self._slots))
+
+    async def start(self, start: StartRun) -> str:
+        """Starts a run and returns its gid. If a slot is free, the same log entry assigns the run to this runner."""
+        if self._has_backlog or not self._free_count:
+            return (await self._log.write(start)).gid
+        start.runner = self._id
+        self._slots[start.gid] = slot = Slot()
+        try:
+            gid = (await self._log.write(start)).gid
+            if gid == start.gid and not self._polling.done():
+                self._spawn(gid, self._execute(start.new_run(0)._replace(runner=self._id, epoch=1)))
+            return gid
+        finally:
+            if slot.task is None:
+                self._free(start.gid)
+
+    async def _keep_polling(self) -> None:
+        while True:
+            self.should_poll.clear()
+            with suppress(QuorateError):  # The leader has changed, or there is none.
+                await self._poll()
+            await wait_until_set(self.should_poll, HEARTBEAT_INTERVAL_S)
+
+    async def _poll(self) -> None:
+        claimed = {gid: slot for gid, slot in self._slots.items() if slot.execution is not None}
+        self._has_backlog = True  # This reserves the free slots for the offers.
+        result = await self._log.poll(self._id, self._functions, self._free_count, self._slots)
+        self._has_backlog = result.has_backlog
+        for gid in result.revoked:
+            if (slot := claimed.get(gid)) is not None and slot.task is not None and not slot.task.done() and slot.interruption is None:
+                slot.interruption = asyncio.get_running_loop().call_later(REVOKED_TIMEOUT_S, slot.task.cancel)
+        for offer in result.offers:
+            if self._free_count and offer.gid not in self._slots:
+                self._slots[offer.gid] = Slot()
+                self._spawn(offer.gid, self._claim(offer))
+
+    async def _claim(self, offer: Offer) -> None:
+        result = await self._log.write(ClaimRun(offer.gid, self._id, offer.epoch, offer.sequence))
+        if isinstance(result, Accepted) and result.is_running:
+            run = await self._log.get(offer.gid, with_values=True)
+            if (run.runner, run.epoch, run.state) == (self._id, offer.epoch + 1, RunState.RUNNING):
+                await self._execute(run)
+
+    async def _execute(self, run: Run) -> None:
+        execution = self._slots[run.gid].execution = Execution(self._log, self._participants, run)
+        execution.is_leaving = not self._concurrency
+        await execution.execute(self._functions[run.saga])
+
+    def _spawn(self, gid: str, work: Coroutine[object, object, None]) -> None:
+        async def occupy() -> None:
+            self._log.log.group_commit.open_count += 1
+            try:
+                await work
+            except QuorateError as error:
+                application_logger().warning("a saga will be continued later", gid=gid, reason=error_text(error))
+            finally:
+                self._log.log.group_commit.open_count -= 1
+                self._free(gid)
+
+        # A run must behave the same in the process that started it as in any other, so it does not inherit the caller's context.
+        self._slots[gid].task = self._context.run(self._tasks.start, occupy())
+
+    def _free(self, gid: str) -> None:
+        if (interruption := self._slots.pop(gid).interruption) is not None:
+            interruption.cancel()
+        if self._has_backlog:
+            self.should_poll.set()
+
+    async def stop(self, timeout_s: float) -> None:
+        """Hands each run over after its current step, or interrupts that step after the timeout."""
+        self._concurrency = 0
+        for slot in self._slots.values():
+            if slot.execution is not None:
+                slot.execution.is_leaving = True
+        try:
+            for wait_s in (timeout_s, HANDOVER_S, HANDOVER_S / 10):
+                try:
+                    with suppress(TimeoutError):
+                        async with timeout_after(wait_s):
+                            await self._tasks.wait()
+                finally:
+                    for task in self._tasks.running:
+                        task.cancel()
+        finally:
+            await cancel_all(self._polling)
+        if self._tasks.running:
+            application_logger().warning("steps that cannot be interrupted will be repeated elsewhere", gids=list(self._slots))

@@ -1,0 +1,31 @@
+"""Encodes the arguments, results and signals of durable sagas. None is stored as no bytes at all."""
+
+from typing import Any
+
+from quorate.cluster.wire.request_limits import check_size
+from quorate.errors import BadRequest, TooLarge
+from quorate.transactions.actions.values import pack_value, unpack_value
+from quorate.transactions.records import BRANCH_BYTES_MAX
+
+
+def encode(subject: str, value: object) -> bytes:
+    """Raises BadRequest, with a message about `subject`, unless another process can restore the value."""
+    if value is None:
+        return b""
+    try:
+        check_size(value, "the value")
+        data = pack_value(value)
+    except (BadRequest, TooLarge) as error:
+        raise BadRequest(f"{subject} cannot be stored: {error.message}") from None
+    if len(data) > BRANCH_BYTES_MAX:
+        raise BadRequest(f"{subject} must be at most {BRANCH_BYTES_MAX} bytes, got {len(data)}; pass a reference to the data instead")
+    return data
+
+
+def decode(data: bytes) -> Any:
+    return unpack_value(data) if data else None
+
+
+def is_equal(first: bytes, second: bytes) -> bool:
+    """Compares two encoded values. Equal sets and dictionaries can have different encodings."""
+    return first == second or bool(decode(first) == decode(second))
