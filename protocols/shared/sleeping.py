@@ -1,6 +1,6 @@
 """Lets idle groups sleep, with any engine that elects a leader. CockroachDB calls this quiescence, and TiKV hibernation.
 
-A sleeping replica's timers stand still, exactly as during a pause of its process. Its leases and promises keep expiring, and it handles
+A sleeping replica's timers are paused, exactly as during a pause of its process. Its leases and promises keep expiring, and it handles
 every message and read, so sleep has no effect on safety. What it lacks is heartbeats. One `SleepReport` between each pair of nodes replaces
 those of all groups:
 

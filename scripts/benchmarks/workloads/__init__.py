@@ -1,6 +1,7 @@
 """The workloads of scripts/bench. Each is a module with a function `measure(run)`, and its docstring is its help."""
 
-TRANSACTIONS = ("quorate", "memory", "one-put", "local", "keys", "decisions", "puts", "update", "images", "at", "saga", "empty-saga")
+SAGAS = ("saga", "durable", "empty-saga", "empty-durable")
+TRANSACTIONS = ("quorate", "memory", "one-put", "local", "keys", "decisions", "puts", "update", "images", "at", *SAGAS)
 DBOS_WORKLOADS = ("dbos", "empty-dbos")
 OPS = ("write", "separate-write", "read", "leader-read", "watch", "failover")
 
@@ -20,6 +21,7 @@ WORKLOADS: dict[str, tuple[str, dict[str, object]]] = {
     "clients": ("5,000 connected clients", {"count": 5_000, "secs": 10.0, "ttl": 10.0}),
     "groups": ("100 and 1,000 groups", {"counts": [100, 1_000], "secs": 8.0, "large_mib": 640}),
     "unfinished": ("a failover with 50,000 unfinished transactions", {"count": 50_000}),
+    "sagas": ("50,000 waiting runs of a durable saga", {"count": 50_000, "secs": 20.0}),
     "transactions": ("XA, AT mode and sagas on PostgreSQL", _LOOPS | {"workloads": TRANSACTIONS}),
     "messages": ("transactional messages", _ROUNDS | {"rounds": 3, "secs": 1.0, "in_flight": [64]}),
     "outbox": ("the outbox on PostgreSQL", {"json": None, "count": 30_000}),

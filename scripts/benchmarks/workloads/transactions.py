@@ -19,18 +19,19 @@ Three run the UPDATE in one database:
     images     with the row read before and after it, in three statements, without an undo record or a global lock
     at         in AT mode, with row images, an undo record, a global lock and a decision
 
-The last four run a saga of two steps, one after the other, with a compensation. DBOS runs in its own process and virtual environment:
+The others run a saga of two steps, one after the other, with a compensation. DBOS runs in its own process and virtual environment:
 
     saga        the UPDATE in each database as a TCC action. Each step is registered on a majority of three nodes before it runs, and
                 commits together with a row that makes it take effect once. The decision is replicated too, and each step then
                 commits a second row that records its confirmation.
+    durable     the same actions in a durable saga, which is started and awaited. Its start, each step and its end are replicated.
     dbos        the same steps as transactions of a DBOS workflow. Each step commits together with such a row. The start of the workflow,
                 the result of each step and the end are committed in a third database on the same server, which has no replica.
-    empty-saga  steps that do nothing, which shows the cost of the coordinator alone
-    empty-dbos  the same for DBOS
+
+In empty-saga, empty-durable and empty-dbos, the steps do nothing, which shows the cost of the coordinator alone.
 
 Every write of both systems is synced to disk before the saga returns, except for Quorate's final report that the branches have finished.
-After a crash of the application, Quorate compensates an undecided saga, whereas DBOS resumes it.
+After a crash of the application, an undecided plain saga is compensated, whereas a durable saga and a DBOS workflow resume.
 """
 
 import asyncio
@@ -42,6 +43,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from statistics import median
+from uuid import uuid4
 
 import uvloop
 from rich.console import Console
@@ -73,7 +75,7 @@ from quorate.testkit.comparison.transactions.transfers import (
     deposit,
 )
 from quorate.testkit.databases import servers
-from quorate.transactions import Coordinator, Database, Outcome, RolledBack
+from quorate.transactions import Coordinator, Database, Outcome, RolledBack, SagaContext
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import GROUP, Branch, BranchState, Mode
 from quorate.transactions.sql.dialect import CONNECTIONS_MAX
@@ -90,6 +92,9 @@ TARGETS = (
     ("quorate", "local", 16, 0.65),
     ("at", "update", 16, 0.45),
     *((saga, workflow, in_flight, 1.0) for saga, workflow in (("saga", "dbos"), ("empty-saga", "empty-dbos")) for in_flight in (1, 16)),
+    ("durable", "dbos", 1, 1.2),
+    ("durable", "dbos", 16, 3.0),
+    *(("empty-durable", "empty-dbos", in_flight, 1.0) for in_flight in (1, 16)),
     ("decisions", "puts", 64, 1 / 3),
     ("keys", "puts", 64, 0.2),
 )
@@ -189,12 +194,15 @@ class Load:
             "at": self._at,
             "saga": partial(self._saga, saga.debit, saga.credit),
             "empty-saga": partial(self._saga, *empty_steps),
+            "durable": self._durable("transfer", saga.debit, saga.credit),
+            "empty-durable": self._durable("empty", *empty_steps),
         }
 
     async def open(self, running: AsyncExitStack) -> None:
         running.push_async_callback(self._plain.dispose)
         for coordinator in self._coordinators:
             await running.enter_async_context(coordinator)
+        await running.enter_async_context(self._tx.run_sagas())
 
     def _account(self) -> int:
         return self._rng.randrange(ACCOUNTS)
@@ -208,6 +216,18 @@ class Load:
         async with self._tx.begin():
             await debit(self._account(), 1)
             await credit(self._account(), 1)
+
+    def _durable(self, name: str, debit: Leg, credit: Leg) -> Callable[[], Awaitable[None]]:
+        @self._tx.saga(name, version=1, retention=60)
+        async def transfer(saga: SagaContext, payer: int, payee: int) -> None:
+            await debit(payer, 1)
+            await credit(payee, 1)
+
+        async def work() -> None:
+            run = await transfer.start(uuid4().hex, self._account(), self._account())
+            await run.result()
+
+        return work
 
     async def _keys(self) -> None:
         """Writes one key in each group. Retries after a conflict with another transaction, as an application would."""

@@ -27,6 +27,7 @@ OUTPUTS = {
         *("write latency with 20 idle clients", "time from kill -9", "leases lost: 0"),
     ],
     "groups --counts 5 --secs 0.3 --large-mib 2": ["5 groups", "idle", "all groups", "of load:" + RATE, "one group", "of load:" + RATE],
+    "sagas --count 50 --secs 0.2": ["without runs", "started 50", "with waiting runs", "memory per", "first result", "verified 50 runs"],
     "unfinished --count 50": ["created 50", "memory per", "first new commit", "all finished", "longest pause", "verified 50 transactions"],
     "messages --in-flight 4 --rounds 1": [name + RATE for name in ("writes", "sent", "decided", "alone", "half", "consumed")],
     "outbox --count 60": ["backlog", "sent and published", "p50", "another process", "p99"],

@@ -47,6 +47,7 @@ async def run(code: str, names: dict[str, object]) -> str:
 EMBEDDED = (
     "docs/start/first-transaction.md",
     *(f"docs/guides/transactions/{name}.md" for name in ("overview", "at", "tcc", "saga", "messages", "outbox", "databases", "scopes")),
+    "docs/guides/transactions/durable-sagas.md",
 )
 """Pages whose programs need no server."""
 XA, TCC, COMMAND_LINE = (f"docs/guides/transactions/{name}.md" for name in ("xa", "tcc", "command-line"))

@@ -1,0 +1,128 @@
+"""The replicated state of durable sagas, under commands that no correct runner would send."""
+
+from random import Random
+
+import pytest
+from msgpack import packb, unpackb
+
+from quorate.errors import BadRequest
+from quorate.protocols.core import Entry, Kind
+from quorate.transactions.commands import Begin, Commit, Decide, Expire, Finish, Resolve
+from quorate.transactions.coordinator.machine import CoordinatorMachine
+from quorate.transactions.coordinator.sagas import decisions
+from quorate.transactions.coordinator.sagas.scheduler import STALE_TIMERS_MAX, Scheduler
+from quorate.transactions.encoding import stamped
+from quorate.transactions.sagas.commands import AdvanceRun, ClaimRun, Event, EventKind, InterveneInRun, SignalRun, StartRun, WakeRuns
+from quorate.transactions.sagas.records import RunState
+from tests.support.seeds import first_in_gate
+
+NOW_MS = 1_700_000_000_000
+
+
+def start(number, runner="a.1"):
+    return StartRun(f"{NOW_MS:012x}{number:020x}", f"shop/order/{number}", 1, b"", 3_600_000, 60_000, "", runner)
+
+
+def apply(machine, command, now_ms=NOW_MS):
+    return unpackb(machine.apply(Entry(1, 1, 1, Kind.COMMAND, stamped(now_ms, packb(command.row)))))
+
+
+def snapshot(machine):
+    return b"".join(machine.freeze()())
+
+
+def random_command(rng, machine, number):
+    if len(machine.runs.unfinished) < 4:
+        return start(number, rng.choice(["", "a.1"]))
+    run = rng.choice(list(machine.runs if rng.random() < 0.1 else machine.runs.unfinished.values()))
+    gid, name = run.gid, rng.choice(["a@shop+cancel", "b@shop+confirm", ""])
+    kinds = rng.choices([*range(13), *[EventKind.ACTION, EventKind.RETURNED] * 6, EventKind.COMMIT], k=rng.randrange(3))
+    events = [Event(kind, len(run.steps) - bool(run.pending), name, b"v", rng.randrange(2)) for kind in kinds]
+    branch = rng.choice([each.id for each in run.as_transaction().branches] or [""])
+    weights = {
+        AdvanceRun(gid, "a.1", run.epoch, run.sequence + 1, events): 40,
+        ClaimRun(gid, "a.1", run.epoch, run.sequence): 15,
+        WakeRuns([(gid, run.epoch, rng.random() < 0.1)]): 5,
+        SignalRun(run.key, name, b"v"): 3,
+        InterveneInRun(gid, rng.choice([0, 1, 1, 1, 2, 3]), "why"): 8,
+        Finish([(gid, branch, rng.choice([run.decision, 3]), "")]): 8,
+        Resolve(gid, branch, "committed: by hand"): 4,
+        rng.choice([Decide(gid, rng.random() < 0.5, [], [], ""), Begin(gid, "", 99, 2, []), Commit(gid, "", []), Expire([(gid, "")])]): 3,
+    }
+    return rng.choices(list(weights), list(weights.values()))[0]
+
+
+@pytest.mark.parametrize("seed", first_in_gate(range(10)))
+def test_any_commands_decide_a_run_once_and_leave_a_restored_replica_identical(seed):
+    rng, machine, restored, decided, states = Random(seed), CoordinatorMachine(), CoordinatorMachine(), {}, set()
+    for number in range(2_500):
+        command, now_ms = random_command(rng, machine, number), NOW_MS + 1_000 * number
+        assert apply(machine, command, now_ms) == apply(restored, command, now_ms)
+        for run in machine.runs:
+            states.add(run.state)
+            assert (decided.get(run.gid) or run.decision) == run.decision == machine.outcome(run.gid).state
+            assert run.gid in machine.unfinished or run.state not in (RunState.CONFIRMING, RunState.FINISHING, RunState.ROLLING_BACK)
+            decided[run.gid] = run.decision
+        if number % 100 == 0:
+            assert snapshot(machine) == snapshot(restored)
+            if number % 500 == 0:
+                machine.begin_anew(1)
+            list(restored.restore([snapshot(machine)]))
+            assert (machine.memory_use(), machine.runs.counts) == (restored.memory_use(), restored.runs.counts)
+
+    assert len(states) >= len(RunState) - 2
+    assert len(machine.runs) < len(decided)
+
+
+def test_a_run_that_loses_ten_runners_in_a_row_is_stuck_until_it_is_retried():
+    machine, gid = CoordinatorMachine(), start(1).gid
+    apply(machine, start(1))
+    for epoch in range(1, 11):
+        assert RunState.RUNNING == machine.runs.get(gid).state
+        apply(machine, ClaimRun(gid, "b.1", epoch, 0))
+    assert "10 processes in a row died" in machine.runs.get(gid).reason
+
+    apply(machine, InterveneInRun(gid, 1, ""))
+    apply(machine, ClaimRun(gid, "b.1", 10, 0))
+    assert RunState.RUNNING == machine.runs.get(gid).state
+
+
+def test_at_the_limit_only_new_runs_are_refused(monkeypatch):
+    monkeypatch.setattr(decisions, "RUNS_MAX", 1)
+    machine = CoordinatorMachine()
+    assert apply(machine, start(1)) == apply(machine, start(1))
+    with pytest.raises(BadRequest, match="the limit of 1 unfinished runs"):
+        start(2).result(apply(machine, start(2)))
+
+
+def test_a_full_quota_holds_back_only_starts_and_large_values():
+    machine = CoordinatorMachine()
+    small, large = (AdvanceRun("", "", 1, 1, [Event(EventKind.RETURNED, data=bytes(size))]) for size in (10, 2_000))
+    commands = [start(1), large, SignalRun("", "", bytes(2_000)), small, ClaimRun("", "", 0, 0), WakeRuns([]), InterveneInRun("", 0, "")]
+    assert commands[:3] == [each for each in commands if machine.adds_data(stamped(NOW_MS, packb(each.row)))]
+    apply(machine, start(1))
+    assert CoordinatorMachine().memory_use() != machine.memory_use()
+
+
+@pytest.mark.parametrize(("clock_ms", "due_ms"), [(20_000, 40_000), (-(10**9), 60_000)], ids=["downtime", "clock behind"])
+def test_a_new_leader_never_extends_a_timer(clock_ms, due_ms):
+    machine, gid = CoordinatorMachine(), start(1).gid
+    apply(machine, start(1))
+    apply(machine, AdvanceRun(gid, "a.1", 1, 1, [Event(EventKind.SLEEP, delay_ms=60_000)]))
+    scheduler = Scheduler(machine.runs, {}, 0)
+    scheduler.on_changed(None, machine.runs.get(gid), 0, NOW_MS + clock_ms)
+
+    assert (due_ms, [], [(gid, 1, False)]) == (scheduler.next_ms, scheduler.poll(due_ms - 1), scheduler.poll(due_ms))
+
+
+def test_the_deadlines_of_ended_runs_do_not_accumulate_on_the_leader():
+    machine = CoordinatorMachine()
+    scheduler = Scheduler(machine.runs, {}, 0)
+    machine.runs.on_changed = lambda old, run: scheduler.on_changed(old, run, 0, NOW_MS)
+    apply(machine, start(0, runner=""))
+    for number in range(1, STALE_TIMERS_MAX + 100):
+        apply(machine, start(number))
+        apply(machine, AdvanceRun(start(number).gid, "a.1", 1, 1, [Event(EventKind.FINISH)]))
+
+    assert len(scheduler._timers._heap) < STALE_TIMERS_MAX
+    assert [(start(0).gid, 0, True)] == scheduler.poll(3_600_000)
