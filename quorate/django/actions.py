@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, overload
 
-from django.db import DEFAULT_DB_ALIAS, Error, InternalError, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, DataError, Error, InternalError, ProgrammingError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.django.configuration import InvalidSetting, configuration_or_problem
@@ -19,8 +19,9 @@ from quorate.django.durability import acknowledged, exists_durably, flushing, wr
 from quorate.django.engines import adopt, engine_for, is_in_memory
 from quorate.django.interruptions import discard, discarding_if_interrupted, skipping_rollback_if_interrupted
 from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
+from quorate.django.results import read_result, store_result
 from quorate.django.statements import insert_unless_present
-from quorate.errors import Refused, Uncertain
+from quorate.errors import Refused, Unavailable, Uncertain
 from quorate.interruptions import is_interruption
 from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.functions import PlainFunction
@@ -31,7 +32,7 @@ from quorate.transactions.client.current import open_transaction
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase, admit
-from quorate.transactions.sql.dialect import first_line
+from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.evidence import proof
 from quorate.transactions.sql.postgresql import Unacknowledged
 from quorate.transactions.sql.tables import Mark, Row, row
@@ -65,7 +66,7 @@ def action(function: Callable[..., Any] | None = None, /, *, using: str = DEFAUL
         using: The alias of the database that the function and its handlers write to.
 
     Returns:
-        The action. Call it inside `coordinator.begin()`, but not inside `transaction.atomic()`.
+        The action. Call it inside `coordinator.begin()` or a durable saga, but not inside `transaction.atomic()`.
 
     Raises:
         BadRequest: If the function is asynchronous, its name is already declared, or the coordinator has already started.
@@ -117,6 +118,8 @@ class _Phase:
     alias: str
     branch: BranchId
     operation: Operation
+    encode: Callable[[object], bytes] | None = None
+    """Set in a durable saga, where the phase stores and returns the encoded result of its function."""
 
 
 class _Database(LocalResource):
@@ -136,16 +139,34 @@ class _Database(LocalResource):
             participants.add_resource(resource)
 
     async def run(self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
+        return await self._run(_Phase(self._alias, branch, operation), work)
+
+    async def _run(self, phase: _Phase, work: Callable[[Any], Awaitable[T]]) -> T:
         if (resource := self._participants.resources.get(self.name)) is not None:
-            await self._participants.open(resource, branch.coordinator)
-        return await work(_Phase(self._alias, branch, operation))
+            await self._participants.open(resource, phase.branch.coordinator)
+        return await work(phase)
+
+    async def try_once(self, branch: BranchId, work: Callable[[Any], Awaitable[object]], encode: Callable[[object], bytes]) -> bytes:
+        value = await self._run(_Phase(self._alias, branch, Operation.TRY, encode), work)
+        assert isinstance(value, bytes), value
+        if isinstance(resource := self._participants.resources.get(self.name), SqlDatabase):
+            resource.results.adopt()
+        return value
+
+    def is_transient(self, error: Exception) -> bool:
+        if not isinstance(error, Error):
+            return isinstance(error, Unavailable | Uncertain | ConnectionError | TimeoutError)
+        # A mistake that Django or the driver has found lacks the server's error code, just like a lost connection.
+        if error.__cause__ is None or isinstance(error, DataError | ProgrammingError):
+            return False
+        return DIALECTS[connections[self._alias].vendor].failure(error.__cause__) in (Failure.LOST, Failure.BLOCKED, Failure.READ_ONLY)
 
 
 _in_memory_lock = threading.RLock()
 """Makes phases take turns in an in-memory SQLite database, where a second writer fails instead of waiting."""
 
 
-def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kwargs: object) -> T | None:
+def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kwargs: object) -> T | bytes | None:
     """Calls the function in an atomic block, unless the barrier shows that it must not run."""
     connection, own = connections[phase.alias], row(phase.branch, Mark(phase.operation.value))
     if is_in_transaction(connection):
@@ -164,19 +185,24 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
             ):
                 transaction.on_commit(lambda: progress.append("committed"), phase.alias)
                 barrier.limit_waits()
-                if admit(barrier.insert, barrier.written_by, phase.branch, phase.operation):
+                is_admitted = admit(barrier.insert, barrier.written_by, phase.branch, phase.operation)
+                stored = read_result(connection, phase.branch) if phase.encode else b""  # A missing table shows before the function runs.
+                if is_admitted:
                     result = function(*args, **kwargs)
                 else:
                     barrier.prove()
                 barrier.check_intact(own, name_of(function))
+                if is_admitted and phase.encode:
+                    store_result(connection, phase.branch, stored := phase.encode(result))
                 progress.append("committing")
         except Error as error:
             if is_in_transaction(connection):  # The check below would see the uncommitted barrier row.
                 discard(connection)
             is_in_doubt = progress == ["committing"] or isinstance(error.__cause__, Unacknowledged)
-            if not is_in_doubt or is_interruption(error) or not barrier.has_committed(own):
+            # A durable saga repeats the phase instead, because the row might belong to a concurrent call with another result.
+            if phase.encode or not is_in_doubt or is_interruption(error) or not barrier.has_committed(own):
                 raise
-    return result
+    return stored if phase.encode else result
 
 
 class _Barrier:

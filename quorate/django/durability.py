@@ -64,7 +64,7 @@ def write_proof(connection: BaseDatabaseWrapper, statements: list[str]) -> None:
 def exists_durably(connection: BaseDatabaseWrapper, query: str, parameters: tuple[str | int, ...]) -> bool:
     """Returns True if the query finds a row. In the same round trip, makes the coming commit durable on a database server.
 
-    It must be the transaction's last statement. Raises Refused if the server's settings do not allow a durable commit.
+    It must follow the application's last statement. Raises Refused if the server's settings do not allow a durable commit.
     """
     setting = {"postgresql": COMMIT_DURABLY, "mysql": FLUSH_LOG}.get(connection.vendor, "NULL")
     with connection.cursor() as cursor:

@@ -20,6 +20,7 @@ CONTENTS = {
     "quorate_dead_letters": ("dead letters", "1 = 1"),
     "quorate_inbox": ("the ids of messages that must not be handled again", "1 = 1"),
     "quorate_branches": ("the records of actions that must not run again", "gid <> 'identity'"),
+    "quorate_results": ("the results of actions in durable sagas", "1 = 1"),
 }
 """For each table whose rows cannot be recreated: a description of the rows, and the SQL condition that selects them."""
 

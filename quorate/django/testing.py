@@ -10,7 +10,7 @@ from quorate.django.schema import CONTENTS, has_tables
 from quorate.django.threads import close_idle_connections
 from quorate.sync.django_internals import is_testing
 
-MIGRATIONS = ("0001_initial",)
+MIGRATIONS = ("0001_initial", "0002_results")
 
 
 def reset_tables(using: str, **arguments: object) -> None:

@@ -49,6 +49,10 @@ class Results:
                     raise self._tables.advice("lacks the privileges to store the results of actions", [self.create(), grant]) from None
             self._is_prepared = True
 
+    def adopt(self) -> None:
+        """Enables the deletion of old rows, once Django's connection has used the table."""
+        self._is_prepared = True
+
     def insert(self, branch: BranchId, value: bytes) -> str:
         """Returns the statement that stores a result, if one is needed. It has no parameters, so it can be sent together with COMMIT."""
         check_branch(branch)

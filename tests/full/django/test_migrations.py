@@ -20,6 +20,7 @@ def use_without_django(project: Project) -> None:
         database = coordinator.database("shop", project.async_url, mode="local")
         outbox = database.outbox()
         async with coordinator, database.engine.begin() as connection:
+            await database._resource.results.prepare()
             await database.is_first_delivery(connection, "billing", "m")
             await outbox.send(connection, "orders", 7)
 
@@ -52,7 +53,7 @@ def test_the_migration_adopts_and_equals_the_tables_that_quorate_creates(project
     assert [] == tables(project)
     project.manage("migrate", "quorate")
 
-    assert (6, own, [(1,)]) == (len(tables(project)), schema(project), project.sql("SELECT * FROM quorate_outbox_claims"))
+    assert (7, own, [(1,)]) == (len(tables(project)), schema(project), project.sql("SELECT * FROM quorate_outbox_claims"))
 
 
 def test_a_reversal_drops_nothing_while_a_message_is_unpublished(project: Project) -> None:
@@ -60,14 +61,15 @@ def test_a_reversal_drops_nothing_while_a_message_is_unpublished(project: Projec
     project.python("outbox.send('orders', 7)")
 
     assert "quorate_outbox holds unpublished messages" in project.manage("migrate", "quorate", "zero", code=1)
-    assert 6 == len(tables(project))
+    assert 7 == len(tables(project))
 
 
 def test_the_output_of_sqlmigrate_creates_the_tables(project: Project) -> None:
-    script = re.sub(r"^(--.*|BEGIN;|COMMIT;)\n", "", project.manage("sqlmigrate", "quorate", "0001", "--skip-checks"), flags=re.MULTILINE)
+    output = "".join(project.manage("sqlmigrate", "quorate", number, "--skip-checks") for number in ("0001", "0002"))
+    script = re.sub(r"^(--.*|BEGIN;|COMMIT;)\n", "", output, flags=re.MULTILINE)
     project.sql(*filter(str.strip, script.split(";")))
 
-    assert 6 == len(tables(project))
+    assert 7 == len(tables(project))
 
 
 @only("sqlite")
@@ -108,4 +110,4 @@ def test_the_advice_for_a_dropped_table_restores_it_and_keeps_the_others(project
     for command in reversed(re.findall(r"`manage.py (.+?)`", project.manage("quorate_worker", code=1))):
         project.manage(*command.split())
 
-    assert (6, [(1,)]) == (len(tables(project)), project.sql("SELECT COUNT(*) FROM quorate_inbox"))
+    assert (7, [(1,)]) == (len(tables(project)), project.sql("SELECT COUNT(*) FROM quorate_inbox"))

@@ -1,0 +1,36 @@
+"""The table `quorate_results`, as seen through a Django connection. See transactions/sql/results.py.
+
+Invariant: only the actions that a durable saga calls use the table, so a project without durable sagas does not need its migration.
+"""
+
+from django.db import Error
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from quorate.errors import BadRequest
+from quorate.transactions.resources import BranchId
+from quorate.transactions.sql.dialect import Failure, first_line
+from quorate.transactions.sql.urls import DIALECTS
+
+REMEDIES = {Failure.MISSING: "run `manage.py migrate --database {}`", Failure.FORBIDDEN: "grant SELECT, INSERT and DELETE on it"}
+
+
+def read_result(connection: BaseDatabaseWrapper, branch: BranchId) -> bytes:
+    return _execute(connection, "SELECT value FROM quorate_results WHERE gid = %s AND branch = %s", branch.gid, branch.branch)
+
+
+def store_result(connection: BaseDatabaseWrapper, branch: BranchId, value: bytes) -> None:
+    if value:
+        _execute(connection, "INSERT INTO quorate_results (gid, branch, value) VALUES (%s, %s, %s)", branch.gid, branch.branch, value)
+
+
+def _execute(connection: BaseDatabaseWrapper, statement: str, *parameters: str | bytes) -> bytes:
+    """Returns the selected value, if there is one. Raises BadRequest, which makes the run stuck, if the table cannot be used."""
+    try:
+        with connection.cursor() as cursor:
+            cursor.execute(statement, parameters)
+            return bytes(found[0]) if cursor.description and (found := cursor.fetchone()) else b""
+    except Error as error:
+        if (remedy := REMEDIES.get(DIALECTS[connection.vendor].failure(error.__cause__ or error))) is None:
+            raise
+        problem = f"durable sagas need the table quorate_results in database {connection.alias!r} ({first_line(error)})"
+        raise BadRequest(f"{problem}; {remedy.format(connection.alias)}") from None
