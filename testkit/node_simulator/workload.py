@@ -94,7 +94,7 @@ class Workload:
         self.counts[name] = self.counts.get(name, 0) + 1
 
     async def _continues(self) -> bool:
-        """Waits for the end of the clients' break, and returns False if the workload is over."""
+        """Waits for the end of the clients' break, and returns False if the workload has ended."""
         now_ns, break_ns = self._cluster.loop.now_ns, self._settings.break_ns
         rested_ns = now_ns % (SECOND + break_ns) - SECOND
         if rested_ns >= 0 and now_ns < self._settings.faults_ns:

@@ -13,7 +13,7 @@ from quorate.transactions.records import COMMITTED, TIMEOUT_MS_MAX, TIMEOUT_MS_M
 from quorate.transactions.resources import check_name
 from quorate.transactions.sagas.commands import Intervention, StartRun
 from quorate.transactions.sagas.execution import Execution
-from quorate.transactions.sagas.records import RETENTION_MS_MIN, Step, StepKind
+from quorate.transactions.sagas.records import RETENTION_MS_MIN, RunState, Step, StepKind
 from quorate.transactions.sagas.registry import SagaRegistry
 from quorate.transactions.sagas.status import SagaStatus, status_of
 from quorate.transactions.sagas.values import decode, encode, is_equal
@@ -187,7 +187,7 @@ class SagaRun(Generic[T]):
             run = await self._registry.log.get(self._gid or self._key, with_values=True)
             if not run.is_settled:
                 state = status_of(run).state + (f": {run.reason}" if run.reason else "")
-                advice = "; a process with this version of the saga must call `run_sagas`" if state == "ready" else ""
+                advice = "; a process with this version of the saga must call `run_sagas`" if run.state == RunState.READY else ""
                 raise TimeoutError(f"run {run.key} did not end within {timeout:g} s, and is {state}{advice}") from None
         if run.is_mixed:
             cause = "was ended by an operator" if run.decision == COMMITTED else "was rolled back, but not all of its actions were undone"

@@ -1,0 +1,166 @@
+"""The database actions of durable sagas take effect once and keep their results, on real databases."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from decimal import Decimal
+from functools import partial
+
+import pytest
+from sqlalchemy import make_url, text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from quorate.transactions import Coordinator, Refused, RolledBack
+from quorate.transactions.records import GROUP, began_ms
+from quorate.transactions.resources import BranchId, Operation
+from quorate.transactions.sagas.commands import Intervention
+from quorate.transactions.sagas.values import decode, encode
+from quorate.transactions.sql.database import SqlDatabase
+from tests.contracts.resource_manager import COORDINATOR
+from tests.support.databases import new_user
+from tests.support.seeds import first_in_gate
+from tests.support.transactions.sql.ledger import SPEND, spend
+from tests.support.waiting import PATIENCE_S, until
+
+SERVERS = ["postgresql", "mariadb", "postgresql-psycopg", "mariadb-aiomysql", "mysql", "mysql8"]
+
+
+def on(databases, gate_count=1):
+    return pytest.mark.parametrize("ledger", first_in_gate(databases, gate_count), indirect=True)
+
+
+class Bank:
+    """A service whose saga calls one database action, which runs `work`."""
+
+    def __init__(self, ledger, work, database=None) -> None:
+        self.coordinator, self.call_count = Coordinator(data=ledger.data, service="bank"), 0
+
+        @self.coordinator.database("bank", database or ledger.url, mode="local").action
+        async def act(session):
+            self.call_count += 1
+            return await work(session)
+
+        @act.cancel
+        async def refund(session):
+            await session.execute(text("UPDATE account SET balance = balance + 10 WHERE id = 1"))
+
+        @self.coordinator.saga("pay", version=1)
+        async def pay(saga):
+            return await act()
+
+        self.pay = pay
+
+    @asynccontextmanager
+    async def started(self):
+        async with self.coordinator, self.coordinator.run_sagas(), asyncio.timeout(PATIENCE_S):
+            yield await self.pay.start("7")
+
+
+async def stuck(run):
+    async def stuck_status():
+        return (status := await run.status()).state == "stuck" and status
+
+    return await until(stuck_status, "the run is stuck")
+
+
+@on(["sqlite", *SERVERS], 3)
+async def test_racing_tries_commit_once_and_return_one_result_until_they_are_cancelled(ledger):
+    branch, database = BranchId(COORDINATOR, f"{1:032x}", "bank.act.1"), SqlDatabase("bank", ledger.url, mode="local")
+
+    async def attempt(number):
+        async def work(session):
+            await spend(session)
+            return Decimal(number), bytes(range(256)) * 250
+
+        return decode(await database.try_once(branch, work, partial(encode, "the result")))
+
+    await database.open(COORDINATOR)
+    try:
+        [result] = set(await asyncio.gather(*map(attempt, range(3))))
+        assert (result, 90) == (await attempt(9), await ledger.balance())
+
+        await database.run(branch, Operation.CANCEL, lambda session: asyncio.sleep(0))
+        with pytest.raises(Refused, match="was cancelled after"):
+            await attempt(9)
+
+        await database.remove_old(2**44)
+        assert 0 == await ledger.scalar("SELECT COUNT(*) FROM quorate_results")
+    finally:
+        await database.close()
+
+
+@on(SERVERS)
+@pytest.mark.parametrize("is_noticed_by_commit", [False, True])
+async def test_a_lost_connection_is_retried(ledger, is_noticed_by_commit):
+    async def work(session):
+        await spend(session)
+        if bank.call_count == 1 and ledger.engine.name == "postgresql":
+            await ledger.execute(f"SELECT pg_terminate_backend({await session.scalar(text('SELECT pg_backend_pid()'))}, 30000)")
+        elif bank.call_count == 1:
+            await ledger.execute(f"KILL {await session.scalar(text('SELECT CONNECTION_ID()'))}")
+        if not is_noticed_by_commit:
+            await session.execute(text("SELECT 1"))
+        return bank.call_count
+
+    async with (bank := Bank(ledger, work)).started() as run:
+        assert (2, 90) == (await run.result(), await ledger.balance())
+
+
+@on(["postgresql", "postgresql-psycopg"])
+async def test_serialization_failures_are_retried(ledger):
+    engine, have_read = create_async_engine(ledger.url, isolation_level="SERIALIZABLE"), asyncio.Barrier(2)
+
+    async def work(session):
+        is_first_attempt = bank.call_count <= 2
+        balance = await session.scalar(text("SELECT balance FROM account WHERE id = 1"))
+        if is_first_attempt:
+            await have_read.wait()
+        await spend(session)
+        return balance
+
+    async with (bank := Bank(ledger, work, engine)).started() as run:
+        assert {100, 90} == {await (await bank.pay.start("8")).result(), await run.result()}
+    await engine.dispose()
+
+
+@on(["sqlite", *SERVERS[:2]])
+async def test_a_violated_constraint_rolls_the_run_back_without_a_refund(ledger):
+    async def work(session):
+        await spend(session)
+        await session.execute(text("INSERT INTO account VALUES (1, 0)"))
+
+    async with (bank := Bank(ledger, work)).started() as run:
+        with pytest.raises(RolledBack, match="failed: IntegrityError"):
+            await run.result()
+    assert (1, 100) == (bank.call_count, await ledger.balance())
+
+
+@on(["sqlite"])
+@pytest.mark.parametrize("message", ["cannot be stored", "writes outside actions"])
+async def test_a_mistake_commits_nothing_and_its_run_holds_back_the_cleanup(ledger, message):
+    async def work(session):
+        await (spend(session) if message == "cannot be stored" else ledger.execute(SPEND.text))
+        return object()
+
+    async with (bank := Bank(ledger, work)).started() as run:
+        assert message in (status := await stuck(run)).reason
+        clock = bank.coordinator._cluster._node.replica(GROUP).machine.outcomes.clock
+        clock.earliest_ms = clock.earliest_before_ms = 2**44
+        assert began_ms(status.gid) == await bank.coordinator._opened().cleanup_horizon_ms()
+    assert 100 == await ledger.balance()
+
+
+@on(SERVERS[:2], 0)
+async def test_the_advice_for_a_missing_privilege_lets_the_run_continue(ledger, request):
+    async with Bank(ledger, spend).coordinator:
+        server, name = request.getfixturevalue(request.node.callspec.params["ledger"]), make_url(ledger.url).database
+    grants = [f"SELECT, INSERT, UPDATE, DELETE ON {table}" for table in ("account", "quorate_branches", "quorate_coordinator")]
+    url = server.url(name, server.drivers[0], await new_user(server, *grants, database=name))
+
+    async def work(session):
+        return (await session.execute(SPEND)).rowcount
+
+    async with (bank := Bank(ledger, work, url)).started() as run:
+        status = await stuck(run)
+        await ledger.execute(*filter(str.strip, status.reason.partition("run: ")[2].split(";")))
+        await bank.coordinator._sagas.log.intervene(status.gid, Intervention.RETRY)
+        assert (1, 90) == (await run.result(), await ledger.balance())
