@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from quorate.transactions import Coordinator, Refused, RolledBack
+from quorate.transactions import Coordinator, Refused, RolledBack, detached
 from quorate.transactions.records import GROUP, began_ms
 from quorate.transactions.resources import BranchId, Operation
 from quorate.transactions.sagas.commands import Intervention
@@ -96,7 +96,8 @@ async def test_a_lost_connection_is_retried(ledger, is_noticed_by_commit):
         if bank.call_count == 1 and ledger.engine.name == "postgresql":
             await ledger.execute(f"SELECT pg_terminate_backend({await session.scalar(text('SELECT pg_backend_pid()'))}, 30000)")
         elif bank.call_count == 1:
-            await ledger.execute(f"KILL {await session.scalar(text('SELECT CONNECTION_ID()'))}")
+            with detached():
+                await ledger.execute(f"KILL {await session.scalar(text('SELECT CONNECTION_ID()'))}")
         if not is_noticed_by_commit:
             await session.execute(text("SELECT 1"))
         return bank.call_count

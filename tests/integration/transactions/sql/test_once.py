@@ -52,7 +52,7 @@ async def call(database: SqlDatabase, branch: BranchId, operation: Operation) ->
         ([TRY, CONFIRM], [True, True], 11),
         ([TRY, CANCEL], [True, True], 101),
         ([TRY, TRY, CONFIRM, CONFIRM], [True, False, True, False], 11),
-        ([TRY, CANCEL, CANCEL, TRY], [True, True, False, False], 101),
+        ([TRY, CANCEL, CANCEL], [True, True, False], 101),
         ([CANCEL, CANCEL], [False, False], 0),
     ],
     ids=["confirmed", "cancelled", "everything twice", "late repetitions", "cancelled without a try"],
@@ -64,14 +64,16 @@ async def test_each_operation_takes_effect_once(account: Account, operations: li
     assert balance == await account.read()
 
 
-async def test_a_try_after_its_cancel_is_refused(account: Account) -> None:
+@pytest.mark.parametrize(("before", "balance"), [([CANCEL], 0), ([TRY, CANCEL], 101)], ids=["first try", "repeated try"])
+async def test_a_try_after_its_cancel_is_refused(account: Account, before: list[Operation], balance: int) -> None:
     database, branch = await account.manager(), new_branch()
-    await call(database, branch, CANCEL)
+    for operation in before:
+        await call(database, branch, operation)
     for _ in range(2):
         with pytest.raises(Refused):
             await call(database, branch, TRY)
 
-    assert 0 == await account.read()
+    assert balance == await account.read()
 
 
 @pytest.mark.parametrize("before", [[], [CANCEL], [TRY, CANCEL]], ids=["nothing", "an empty cancel", "a cancel"])
