@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 from quorate.errors import BadRequest, Refused, Unavailable, Uncertain
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.records import Mode, began_ms, row_key
-from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, LocalResource, Operation, UndoingResource, Work
+from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, Operation, UndoingResource, Work
 from quorate.transactions.sql import tables
 
 T = TypeVar("T")
@@ -112,7 +112,7 @@ def _key(table: str, branch: BranchId) -> Key:
     return Key(table, branch.gid, branch.branch)
 
 
-class SimulatedDatabase(DecidingResource, LocalResource, UndoingResource):
+class SimulatedDatabase(DecidingResource, UndoingResource):
     """One process's declaration of a database. `server` is where its URL leads, and `reach` is called before each operation."""
 
     def __init__(self, name: str, server: Server, mode: str, reach: Callable[[str], Awaitable[None]] = _no_fault) -> None:
