@@ -9,6 +9,7 @@ from msgpack import unpackb
 
 from quorate.errors import BadRequest, Overloaded, Unavailable, Uncertain
 from quorate.inputs.arguments import check_number, require
+from quorate.isolation import track
 from quorate.loops import running_loop
 from quorate.transactions.client.current import decided_owner, owning_transaction
 from quorate.transactions.client.participants import Participants
@@ -21,6 +22,13 @@ from quorate.transactions.sagas.runner import Runner
 
 WATCH_INTERVAL_S, RETRY_DELAY_S = 30.0, 1.0
 """The interval at which a caller that waits for a result asks again, and the interval while the leader has not promised a notification."""
+ALREADY_RUNNING = "this Coordinator already runs sagas; use one `run_sagas` block, with a higher `concurrency` if necessary"
+
+
+def check_runner_options(concurrency: int, shutdown_timeout: float) -> None:
+    require(type(concurrency) is int and 0 < concurrency <= CONCURRENCY_MAX, "concurrency", f"1 to {CONCURRENCY_MAX}", concurrency)
+    check_number(shutdown_timeout, "shutdown_timeout")
+    require(shutdown_timeout >= 0, "shutdown_timeout", "at least 0", shutdown_timeout)
 
 
 class SagaRegistry:
@@ -34,6 +42,7 @@ class SagaRegistry:
         self._runner_count = 0
         self._shutdown_timeout_s = 0.0
         self._waiters: defaultdict[str, list[asyncio.Future[Run | None]]] = defaultdict(list)
+        track(self)
 
     @property
     def service(self) -> str:
@@ -69,14 +78,12 @@ class SagaRegistry:
 
     @asynccontextmanager
     async def running(self, concurrency: int, shutdown_timeout: float) -> AsyncIterator[None]:
-        require(type(concurrency) is int and 0 < concurrency <= CONCURRENCY_MAX, "concurrency", f"1 to {CONCURRENCY_MAX}", concurrency)
-        check_number(shutdown_timeout, "shutdown_timeout")
-        require(shutdown_timeout >= 0, "shutdown_timeout", "at least 0", shutdown_timeout)
+        check_runner_options(concurrency, shutdown_timeout)
         log = await self.outside_transaction("run_sagas")
         if not self.functions:
             raise BadRequest("no saga is declared; import the modules that use `@coordinator.saga` before the Coordinator is entered")
         if self.runner is not None:
-            raise BadRequest("this Coordinator already runs sagas; use one `run_sagas` block, with a higher `concurrency` if necessary")
+            raise BadRequest(ALREADY_RUNNING)
         self._runner_count += 1
         self._shutdown_timeout_s = float(shutdown_timeout)
         runner = self.runner = Runner(f"{log.log.worker}.{self._runner_count}", log, self._participants, self.functions, concurrency)

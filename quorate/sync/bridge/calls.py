@@ -33,7 +33,7 @@ from quorate.tasks import task_variables
 
 T = TypeVar("T")
 Work = Callable[[], Awaitable[T]]
-MakeError = Callable[[], Exception]
+MakeError = Callable[[], BaseException]
 OnInterrupt = Callable[[BaseException], object] | None
 
 UNWIND_S = 2.0

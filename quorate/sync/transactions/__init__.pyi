@@ -5,6 +5,7 @@ from quorate.sync.transactions.database import Database as Database
 from quorate.sync.transactions.keys import Keys as Keys
 from quorate.sync.transactions.messages import TopicMessage as TopicMessage
 from quorate.sync.transactions.outbox import Outbox as Outbox, Publisher as Publisher
+from quorate.sync.transactions.sagas import Saga as Saga, SagaContext as SagaContext, SagaRun as SagaRun
 from quorate.sync.transactions.transaction import JoinedTransaction as JoinedTransaction, Transaction as Transaction, detached as detached
 from quorate.sync.transactions.wsgi import TransactionMiddleware as TransactionMiddleware
 
@@ -28,7 +29,10 @@ from quorate.transactions import (
     Refused as Refused,
     RolledBack as RolledBack,
     RollingBack as RollingBack,
+    SagaStatus as SagaStatus,
+    SagaStepStatus as SagaStepStatus,
     TransactionEvent as TransactionEvent,
+    UnknownRun as UnknownRun,
     WriteOutsideAction as WriteOutsideAction,
     alembic_filter as alembic_filter,
     allow_writes as allow_writes,

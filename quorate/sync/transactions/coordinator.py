@@ -2,11 +2,11 @@
 
 import os
 from collections.abc import Callable, Generator, Iterable
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from functools import partial
 from secrets import token_hex
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest
@@ -19,6 +19,7 @@ from quorate.sync.transactions.hooks import HTTPX
 from quorate.sync.transactions.keys import Keys
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.messages import TopicMessage
+from quorate.sync.transactions.sagas import RunnerBlock, Saga, SagaContext
 from quorate.sync.transactions.transaction import JoinedTransaction, Transaction, in_transaction
 from quorate.transactions.actions.retries import RetryOptions
 from quorate.transactions.api import coordinator_client as aio
@@ -27,6 +28,8 @@ from quorate.transactions.client.status import TransactionStatus
 from quorate.transactions.client.transaction import TIMEOUT_S
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CALL_TIMEOUT_S
+from quorate.transactions.sagas.api import DURATION_S_MAX, RETENTION_S
+from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 from quorate.transactions.topics.client.topics import LEASE_S, WINDOW
 
 if TYPE_CHECKING:
@@ -163,6 +166,7 @@ class Coordinator:
             function: A plain function. It runs in the thread that calls the step. Omit it to get a decorator.
             **retries: The retry policy. `attempts` is the maximum number of calls (5). `backoff` is the first delay in seconds (0.2), which
                 doubles up to `backoff_max` (2). `retry_on` is the exception class, or a tuple of classes, that is retried (`Exception`).
+                In a durable saga, the attempts are unlimited by default, and `backoff_max` is 60.
 
         Returns:
             The step. Call it inside a transaction.
@@ -286,6 +290,31 @@ class Coordinator:
     @documented_like(aio.Coordinator.status)
     def status(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> TransactionStatus | None:
         return run(partial(self._lifetime.started().status, gid, timeout=timeout))
+
+    # Durable sagas
+
+    @documented_like(aio.Coordinator.saga)
+    def saga(
+        self, name: str, *, version: int, timeout: float = DURATION_S_MAX, retention: float = RETENTION_S
+    ) -> Callable[[Callable[Concatenate[SagaContext, P], T]], Saga[P, T]]:
+        return lambda function: Saga(self._lifetime, function, name, version=version, timeout=timeout, retention=retention)
+
+    def run_sagas(self, *, concurrency: int = CONCURRENCY, shutdown_timeout: float = SHUTDOWN_TIMEOUT_S) -> AbstractContextManager[None]:
+        """Executes runs of the declared durable sagas in worker threads, for the duration of a `with` block.
+
+        Leaving the block hands each run to another process, after its current step. A child that is forked inside the block executes no
+        runs, unless it enters a block of its own.
+
+        Args:
+            concurrency: The maximum number of runs that execute at once, up to 1,000. Each takes a thread. Waiting runs do not count.
+            shutdown_timeout: How long running steps may continue when the block ends, in seconds. A step that takes longer is left running
+                in its thread, and another process repeats it.
+
+        Raises:
+            BadRequest: On entry, if an argument is invalid, no saga is declared, or this coordinator already runs sagas.
+            Unavailable: On entry, if this is the coordinator's first use, and the cluster cannot be reached.
+        """
+        return RunnerBlock(self._lifetime, concurrency, shutdown_timeout)
 
     # Messages
 

@@ -8,7 +8,8 @@ Invariants:
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import Context
 from enum import Enum, auto
 from itertools import count
@@ -23,6 +24,7 @@ from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.bridge.wrappers import Wrapper
 from quorate.transactions.api import coordinator_client as aio
 from quorate.transactions.client.current import open_transaction
+from quorate.transactions.sagas.registry import ALREADY_RUNNING, check_runner_options
 
 A = TypeVar("A", covariant=True)
 
@@ -52,6 +54,8 @@ class Instance:
         self._change: asyncio.Task[None] | None = None
         """The task that is starting or closing the coordinator. All threads wait for the same task, and none of them can cancel it."""
         self._retrying: asyncio.Task[None] | None = None
+        self._start_runner: Callable[[], Awaitable[None]] | None = None
+        """Set while a block of `run_sagas` is open."""
         track(self)
 
     def _spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
@@ -85,6 +89,25 @@ class Instance:
             raise
         self.state = State.RUNNING
         self._runtime.close_at_exit(ExitStage.SERVICES, self, self.close)
+        if self._start_runner is not None:
+            await self._start_runner()
+
+    @asynccontextmanager
+    async def running_sagas(self, concurrency: int, shutdown_timeout: float) -> AsyncIterator[None]:
+        """Executes durable sagas whenever the coordinator is running. It may start later, and tests restart it."""
+        check_runner_options(concurrency, shutdown_timeout)
+        if self._start_runner is not None:
+            raise BadRequest(ALREADY_RUNNING)
+        async with AsyncExitStack() as running:
+            self._start_runner = lambda: running.enter_async_context(
+                self.coordinator.run_sagas(concurrency=concurrency, shutdown_timeout=shutdown_timeout)
+            )
+            try:
+                if self.state is State.RUNNING:
+                    await self._start_runner()
+                yield
+            finally:
+                self._start_runner = None
 
     async def start_in_background(self) -> None:
         self._retrying = self._retrying or self._spawn(self._retry())
@@ -134,6 +157,12 @@ class Lifetime(Wrapper[Instance]):
                 f"{what} must be declared before the Coordinator is first used, so that this process can finish the branches that others "
                 "leave unfinished; import the module that declares it when the program starts"
             )
+
+    def check_changing_run(self, operation: str) -> None:
+        """Lets a framework refuse the start, a signal or the cancellation of a durable saga's run."""
+
+    def check_running_sagas(self) -> None:
+        """Lets a framework refuse `run_sagas`."""
 
     def _declared(self) -> Instance:
         """Returns the instance of this process. In a forked child, the declarations are repeated first, in their original order."""

@@ -25,6 +25,7 @@ from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current, open_transaction
 from quorate.transactions.client.current import detached as hiding_transaction
 from quorate.transactions.errors import Outcome, RolledBack
+from quorate.transactions.sagas.journal import Suspended
 
 C = TypeVar("C", transaction.Transaction, joining.JoinedTransaction)
 T = TypeVar("T")
@@ -32,10 +33,12 @@ T = TypeVar("T")
 after_fork(lambda: current.set(None))
 
 
-def interrupted() -> Exception:
+def interrupted() -> BaseException:
     """Returns the error that a thread gets where a coroutine would have been cancelled."""
     if (context := open_transaction()) is None:
         return Unavailable("the operation timed out, or it was cancelled because its Coordinator was closed")
+    if context._is_durable:
+        return Suspended()
     return RolledBack(f"transaction {context.gid} has timed out or was interrupted, and will be rolled back")
 
 

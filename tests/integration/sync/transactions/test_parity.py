@@ -2,6 +2,8 @@
 
 from unittest.mock import ANY
 
+import pytest
+
 from quorate import transactions
 from quorate.sync import transactions as sync_transactions
 from quorate.sync.transactions import Coordinator
@@ -28,19 +30,26 @@ EXCEPTIONS = {
     **{f"TransactionContext.{name}": "Only Quorate's own modules use it." for name in INTERNAL},
     **{
         f"{name}.__init__": "Applications get this object from a method and never construct it."
-        for name in ("Database", "JoinedTransaction", "Keys", "Outbox", "TopicMessage", "Transaction")
+        for name in ("Database", "JoinedTransaction", "Keys", "Outbox", "Saga", "SagaContext", "SagaRun", "TopicMessage", "Transaction")
     },
 }
 TESTED_BY_BEHAVIOR = {
     "Coordinator.action": "test_actions.py",
     "Coordinator.database": "test_engines.py",
     "Coordinator.finish_branches_in": "tests/full/sync/transactions/test_processes.py",
+    "Coordinator.run_sagas": "test_sagas.py",
+    "Coordinator.saga": "test_sagas.py",
     "Database.action": "test_actions.py",
     "Database.is_first_delivery": "test_outbox.py",
     "Outbox.send": "test_outbox.py",
     "Publisher.publish": "test_outbox.py",
     "TransactionMiddleware.__init__": "the tests of the WSGI middleware",
 }
+
+
+@pytest.fixture(autouse=True)
+def service(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QUORATE_SERVICE", "bank")
 
 
 def test_the_two_apis_differ_only_where_a_reason_is_given() -> None:
@@ -50,7 +59,9 @@ def test_the_two_apis_differ_only_where_a_reason_is_given() -> None:
 def test_the_handwritten_wrappers_pass_on_every_argument(coordinator: Coordinator, store: Store) -> None:
     bank = coordinator.database("bank", store.url, mode="local")
     objects = {"Coordinator": coordinator, "Database": bank, "Outbox": bank.outbox(), "Keys": coordinator.keys()}
-    translated = {"endpoints": (iter(["a:1"]), ["a:1"]), "publisher": (print, ANY)}
+    saga = coordinator.saga("order", version=1)(print)
+    objects.update(Saga=saga, SagaRun=saga.get("a"), SagaContext=sync_transactions.SagaContext(transactions.SagaContext(None)))
+    translated = {"function": (print, ANY), "endpoints": (iter(["a:1"]), ["a:1"]), "publisher": (print, ANY)}
     unchecked = set(handwritten(transactions, sync_transactions)) - EXCEPTIONS.keys() - TESTED_BY_BEHAVIOR.keys()
 
     def check(label: str) -> None:

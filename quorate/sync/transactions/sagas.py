@@ -1,0 +1,138 @@
+"""Durable sagas whose functions are plain functions. See transactions/sagas/api.py.
+
+Invariant: a saga's function and its steps share one worker thread, and its operations run in the task of its execution. A wait unwinds the
+function, and so frees the thread.
+"""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+
+from quorate.sync.bridge.calls import Block, run
+from quorate.sync.bridge.runtime import current_runtime
+from quorate.sync.bridge.statements import GuardedBlock
+from quorate.sync.bridge.wrappers import Attribute, Handle, Wrapper, documented_like
+from quorate.sync.transactions.functions import PlainFunction
+from quorate.sync.transactions.lifetime import Declared, Lifetime
+from quorate.sync.transactions.transaction import in_transaction
+from quorate.transactions.sagas import api as aio
+from quorate.transactions.sagas.status import SagaStatus
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class SagaContext(Handle[aio.SagaContext]):
+    """The first argument of a durable saga's function. Only that function's thread may use it. See `quorate.transactions.SagaContext`."""
+
+    id = Attribute[str]("The id that was passed to `start`.")
+    gid = Attribute[str]("The id of the run's transaction.")
+
+    @documented_like(aio.SagaContext.sleep)
+    def sleep(self, seconds: float) -> None:
+        in_transaction(partial(self._inner.sleep, seconds))
+
+    @documented_like(aio.SagaContext.wait)
+    def wait(self, name: str, *, timeout: float = aio.DURATION_S_MAX) -> Any:
+        return in_transaction(partial(self._inner.wait, name, timeout=timeout))
+
+    @documented_like(aio.SagaContext.record)
+    def record(self, name: str, function: Callable[[], T]) -> T:
+        async def call() -> T:
+            return await PlainFunction(function, role="the second argument of `saga.record`")()
+
+        result: T = in_transaction(partial(self._inner.record, name, call))
+        return result
+
+    @documented_like(aio.SagaContext.commit)
+    def commit(self) -> None:
+        in_transaction(self._inner.commit)
+
+
+class SagaRun(Wrapper[aio.SagaRun[T]]):
+    """The handle of one run of a durable saga, from `Saga.start` or `Saga.get`. Its methods raise `UnknownRun` if there is no such run."""
+
+    id = Attribute[str]("The id that was passed to `start`.")
+
+    def __init__(self, saga: "Saga[..., T]", id: str) -> None:
+        self._lifetime = saga._lifetime
+        super().__init__(lambda: saga._inner.get(id))
+
+    def _started(self) -> aio.SagaRun[T]:
+        self._lifetime.started()
+        return self._inner
+
+    @documented_like(aio.SagaRun.signal)
+    def signal(self, name: str, value: object = None) -> None:
+        self._lifetime.check_changing_run("signal")
+        run(partial(self._started().signal, name, value))
+
+    @documented_like(aio.SagaRun.cancel)
+    def cancel(self, reason: str = "it was cancelled") -> None:
+        self._lifetime.check_changing_run("cancel")
+        run(partial(self._started().cancel, reason))
+
+    @documented_like(aio.SagaRun.status)
+    def status(self) -> SagaStatus:
+        return run(self._started().status)
+
+    @documented_like(aio.SagaRun.result)
+    def result(self, *, timeout: float | None = None) -> T:
+        return run(partial(self._started().result, timeout=timeout))
+
+
+class Saga(Declared[aio.Saga[..., T]], Generic[P, T]):
+    """One version of a durable saga. Declare it with `Coordinator.saga`."""
+
+    name = Attribute[str]("The name of the saga.")
+    version = Attribute[int]("The version that `start` starts.")
+
+    def __init__(self, lifetime: Lifetime, function: Callable[Concatenate[SagaContext, P], T], name: str, **options: Any) -> None:
+        plain = _SagaFunction(function, role=f"the saga {name}", around=_with_context)
+        super().__init__(lifetime, f"the saga {name!r}", lambda: lifetime.coordinator.saga(name, **options)(plain))
+
+    @documented_like(aio.Saga.start)
+    def start(self, id: str, /, *args: P.args, **kwargs: P.kwargs) -> SagaRun[T]:
+        self._lifetime.check_changing_run("start")
+        started = run(partial(self._started().start, id, *args, **kwargs))
+        handle = self.get(id)
+        handle._object = started
+        return handle
+
+    @documented_like(aio.Saga.get)
+    def get(self, id: str) -> SagaRun[T]:
+        return SagaRun(self, id)
+
+
+def _with_context(function: Callable[..., T], context: aio.SagaContext, /, *args: object, **kwargs: object) -> T:
+    return function(SagaContext(context), *args, **kwargs)
+
+
+class _SagaFunction(PlainFunction[T]):
+    async def _call_in_thread(self, call: Callable[[], object]) -> object:
+        try:
+            return await super()._call_in_thread(call)
+        except SystemExit as error:
+            if current_runtime().is_exiting and (task := asyncio.current_task()) is not None:
+                task.cancel()  # The bridge has ended the thread. A cancelled execution hands its run over instead of making it stuck.
+                await asyncio.sleep(0)
+            raise RuntimeError("sys.exit() was called in a durable saga") from error
+
+
+class RunnerBlock(GuardedBlock):
+    """The block of `run_sagas`. With `in_background`, entering it does not wait for the cluster."""
+
+    def __init__(self, lifetime: Lifetime, concurrency: int, shutdown_timeout: float, *, in_background: bool = False) -> None:
+        self._lifetime = lifetime
+        self._options = concurrency, shutdown_timeout
+        self._start = lifetime.start_in_background if in_background else lifetime.started
+
+    def __enter__(self) -> None:
+        self._lifetime.check_running_sagas()
+        self._start()
+        self._block = self._block or Block()
+        self._block.enter(self._lifetime._inner.running_sagas(*self._options))
+
+    def _leave(self, block: Block, error: BaseException | None) -> None:
+        block.exit(error)
