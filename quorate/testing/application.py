@@ -21,6 +21,8 @@ from quorate.primitives.ratelimit.shared import DistributedRateLimiter
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.lifetime import Instance, State
 from quorate.transactions.log import REPORT_DELAY_S, CoordinatorLog
+from quorate.transactions.sagas.registry import SagaRegistry
+from quorate.transactions.sagas.runner import Runner
 
 T = TypeVar("T")
 
@@ -154,6 +156,9 @@ def end_fallbacks() -> None:
 def reset() -> None:
     """Returns the application's coordinators, clients, limiters and circuit breakers to the state in which they were declared."""
     wait(submit(_stop_coordinators()))
+    for registry in isolation.tracked(SagaRegistry):
+        if (runner := registry.runner) is not None:
+            call_on(runner._log.log._client._network.loop, partial(_drop_runs, runner))
     for client in isolation.tracked(Client):
         network = client._network
         if network.loop is not None and network.is_closed:  # The loop might be that of a parent process.
@@ -164,6 +169,16 @@ def reset() -> None:
     clock.restore_wall_clock()
     for log in isolation.tracked(CoordinatorLog):
         call_on(log._client._network.loop, partial(_forget_heartbeat, log))  # `log.loop` might be that of a parent process.
+
+
+def _drop_runs(runner: Runner) -> None:
+    """Interrupts the steps of an asyncio runner that outlives a test. The next test must see neither them nor their compensations."""
+    for slot in runner._slots.values():
+        if slot.execution is not None:
+            slot.execution._journal.unreported = None
+        if slot.task is not None:
+            with suppress(RuntimeError):  # The loop is closed.
+                slot.task.cancel()
 
 
 def _forget_heartbeat(log: CoordinatorLog) -> None:

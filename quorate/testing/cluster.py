@@ -32,16 +32,21 @@ from quorate.testing.application import (
     wait,
 )
 from quorate.testing.connections import connect, start_node
+from quorate.testing.sagas import Sagas, describe_run, is_between_handlers
 from quorate.testing.transactions import CRASH_POINTS, CrashPoint, SimulatedCrash, Transactions
+from quorate.transactions.client.current import open_transaction
 from quorate.transactions.errors import Outcome
-from quorate.transactions.log import CALL_TIMEOUT_S
+from quorate.transactions.log import CALL_TIMEOUT_S, REPORT_DELAY_S
 from quorate.transactions.resources import TOPICS
+from quorate.transactions.sagas.records import Run
 from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.client.topics import decode_body
 
 ADVANCE_S_MAX = 10 * 366 * 24 * 3600
 """The longest step of `advance`, which exceeds the longest delay of a job."""
 RECOVERY_TIMEOUT_S = 10.0
+SAGAS_TIMEOUT_S = 30.0
+"""How long durable sagas may stay busy. A step that takes longer is probably waiting for the test."""
 OUTAGE = "the test has made the cluster unavailable"
 
 
@@ -80,6 +85,7 @@ class InProcessCluster:
             stack.callback(lambda: wait(submit(self._private.close())))
             self._node = wait(submit(self._private.started()))
             self._transactions = Transactions(self._node)
+            self._sagas = Sagas(self._node)
             stack.callback(reset)  # A worker that outlives the test can reconnect to this cluster until the hooks have been restored.
             for owner, name, value in (
                 (InProcessCluster, "_running", self),
@@ -135,13 +141,16 @@ class InProcessCluster:
 
         No lease is renewed during the step, so a step that exceeds the TTL of a held lock loses the lock.
 
+        Durable sagas divide the step: time stops at each of their timers, deadlines and retries, and `wait_for_sagas` is called there.
+
         Args:
             seconds: The time to skip, in seconds or as a `timedelta`.
 
         Raises:
+            AssertionError: A durable saga has stayed busy for 30 s of real time.
             BadRequest: The time is not positive, or an event loop is running in this thread.
         """
-        self._block_on("advance", self._advance(_duration_ms(seconds)))
+        self._block_on("advance", self._advance(_duration_ms(seconds), _own_gid()))
 
     async def advance_async(self, seconds: float | timedelta) -> None:
         """Does what `advance` does, in an asynchronous test.
@@ -149,18 +158,68 @@ class InProcessCluster:
         Args:
             seconds: The time to skip, in seconds or as a `timedelta`.
         """
-        await self._await(self._advance(_duration_ms(seconds)))
+        await self._await(self._advance(_duration_ms(seconds), _own_gid()))
 
-    async def _advance(self, duration_ms: int) -> None:
-        self._check_running()
-        for client in isolation.tracked(Client):
-            if not isinstance(loop := client._network.loop, asyncio.BaseEventLoop | None):
-                raise BadRequest(f"time cannot be advanced on {loop!r}; run the test on asyncio's own event loop")
+    async def _advance(self, duration_ms: int, own_gid: str) -> None:
+        await self._wait_for_sagas(SAGAS_TIMEOUT_S, own_gid)
+        while duration_ms:
+            step_ms = max(1, min([duration_ms, *self._sagas.delays_ms()]))
+            self._skip(step_ms)
+            duration_ms -= step_ms
+            await self._wait_for_sagas(SAGAS_TIMEOUT_S, own_gid)
+
+    async def _advance_at_once(self, duration_ms: int) -> None:
         await self._settle()
+        self._skip(duration_ms)
+        await self._settle()
+
+    def _skip(self, duration_ms: int) -> None:
+        if (loop := _unskippable_loop()) is not None:
+            raise BadRequest(f"time cannot be advanced on {loop!r}; run the test on asyncio's own event loop")
         for worker in self._transactions.driver.workers.values():
             worker.heartbeat_ms += duration_ms  # An open transaction ends at its own timeout, not because its process appears dead.
+        self._sagas.keep_alive(duration_ms)
         clock.skip(duration_ms)
-        await self._settle()
+
+    # Durable sagas
+
+    def wait_for_sagas(self, *, timeout: float = SAGAS_TIMEOUT_S) -> None:
+        """Waits until every run of a durable saga has ended, is stuck, or waits for a timer, a signal or a process that can execute it.
+
+        Args:
+            timeout: The maximum real time to wait, in seconds.
+
+        Raises:
+            AssertionError: A run is still busy. The message names its step.
+            BadRequest: An event loop is running in this thread.
+        """
+        self._block_on("wait_for_sagas", self._wait_for_sagas(timeout, _own_gid()))
+
+    async def wait_for_sagas_async(self, *, timeout: float = SAGAS_TIMEOUT_S) -> None:
+        """Does what `wait_for_sagas` does, in an asynchronous test.
+
+        Args:
+            timeout: The maximum real time to wait, in seconds.
+        """
+        await self._await(self._wait_for_sagas(timeout, _own_gid()))
+
+    async def _wait_for_sagas(self, timeout_s: float, own_gid: str) -> None:
+        def busy_runs() -> list[Run]:
+            return [run for run in self._sagas.busy_runs(is_reachable=not self._is_in_outage) if run.gid != own_gid]
+
+        self._check_running()
+        deadline = clock.monotonic() + timeout_s
+        while True:
+            was_busy = bool(busy_runs())  # One look could miss an order that is on its way to a worker.
+            await self._settle()
+            if busy := busy_runs():
+                if clock.monotonic() > deadline:
+                    raise AssertionError(f"durable sagas were still busy after {timeout_s:g} s: {'; '.join(map(describe_run, busy))}")
+                if is_between_handlers(busy) and _unskippable_loop() is None:
+                    self._skip(clock.to_ms(REPORT_DELAY_S))
+                await asyncio.sleep(POLL_S)
+            elif not was_busy:
+                return
 
     # Locks
 
@@ -276,7 +335,7 @@ class InProcessCluster:
             BadRequest: An event loop is running in this thread.
         """
         self._check_running()
-        self._block_on("recover", self._transactions.recover(timeout, self._advance))
+        self._block_on("recover", self._transactions.recover(timeout, self._advance_at_once))
 
     async def recover_async(self, *, timeout: float = RECOVERY_TIMEOUT_S) -> None:
         """Does what `recover` does, in an asynchronous test.
@@ -285,7 +344,7 @@ class InProcessCluster:
             timeout: The maximum real time to wait, in seconds.
         """
         self._check_running()
-        await self._await(self._transactions.recover(timeout, self._advance))
+        await self._await(self._transactions.recover(timeout, self._advance_at_once))
 
     def outcomes(self, label: str | None = None) -> list[Outcome]:
         """Returns the outcomes of the test's transactions, in the order in which they began. `recover` updates unfinished ones.
@@ -306,6 +365,16 @@ class InProcessCluster:
         machine = self._node.replica(TOPICS).machine
         assert isinstance(machine, TopicsMachine), machine
         return [decode_body(each.body) for each in list(machine.topics[topic].messages.values())] if topic in machine.topics else []
+
+
+def _own_gid() -> str:
+    """Returns the id of the caller's transaction. A step that advances time must not wait for its own run."""
+    return "" if (own := open_transaction()) is None else own.gid
+
+
+def _unskippable_loop() -> asyncio.AbstractEventLoop | None:
+    loops = (client._network.loop for client in isolation.tracked(Client))
+    return next((loop for loop in loops if not isinstance(loop, asyncio.BaseEventLoop | None)), None)
 
 
 def _duration_ms(seconds: float | timedelta) -> int:

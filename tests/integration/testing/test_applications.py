@@ -36,8 +36,19 @@ def run_pytest(folder: Path, *words: str, plugins: tuple[str, ...] = ("asyncio",
 
 def test_the_central_cases_pass() -> None:
     run_pytest(
-        SUITE, "sync_cases.py", "shared_cases.py", "asyncio_cases.py::TestWithOneLoopForEachTest", "-k", "not (survive or label or 86400)"
+        SUITE,
+        "sync_cases.py",
+        "shared_cases.py",
+        "saga_cases.py::TestCentral",
+        "asyncio_cases.py::TestWithOneLoopForEachTest",
+        "-k",
+        "not (survive or label or 86400)",
     )
+
+
+@pytest.mark.full
+def test_the_cases_of_durable_sagas_pass() -> None:
+    run_pytest(SUITE, "saga_cases.py")
 
 
 @pytest.mark.full
@@ -65,7 +76,7 @@ def test_the_examples_of_the_guide_pass(tmp_path: Path) -> None:
         source = block.body.replace('"quorate.example.com:7001"', '__import__("production").ENDPOINTS')
         (tmp_path / source.split()[1]).write_text(source)
     (tmp_path / "settings.py").write_text("SECRET_KEY = 'test'")
-    assert "7 passed" in run_pytest(
+    assert "8 passed" in run_pytest(
         tmp_path, "--ds=settings", "-oasyncio_default_fixture_loop_scope=function", plugins=("asyncio", "django")
     )
 

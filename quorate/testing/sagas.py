@@ -1,0 +1,96 @@
+"""Tells a test what its durable sagas are still doing, and when their next timer is due.
+
+Invariant: work counts only if a coordinator of this process can do it now, so a test never waits for a runner that does not exist.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+from quorate import isolation
+from quorate.cluster.node.node import Node
+from quorate.errors import BadRequest
+from quorate.transactions.coordinator.driver import RetryState
+from quorate.transactions.coordinator.service import TransactionsService
+from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.records import ACTIVE, Branch, capability
+from quorate.transactions.sagas.journal import describe
+from quorate.transactions.sagas.records import Run, RunState
+from quorate.transactions.sagas.registry import SagaRegistry
+from quorate.transactions.sagas.status import STATE_NAMES
+
+TIMED_ATTEMPTS_MAX = 100
+"""The number of attempts after which skipped time no longer stops at each backoff. Thirty days contain more than 40,000 retries."""
+
+
+class Sagas:
+    """The runs of one test. Its methods run on the node's loop, and only read the application's objects."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        [self._service] = [service for service in node.services if isinstance(service, TransactionsService)]
+
+    def _runs(self) -> list[Run]:
+        assert self._service.driver is not None, "the only node is the leader"
+        return list(self._service.driver.machine.runs.unfinished.values())
+
+    def _due_branches(self, run: Run) -> list[tuple[Branch, RetryState]]:
+        driver = self._service.driver
+        if driver is None or (transaction := driver.machine.unfinished.get(run.gid)) is None:
+            return []
+        return [(branch, driver.attempts(run.gid, branch.id) or RetryState()) for branch in transaction.due_branches]
+
+    def keep_alive(self, duration_ms: int) -> None:
+        """Keeps the runners from appearing dead after time has been skipped."""
+        assert self._service.sagas is not None, "the only node is the leader"
+        for runner in self._service.sagas.scheduler._runners.values():
+            runner.polled_ms += duration_ms
+
+    def delays_ms(self) -> Iterator[int]:
+        """Yields the time until each timer, deadline and retry."""
+        for run in self._runs():
+            yield from self._timers_ms(run, with_wakeup=run.pending is None or run.pending.attempt_count < TIMED_ATTEMPTS_MAX)
+            for _, attempts in self._due_branches(run):
+                if attempts.count < TIMED_ATTEMPTS_MAX and (delay_ms := attempts.next_ms - self._node.clock.now_ms()) > 0:
+                    yield delay_ms
+
+    def _timers_ms(self, run: Run, *, with_wakeup: bool = True) -> Iterator[int]:
+        if run.state == RunState.WAITING and with_wakeup:
+            yield run.due_ms - self._node.unix_ms()
+        if run.decision == ACTIVE:
+            yield run.deadline_ms - self._node.unix_ms()
+
+    def busy_runs(self, *, is_reachable: bool) -> list[Run]:
+        """Returns the runs that make progress without more time, a signal or an operator."""
+        coordinators = list(_coordinators()) if is_reachable else []
+        return [
+            run
+            for run in self._runs()
+            if min(self._timers_ms(run), default=1) <= 0 or any(self._has_work(run, *each) for each in coordinators)
+        ]
+
+    def _has_work(self, run: Run, registry: SagaRegistry, log: CoordinatorLog) -> bool:
+        if run.state == RunState.READY or run.is_held:
+            return registry.runner is not None and run.saga in registry.functions
+        participants, now_ms = registry._participants, self._node.clock.now_ms()
+        return any(id.gid == run.gid for id in list(participants.finishing)) or any(
+            capability(branch) in participants.offers()
+            and (not attempts.error or attempts.next_ms <= now_ms or log.is_unreported(run.gid, branch.id))
+            for branch, attempts in self._due_branches(run)
+        )
+
+
+def _coordinators() -> Iterator[tuple[SagaRegistry, CoordinatorLog]]:
+    for registry in isolation.tracked(SagaRegistry):
+        with suppress(BadRequest):  # The coordinator has not been entered.
+            if (log := registry.log.log).loop.is_running():
+                yield registry, log
+
+
+def is_between_handlers(runs: list[Run]) -> bool:
+    """Returns True if the runs wait only for the delays of phase two, and skipping those cannot make a step or a handler time out."""
+    is_in_phase_two = all(run.state >= RunState.CONFIRMING and not run.is_held for run in runs)
+    return is_in_phase_two and not any(registry._participants.finishing for registry, _ in _coordinators())
+
+
+def describe_run(run: Run) -> str:
+    return f"{run.key} is {STATE_NAMES[run.state]}" + (f" at {describe(run.pending.kind, run.pending.name)}" if run.pending else "")
