@@ -19,14 +19,16 @@ from quorate.forks import after_fork
 from quorate.sync.bridge.calls import Block
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.client import Client
-from quorate.sync.django_internals import is_in_test_case
+from quorate.sync.django_internals import is_in_test_case, is_under_test_case
 from quorate.sync.transactions.coordinator import Coordinator
 from quorate.sync.transactions.lifetime import Instance, Lifetime, State
 from quorate.sync.transactions.transaction import Transaction
 from quorate.transactions.api import coordinator_client
-from quorate.transactions.client.current import open_transaction
+from quorate.transactions.client.current import open_transaction, owning_transaction
 from quorate.transactions.client.events import TransactionEvent
 from quorate.transactions.client.transaction import TIMEOUT_S
+
+USE_TRANSACTION_TEST = "use TransactionTestCase instead of TestCase, or `django_db(transaction=True)` with pytest"
 
 _made: list[object] = []
 """The asyncio objects that this process has made from the current configuration."""
@@ -57,8 +59,9 @@ class _ProjectClient(Client):
 class _ProjectLifetime(Lifetime):
     def __init__(self) -> None:
         self._source = configuration_or_problem
+        # With invalid settings, the coordinator cannot start. It still has a name, so that a saga's declaration does not hide the problem.
         super().__init__(
-            lambda: coordinator_client.Coordinator(client._inner, service=getattr(configuration_or_problem(), "service", None))
+            lambda: coordinator_client.Coordinator(client._inner, service=getattr(configuration_or_problem(), "service", "invalid"))
         )
         make = self._make
 
@@ -75,6 +78,19 @@ class _ProjectLifetime(Lifetime):
                 '"quorate.django" is not in INSTALLED_APPS, so writes outside actions would silently survive a rollback', "Add it there"
             )
         return super().started(reopen=reopen)
+
+    def check_changing_run(self, operation: str) -> None:
+        # In an action, `on_commit` would not help. The coordinator refuses that call with its own advice.
+        if owning_transaction() is None and (connection := _connection_in_transaction()) is not None:
+            raise BadRequest(
+                f"`{operation}` cannot be called inside an atomic block of database {connection.alias!r}, because a rollback would not "
+                f"undo it; call it after the block or in `transaction.on_commit(..., using={connection.alias!r})`. If a crash after the "
+                "commit must not lose the call, use `outbox.send`, and make the call in the publisher"
+            )
+
+    def check_running_sagas(self) -> None:
+        if any(map(is_under_test_case, connections.all(initialized_only=True))):
+            raise BadRequest(f"durable sagas run in other threads, which cannot share the transaction of a test; {USE_TRANSACTION_TEST}")
 
     def stop(self) -> None:
         """Stops the coordinator until its next use."""
@@ -111,10 +127,8 @@ class _ProjectCoordinator(Coordinator):
         idempotency_key: str | None = None,
         on_event: Callable[[TransactionEvent], object] | None = None,
     ) -> Transaction:
-        if is_outermost := open_transaction() is None:
-            for connection in connections.all(initialized_only=True):
-                if is_in_transaction(connection) and not is_in_test_case(connection):
-                    raise atomic_block_error("a global transaction cannot begin", connection)
+        if (is_outermost := open_transaction() is None) and (connection := _connection_in_transaction()) is not None:
+            raise atomic_block_error("a global transaction cannot begin", connection)
         begun = self._lifetime.started().begin(
             timeout=timeout, phases=phases, label=label, idempotency_key=idempotency_key, on_event=on_event
         )
@@ -127,9 +141,13 @@ def is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
     return connection.in_atomic_block or not is_autocommit
 
 
+def _connection_in_transaction() -> BaseDatabaseWrapper | None:
+    return next((each for each in connections.all(initialized_only=True) if is_in_transaction(each) and not is_in_test_case(each)), None)
+
+
 def atomic_block_error(refusal: str, connection: BaseDatabaseWrapper) -> BadRequest:
     if is_in_test_case(connection):
-        remedy = "use TransactionTestCase instead of TestCase, or `django_db(transaction=True)` with pytest"
+        remedy = USE_TRANSACTION_TEST
     elif connection.settings_dict["ATOMIC_REQUESTS"]:
         remedy = f"move it out of `atomic()`, and exempt its view from ATOMIC_REQUESTS with @non_atomic_requests({connection.alias!r})"
     else:
@@ -149,5 +167,5 @@ coordinator: Coordinator = _ProjectCoordinator()
 """The project's `quorate.sync.transactions.Coordinator`, which starts on first use.
 
 Its `begin` raises `BadRequest` inside `transaction.atomic()`. The saga steps that its `action` decorator declares may use the ORM, but may
-write only if they have a compensation.
+write only if they have a compensation. The `start`, `signal` and `cancel` of its durable sagas are refused in an atomic block too.
 """

@@ -1,4 +1,4 @@
-"""The background work of a project: relaying messages, finishing the branches of dead processes, and deleting old inbox rows.
+"""The background work of a project: relaying messages, executing durable sagas, finishing abandoned branches, and cleaning the inbox.
 
 Invariant: the relays need only their databases, so they keep running while the cluster is unreachable.
 """
@@ -17,20 +17,27 @@ from quorate.errors import QuorateError
 from quorate.primitives.decorators import ASYNC_KINDS, kind_of
 from quorate.sync.bridge.calls import Block
 from quorate.sync.transactions.outbox import for_relay
+from quorate.sync.transactions.sagas import RunnerBlock
 from quorate.tasks import cancel_all
 from quorate.transactions.client.recovery import CLEANUP_INTERVAL_S
 from quorate.transactions.outbox.inbox import REMOVED_MAX, remove_old_deliveries
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.publisher import Publish, Publisher
+from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 from quorate.transactions.sql.connections import Connections
 
 
 @contextmanager
-def run_worker() -> Iterator[None]:
+def run_worker(*, concurrency: int = CONCURRENCY, shutdown_timeout: float = SHUTDOWN_TIMEOUT_S) -> Iterator[None]:
     """Does the work of `manage.py quorate_worker` in the background for the duration of a `with` block, for example in a test.
 
-    The worker publishes the outbox of each database in `QUORATE["DATABASES"]`, if a publisher is set. It also confirms or cancels the
-    actions of processes that have died, if a cluster is set. It keeps retrying while a database or the cluster is unreachable.
+    The worker publishes the outbox of each database in `QUORATE["DATABASES"]`, if a publisher is set. If a cluster is set, it also
+    executes durable sagas, and confirms or cancels the actions of processes that have died. It keeps retrying while a database or the
+    cluster is unreachable.
+
+    Args:
+        concurrency: The maximum number of runs of durable sagas that execute at once. Each takes a thread and its database connections.
+        shutdown_timeout: How long their running steps may continue when the block ends, in seconds.
 
     Raises:
         BadRequest: If a database has not been migrated, or Quorate's own connections reach a different schema than Django's.
@@ -44,6 +51,8 @@ def run_worker() -> Iterator[None]:
             running.callback(block.exit, None)
         if configuration.has_cluster and lifetime.declarations:
             lifetime.start_in_background()
+            if lifetime.coordinator._sagas.functions:
+                running.enter_context(RunnerBlock(lifetime, concurrency, shutdown_timeout, in_background=True))
         yield
 
 

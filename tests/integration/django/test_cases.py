@@ -35,6 +35,12 @@ def test_the_central_cases_pass(project: Project) -> None:
     )
 
 
+@only("sqlite", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("postgresql", "mariadb")))
+def test_the_cases_of_durable_sagas_pass(project: Project) -> None:
+    project.add_sagas()
+    run_cases(project, "orders.cases")
+
+
 @pytest.mark.full
 @only("sqlite")
 def test_the_cases_pass_in_an_in_memory_database(project: Project) -> None:

@@ -50,6 +50,11 @@ class Project:
         self.quorate: dict[str, Any] = {"DATABASES": {"default": {"NAME": "shop"}}, "OUTBOX": {"PUBLISHER": "shop.publishing.record"}}
         self.settings: dict[str, Any] = {"DATABASES": {"default": self.database}, "QUORATE": self.quorate}
 
+    def add_sagas(self) -> None:
+        """Installs the app that declares durable sagas."""
+        self.settings["INSTALLED_APPS"] = ["shop", "orders", "quorate.django"]
+        self.quorate.update(SERVICE="shop", OUTBOX={"PUBLISHER": "orders.actions.publish"})
+
     @property
     def engine(self) -> Engine:
         return create_engine(self.url, poolclass=NullPool)

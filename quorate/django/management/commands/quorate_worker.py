@@ -15,6 +15,7 @@ from quorate.django.configuration import current_configuration
 from quorate.django.project import lifetime
 from quorate.django.worker import run_worker
 from quorate.errors import QuorateError
+from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 
 SLEEP_S = 3600.0
 """The main thread has nothing to do. A signal ends its sleep."""
@@ -25,11 +26,13 @@ class _Formatter(DjangoHelpFormatter, RawDescriptionHelpFormatter):
 
 
 class Command(BaseCommand):
-    help = """Publishes the messages in the outbox, and confirms or cancels the actions of
-processes that have died. Run at least one worker; several share the work.
+    help = """Publishes the messages in the outbox, executes durable sagas, and confirms or
+cancels the actions of processes that have died. Run at least one worker;
+several share the work.
 
-SIGTERM or Ctrl-C stops the worker after the messages in flight, with exit
-code 0. The exit code is 1 if the worker cannot start.
+SIGTERM or Ctrl-C stops the worker after the messages and steps in flight,
+with exit code 0, and other workers continue its sagas. The exit code is 1 if
+the worker cannot start.
 
 Example:
   python manage.py migrate && python manage.py quorate_worker"""
@@ -39,6 +42,20 @@ Example:
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--json", action="store_true", help="Print the start and stop events as lines of JSON.")
+        parser.add_argument(
+            "--concurrency",
+            type=int,
+            default=CONCURRENCY,
+            metavar="N",
+            help="Execute up to N runs of sagas at once (default: %(default)s).",
+        )
+        parser.add_argument(
+            "--shutdown-timeout",
+            type=float,
+            default=SHUTDOWN_TIMEOUT_S,
+            metavar="SECONDS",
+            help="Let the running steps of sagas continue this long after a signal (default: %(default)g).",
+        )
 
     def handle(self, *args: object, **options: Any) -> None:
         self._options = options
@@ -58,10 +75,13 @@ Example:
         configuration = current_configuration()
         outboxes = list(configuration.databases) if configuration.publisher_factory() is not None else []
         connections.close_all()  # The system checks may have connected, and this thread never uses a database again.
-        with run_worker(), suppress(KeyboardInterrupt):
+        worker = run_worker(concurrency=self._options["concurrency"], shutdown_timeout=self._options["shutdown_timeout"])
+        with worker, suppress(KeyboardInterrupt):
             actions = sorted(lifetime.coordinator._participants.actions) if configuration.has_cluster else []
             text = f"The worker has started. Outboxes: {', '.join(outboxes) or 'none'}. Actions: {', '.join(actions) or 'none'}."
-            self._report(text, event="started", outboxes=outboxes, actions=actions)
+            sagas = sorted(lifetime.coordinator._sagas.functions) if configuration.has_cluster else []
+            text += f" Sagas: {', '.join(sagas)}." if sagas else ""
+            self._report(text, event="started", outboxes=outboxes, actions=actions, sagas=sagas)
             while True:
                 sleep_blocking(SLEEP_S)
 

@@ -1,0 +1,84 @@
+"""Durable sagas in `manage.py quorate_worker` and `run_worker`, on a real cluster."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from quorate.cluster.local import LocalCluster
+from tests.support.cluster.processes import running_cluster
+from tests.support.databases import mariadb, postgresql
+from tests.support.django.project import Project, only, project
+from tests.support.waiting import PATIENCE_S, wait_until
+
+__all__ = ["mariadb", "postgresql", "project"]
+
+
+@pytest.fixture
+def cluster(project: Project) -> Iterator[LocalCluster]:
+    with running_cluster(project.folder / "cluster", nodes=1) as running:
+        project.add_sagas()
+        project.quorate["ENDPOINTS"] = running.endpoints
+        yield running
+
+
+@only("postgresql")
+def test_a_worker_waits_for_the_cluster_and_hands_its_run_over_on_sigterm(project: Project, cluster: LocalCluster) -> None:
+    def entries() -> list[str]:
+        return [text for (text,) in project.sql("SELECT text FROM shop_entry ORDER BY id")]
+
+    log = project.folder / "worker.log"
+    cluster.kill(cluster.wait_leader())
+    project.manage("migrate")
+    project.python("with transaction.atomic():\n    outbox.send('slow', 'a')")
+    with project.worker() as worker:
+        wait_until(lambda: "could not start the coordinator" in log.read_text(), "the first attempt fails")
+        cluster.start()
+        wait_until((project.folder / "begun").exists, "the step begins")
+        worker.terminate()
+        assert (0, ["slow step"]) == (worker.wait(PATIENCE_S), entries())
+    assert "Sagas: shop/order/1, shop/slow/1." in log.read_text()
+    with project.worker():
+        wait_until(lambda: ["slow step", "debit a"] == entries(), "the next worker continues")
+
+
+def test_only_sagas_need_the_second_migration_and_old_results_are_deleted(project: Project, cluster: LocalCluster) -> None:
+    program = """
+        from django.core.management import call_command
+        from orders.actions import order
+        from quorate.clock import unix_ms
+        from quorate.sync.bridge.calls import run as on_loop
+        from quorate.transactions.sagas.commands import Intervention
+
+        def clean(days):
+            on_loop(lambda: inner._participants.resources["shop"].remove_old(unix_ms() + days * 86_400_000))
+
+        call_command("migrate", "shop")
+        call_command("migrate", "quorate", "0001")
+        with run_worker():
+            with coordinator.begin():
+                debit("plain")
+            inner = coordinator._lifetime.coordinator
+            clean(0)
+            run = order.start("a")
+            run.signal("paid")
+            wait_until(lambda: "stuck" == run.status().state)
+            assert "run `manage.py migrate --database default`" in run.status().reason
+            call_command("migrate")
+            on_loop(lambda: inner._sagas.log.intervene("shop/order/a", Intervention.RETRY))
+            assert ("A", ["debit plain", "try a", "confirm a", "debit a"]) == (run.result(), entries())
+            for days, count in (59, 1), (61, 0):
+                clean(days)
+                with connection.cursor() as cursor:
+                    cursor.execute("SELECT * FROM quorate_results")
+                    assert count == len(cursor.fetchall())
+    """
+    project.python(program)
+
+
+@only("sqlite")
+def test_invalid_options_and_settings_are_explained(project: Project, cluster: LocalCluster) -> None:
+    project.manage("migrate")
+    assert "CommandError: concurrency must be" in project.manage("quorate_worker", "--concurrency=0", code=1)
+    assert "CommandError: shutdown_timeout must be" in project.manage("quorate_worker", "--shutdown-timeout=-1", code=1)
+    project.quorate["OUTBOXES"] = {}
+    assert "HINT: Replace it with 'OUTBOX'." in project.manage("check", code=1)

@@ -1,0 +1,40 @@
+"""The durable sagas of the test project. They are in an app of their own, because they need a named service."""
+
+from pathlib import Path
+
+from shop.actions import debit, record, reserve
+
+from quorate.django import coordinator
+from quorate.django.project import lifetime
+from quorate.sync.transactions import OutboxMessage, Refused
+from tests.support.waiting import wait_until
+
+
+@coordinator.saga("order", version=1)
+def order(saga) -> object:
+    reserved = reserve(saga.id)
+    try:
+        saga.wait("paid", timeout=1800)
+    except TimeoutError:
+        raise Refused("unpaid") from None
+    saga.commit()
+    debit(saga.id)
+    return reserved
+
+
+@coordinator.action
+def outlast_the_worker() -> None:
+    Path("begun").touch()
+    wait_until(lambda: not lifetime.coordinator._sagas.runner._concurrency, "the worker is stopping")
+    record("slow", "step")
+
+
+@coordinator.saga("slow", version=1)
+def slow(saga) -> None:
+    saga.commit()
+    outlast_the_worker()
+    debit(saga.id)
+
+
+def publish(topic: str, message: OutboxMessage) -> None:
+    (slow if topic == "slow" else order).start(message.body)

@@ -1,0 +1,116 @@
+"""Durable sagas whose actions use the ORM."""
+
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from unittest import mock, skipIf
+
+from django.db import OperationalError, connection, connections, transaction
+from django.db.models import ProtectedError
+from django.test import TestCase, TransactionTestCase
+from shop.actions import hooks
+from shop.models import entries
+
+from orders.actions import order
+from quorate.django import coordinator, outbox
+from quorate.sync import BadRequest
+from quorate.sync.transactions import Outcome, UnknownRun
+from quorate.testing import ClusterMixin
+
+
+def execute(statement: str, *parameters: object) -> object:
+    with connection.cursor() as cursor:
+        cursor.execute(statement, parameters)
+        return cursor.fetchone()[0] if cursor.description else None
+
+
+class Runs(ClusterMixin, TransactionTestCase):
+    def setUp(self):
+        self.addCleanup(hooks.clear)
+        self.enterContext(coordinator.run_sagas())
+        assert 0 == execute("SELECT count(*) FROM quorate_results")
+
+    def pay(self) -> object:
+        (run := order.start("a")).signal("paid")
+        self.quorate_cluster.advance(60)
+        assert ["try a", "confirm a", "debit a"] == entries()
+        return run.result(timeout=0)
+
+    def test_an_order_expires_after_thirty_minutes(self):
+        used = []
+        hooks["try"] = lambda: used.append(connections["default"])
+        order.start("a")
+        self.quorate_cluster.advance(29 * 60)
+        assert ["try a"] == entries()
+        assert used[0].connection is None or connection.vendor == "sqlite"  # Django never closes an in-memory database.
+        self.quorate_cluster.advance(60)
+        assert ["try a", "cancel a"] == entries()
+
+    def test_an_action_can_use_the_outbox_and_return_a_large_value(self):
+        value = bytes(range(256)) * 255
+        hooks["try"] = lambda: (outbox.send("orders", 7), value)[1]
+        assert (value, [7]) == (self.pay(), [message.body for message in outbox.pending()])
+
+    def test_the_first_result_is_returned_after_the_response_to_a_commit_is_lost(self):
+        def lose_response():
+            own = connections["default"]
+
+            def commit():
+                del own.commit
+                own.commit()
+                raise OperationalError("lost") from ConnectionResetError()
+
+            own.commit = commit
+            return next(numbers)
+
+        numbers, hooks["try"] = count(7), lose_response
+        assert 7 == self.pay()
+
+    @skipIf(connection.vendor == "sqlite", "it has no server")
+    def test_lost_connections_and_conflicts_are_retried(self):
+        statements = {
+            "postgresql": ["SELECT 7", "DO $$ BEGIN RAISE serialization_failure; END $$", "SELECT pg_terminate_backend(pg_backend_pid())"],
+            "mysql": ["SELECT 7", "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213", "KILL CONNECTION_ID()"],
+        }[connection.vendor]
+        hooks["try"] = lambda: execute(statements.pop())
+        assert 7 == self.pay()
+
+    def test_other_database_errors_roll_back(self):
+        mistakes = {
+            "server": partial(execute, "INSERT INTO shop_entry (text) VALUES (NULL)"),
+            "driver": partial(execute, "SELECT %s", 1, 2),
+            "django": mock.Mock(side_effect=ProtectedError("protected", set())),
+        }
+        for id, hooks["try"] in mistakes.items():
+            run = order.start(id)
+            self.quorate_cluster.wait_for_sagas()
+            assert (Outcome.ROLLED_BACK, []) == (run.status().outcome, entries()), id
+
+    def test_a_result_that_cannot_be_stored_makes_the_run_stuck_without_an_effect(self):
+        hooks["try"] = object
+        run = order.start("a")
+        self.quorate_cluster.wait_for_sagas()
+        assert ("stuck", []) == (run.status().state, entries())
+
+    def test_an_atomic_block_must_defer_its_calls(self):
+        run = order.get("a")
+        for call in (partial(order.start, "a"), partial(run.signal, "paid"), run.cancel):
+            with transaction.atomic(), self.assertRaisesRegex(BadRequest, "on_commit.*outbox"):
+                call()
+        with suppress(ValueError), transaction.atomic():
+            transaction.on_commit(partial(order.start, "a"))
+            raise ValueError
+        self.assertRaises(UnknownRun, run.status)
+        with transaction.atomic():
+            transaction.on_commit(partial(order.start, "a"))
+            transaction.on_commit(partial(run.signal, "paid"))
+        assert "A" == run.result()
+
+
+class InTestCase(ClusterMixin, TestCase):
+    def test_a_run_can_be_started_but_not_executed(self):
+        with self.captureOnCommitCallbacks(execute=True), transaction.atomic():
+            transaction.on_commit(partial(order.start, "a"))
+        assert "ready" == order.get("a").status().state
+        with self.assertRaisesMessage(BadRequest, "TransactionTestCase"), coordinator.run_sagas():
+            pass
