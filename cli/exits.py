@@ -90,6 +90,7 @@ _USAGE = (UsageError, BadRequest)
 _NO = (LeaseNotFound,)
 
 # These errors are matched by code, so that their modules need not be imported here.
+_NO_CODES = ("UnknownRun",)
 _USAGE_CODES = ("ConfigError",)
 _UNAVAILABLE_CODES = ("NoLocalCluster", "NotReady")
 
@@ -144,7 +145,7 @@ def exit_code(error: QuorateError) -> Exit:
         return Exit.USAGE
     if isinstance(error, _UNAVAILABLE) or error.code in _UNAVAILABLE_CODES:
         return Exit.UNAVAILABLE
-    if isinstance(error, _NO):
+    if isinstance(error, _NO) or error.code in _NO_CODES:
         return Exit.NO
     return Exit.REFUSED if error.definite else Exit.UNCERTAIN
 

@@ -22,7 +22,7 @@ HONOURED: dict[str, Collection[str]] = {
     "start": ONE_GROUP - {"--endpoints"},
     "transactions run": ONE_GROUP,
     "chaos": WHOLE_CLUSTER | {"--proxy"},
-    **dict.fromkeys(("backup", "certificates", "upgrade", "transactions", "member move"), WHOLE_CLUSTER),
+    **dict.fromkeys(("backup", "certificates", "upgrade", "transactions", "sagas", "member move"), WHOLE_CLUSTER),
     **dict.fromkeys(("user", "role list", "role remove", "access refused"), WHOLE_CLUSTER),
 }
 """The options that commands honour. The entry of a command group applies to the subcommands that have none of their own."""

@@ -94,12 +94,14 @@ def common_options(
     proxy: bool = False,
     timeout: float | None = TIMEOUT_S,
     json: bool = True,
+    filters: tuple[str, ...] = (),
 ) -> Callable[[Callable[Concatenate[Invocation, P], None]], Callable[..., None]]:
     """Returns a decorator that adds --endpoints, --data, --compose, --timeout and --json to a command, and --proxy on request.
 
     The command receives the option values as an `Invocation` in its first argument. The `timeout` argument sets the default value of
     --timeout, and `timeout=None` omits that option. To omit another option, pass False for it. If the decorated function is the callback of
-    a command group, it runs only when no subcommand is given.
+    a command group, it runs only when no subcommand is given. Its `filters` are refused before a subcommand, which would otherwise act
+    on more than the user has selected.
     """
     declared = {
         "endpoints": (endpoints, TargetEndpointsOption if proxy else EndpointsOption, None),
@@ -120,6 +122,8 @@ def common_options(
             }
             context.obj = context.obj.narrowed(**common)  # Nested subcommands inherit these options.
             if context.invoked_subcommand is not None:
+                if given := [name for name in filters if arguments[name] is not None]:
+                    raise UsageError(f"--{given[0]} has no effect before `{context.invoked_subcommand}`; put options after the subcommand")
                 return
             check_global_options(context)
             try:

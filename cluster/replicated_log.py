@@ -50,7 +50,7 @@ A release that adds commands or groups, or changes the effect of a command, must
 - Version 3 added batches, which hold several writes of one client in one log entry.
 - Version 4 changed the effect of the commands of distributed transactions, and added lease checkpoints, merged entries and the eviction
   of stored results.
-- Version 5 added long batches, and lets idle groups sleep.
+- Version 5 added long batches and durable sagas, and lets idle groups sleep.
 """
 
 COMMANDS_VERSION = max(FORMATS)

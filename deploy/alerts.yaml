@@ -189,6 +189,42 @@ groups:
           action: "Run `quorate transactions` to see which participants they are waiting for."
           runbook: docs/operations/runbooks.md#transactions-do-not-finish
 
+      - alert: QuorateSagasStuck
+        expr: max by (job, saga, version) (quorate_sagas_runs{state="stuck"}) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.job }}: runs of {{ $labels.saga }} version {{ $labels.version }} are stuck"
+          action: "Run `quorate sagas` to see why. Fix the cause and retry them before their deadlines pass."
+          runbook: docs/operations/runbooks.md#durable-sagas-do-not-finish
+
+      - alert: QuorateSagaStepsFail
+        expr: max by (job, saga, version) (quorate_sagas_failing_runs) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.job }}: steps of {{ $labels.saga }} version {{ $labels.version }} keep failing"
+          action: "Run `quorate sagas --state failing` to see their errors."
+          runbook: docs/operations/runbooks.md#durable-sagas-do-not-finish
+
+      - alert: QuorateSagasHaveNoRunner
+        expr: max by (job, saga, version) (quorate_sagas_ownerless_runs) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.job }}: no runner offers {{ $labels.saga }} version {{ $labels.version }}, which has unfinished runs"
+          action: "Start a process that declares this version and runs sagas."
+          runbook: docs/operations/runbooks.md#durable-sagas-do-not-finish
+
+      - alert: QuorateSagasNearLimit
+        expr: max by (job) (sum by (job, instance) (quorate_sagas_runs)) > 40000
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $value }} runs of durable sagas are unfinished, and starts are refused at 50,000"
+          action: "Run `quorate sagas` to see what they are waiting for."
+          runbook: docs/operations/runbooks.md#durable-sagas-do-not-finish
+
       - alert: QuorateDiskStalled
         expr: quorate_alarm{kind="disk_stalled"} > 0
         for: 1m

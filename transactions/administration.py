@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from quorate.errors import BadRequest, Refused
@@ -18,10 +19,12 @@ from quorate.transactions.commands import (
     Resolve,
 )
 from quorate.transactions.encoding import Done, ResultTag
-from quorate.transactions.errors import DuplicateTransaction, Outcome
+from quorate.transactions.errors import DuplicateTransaction, Outcome, UnknownRun
 from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, TEXT_LENGTH_MAX, CoordinatorLog, check_same_service
-from quorate.transactions.owners import REASSIGNED_MAX, gid_suffix, owner_of, plain_name, scoped_key
-from quorate.transactions.records import ACTIVE, Branch, BranchState, TransactionRecord, describe_row
+from quorate.transactions.owners import REASSIGNED_MAX, gid_suffix, names_action, owner_of, scoped_key
+from quorate.transactions.records import ACTIVE, BranchState, TransactionRecord, describe_row
+from quorate.transactions.sagas.log import SagaLog
+from quorate.transactions.sagas.records import Run, RunState
 from quorate.transactions.status_report import StatusReport
 from quorate.transactions.verdicts import wait_for_verdict
 
@@ -89,21 +92,28 @@ class Administration(CoordinatorLog):
         gids = [gid] if gid else [each.transaction.gid for each in report.shown]
         return report._replace(labels=await self._labels(GetLabels(gids), timeout)) if gids else report
 
+    async def run_of(self, gid_or_key: str, *, timeout: float = CALL_TIMEOUT_S) -> Run | None:
+        """Returns the run of a durable saga, or None. A run can outlast its transaction, and is in no report until it is decided."""
+        with suppress(UnknownRun, BadRequest):  # Older releases refuse the query.
+            return await SagaLog(self, timeout).get(gid_or_key)
+        return None
+
     async def with_label(self, label: str, *, limit: int, timeout: float = CALL_TIMEOUT_S) -> dict[str, Outcome]:
-        """Returns the outcomes of the newest transactions that have the label, by gid."""
-        return {gid: await self.current_outcome(gid, timeout=timeout) for gid in await self._labels(FindLabel(label, limit), timeout)}
+        """Returns the outcomes of the newest transactions that have the label, by gid. The label of a run is its key."""
+        run = await self.run_of(label, timeout=timeout) if "/" in label else None
+        gids = [*([run.gid] if run else []), *await self._labels(FindLabel(label, limit), timeout)]
+        return {gid: await self.current_outcome(gid, timeout=timeout) for gid in gids[:limit]}
 
     async def with_action(self, name: str, *, limit: int, timeout: float = CALL_TIMEOUT_S) -> dict[str, Outcome]:
-        """Searches all unfinished transactions for those that may still need a handler of the action, and returns their outcomes by gid."""
-
-        def is_call(branch: Branch) -> bool:
-            return plain_name(name) in (found := plain_name(branch.action), found.partition(".")[2])  # The database's name is optional.
-
+        """Searches all unfinished transactions and runs for those that may still need the action, and returns their outcomes by gid."""
         gids: list[str] = []
+        with suppress(BadRequest):  # Older releases have no runs. Runs come first, because a run turns into a transaction.
+            states = set(RunState) - {RunState.FINISHING, RunState.ROLLING_BACK, RunState.ENDED}
+            gids += (run.gid for run in await SagaLog(self, timeout).select(states, action=name, limit=limit))
         async for each in self.unfinished(timeout=timeout):
             if len(gids) >= limit:
                 break
-            if any(is_call(branch) for branch in each.open_branches if branch.action):
+            if any(names_action(name, branch.action) for branch in each.open_branches if branch.action):
                 gids.append(each.gid)
         return {gid: await self.current_outcome(gid, timeout=timeout) for gid in gids}
 

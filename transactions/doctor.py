@@ -21,6 +21,7 @@ from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import FINISH_TIMEOUT_S, Mode, SqlDatabase
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.evidence import Evidence
+from quorate.transactions.sql.results import Results
 from quorate.transactions.sql.tables import Tables
 from quorate.transactions.sql.witnesses import CONTENTS, REMEDY, describe_loss
 
@@ -60,7 +61,14 @@ class Orphan(NamedTuple):
 
 
 async def examine(
-    name: str, address: str, log: Administration, *, finish: bool, mode: Mode = "xa", all_addresses: Mapping[str, str]
+    name: str,
+    address: str,
+    log: Administration,
+    *,
+    finish: bool,
+    mode: Mode = "xa",
+    all_addresses: Mapping[str, str],
+    has_sagas: bool = False,
 ) -> list[Finding]:
     """Checks that a database meets the requirements of the given mode, and returns the findings.
 
@@ -72,13 +80,13 @@ async def examine(
     except QuorateError as error:
         return [Finding(name, "settings", False, error.message)]
     try:
-        return await _examine(database, log, mode, all_addresses, finish=finish)
+        return await _examine(database, log, mode, all_addresses, finish=finish, has_sagas=has_sagas)
     finally:
         await database.close()
 
 
 async def _examine(
-    database: SqlDatabase, log: Administration, mode: Mode, all_addresses: Mapping[str, str], *, finish: bool
+    database: SqlDatabase, log: Administration, mode: Mode, all_addresses: Mapping[str, str], *, finish: bool, has_sagas: bool
 ) -> list[Finding]:
     name = database.name
     findings: list[Finding] = []
@@ -96,6 +104,8 @@ async def _examine(
             if mode == "at":
                 await _dry_run_undo(database, tables, connection)
             await tables.dry_run(connection)
+            if has_sagas:
+                await Results(database.connections, tables).dry_run(connection)
             if lost := await _lost_tables(database, connection):
                 findings.append(Finding(name, "tables", False, f"{'; '.join(map(describe_loss, lost))}. {REMEDY}"))
                 if "quorate_branches" in lost:

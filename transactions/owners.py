@@ -33,6 +33,11 @@ def plain_name(qualified_name: str) -> str:
     return qualified_name.partition("@")[0]
 
 
+def names_action(name: str, qualified_name: str) -> bool:
+    """Returns True if an operator's `name` refers to the action. The name of the action's database is optional."""
+    return plain_name(name) in (found := plain_name(qualified_name), found.partition(".")[2])
+
+
 def owner_of(qualified_name: str) -> str:
     return qualified_name.partition("@")[2].partition("+")[0]
 

@@ -500,8 +500,10 @@ def _node_settings(config: Path | None, data: Path | None) -> "NodeConfig":
 
 
 def warn_of_restored(settings: "NodeConfig | None", contents: "BackupContents", *, has_users: bool) -> None:
-    """Warns if the backup is incomplete, or if its users do not fit the access mode of the new cluster."""
+    """Warns if the backup is incomplete or leaves work to an operator, or if its users do not fit the access mode of the new cluster."""
     _warn_of_missing(contents)
+    for warning in contents.restore_warnings:
+        output.error_line(f"warning: {warning}")
     mode = settings.access.mode if settings else None
     if has_users and mode == "open":
         output.error_line(

@@ -63,6 +63,7 @@ def doctor(
             "--mode", metavar="MODE", help="The transaction mode that applications use for these databases: `xa`, `at` or `local`."
         ),
     ] = _Mode.XA,
+    sagas: Annotated[bool, typer.Option("--sagas", help="Also check the table that the actions of durable sagas need.")] = False,
 ) -> None:
     """Check that databases are ready for transactions.
 
@@ -86,7 +87,7 @@ def doctor(
         await log.open()
         findings = []
         for name, address in addresses.items():
-            findings += await examine(name, address, log, finish=finish_orphans, mode=mode.value, all_addresses=addresses)
+            findings += await examine(name, address, log, finish=finish_orphans, mode=mode.value, all_addresses=addresses, has_sagas=sagas)
         return findings
 
     findings = invocation.with_client(examine_all)

@@ -33,7 +33,7 @@ def show_all(found: StatusReport) -> None:
 
 
 def _row(each: UnfinishedTransaction, now_ms: int) -> list[str]:
-    since = _duration(each.since_ms, now_ms)
+    since = elapsed(each.since_ms, now_ms)
     return [each.transaction.gid, STATES[each.transaction.state], since, printable(each.waits_for), _reason(each.reason)]
 
 
@@ -60,14 +60,14 @@ def show_one(each: UnfinishedTransaction, now_ms: int) -> None:
 
 def _timeline(each: UnfinishedTransaction, now_ms: int) -> Iterator[str]:
     transaction = each.transaction
-    yield f"{_clock(transaction.began_ms)}  begun{f' by process {printable(transaction.worker)}' if transaction.worker else ''}"
+    yield f"{local_time(transaction.began_ms)}  begun{f' by process {printable(transaction.worker)}' if transaction.worker else ''}"
     if transaction.state == State.ACTIVE:
-        yield f"{_clock(now_ms)}  undecided; waiting for {printable(each.waits_for)}"
-        yield each.reason or f"{_clock(transaction.deadline_ms)}  will be rolled back if still undecided"
+        yield f"{local_time(now_ms)}  undecided; waiting for {printable(each.waits_for)}"
+        yield each.reason or f"{local_time(transaction.deadline_ms)}  will be rolled back if still undecided"
     else:
         reason = f": {printable(transaction.reason)}" if transaction.reason else ""
-        yield f"{_clock(transaction.decided_ms)}  {STATES[transaction.state]}{reason}"
-        yield f"{_clock(now_ms)}  waiting for {printable(each.waits_for)} ({_duration(each.since_ms, now_ms)} so far)"
+        yield f"{local_time(transaction.decided_ms)}  {STATES[transaction.state]}{reason}"
+        yield f"{local_time(now_ms)}  waiting for {printable(each.waits_for)} ({elapsed(each.since_ms, now_ms)} so far)"
 
 
 def _branches(each: UnfinishedTransaction, now_ms: int) -> Iterator[list[str]]:
@@ -77,7 +77,7 @@ def _branches(each: UnfinishedTransaction, now_ms: int) -> Iterator[list[str]]:
         if (attempts := awaited.get(branch.id)) is None:
             yield [*cells, "", "", printable(branch.note)]
         else:
-            next_attempt = f"in {_duration(now_ms, attempts.next_ms)}" if attempts.next_ms else ""
+            next_attempt = f"in {elapsed(now_ms, attempts.next_ms)}" if attempts.next_ms else ""
             yield [*cells, str(attempts.attempt_count), next_attempt, _reason(attempts.reason)]
 
 
@@ -122,7 +122,7 @@ def show_locks(locks: list[Lock], now_ms: int) -> None:
             printable(lock.database),
             lock.gid,
             printable(lock.branch),
-            f"{_duration(lock.began_ms, now_ms)} ago",
+            f"{elapsed(lock.began_ms, now_ms)} ago",
             lock.state,
             printable(lock.rows),
         ]
@@ -131,14 +131,14 @@ def show_locks(locks: list[Lock], now_ms: int) -> None:
     output.table(columns, rows)
 
 
-def _duration(from_ms: int, to_ms: int) -> str:
+def elapsed(from_ms: int, to_ms: int) -> str:
     """Formats the time between two timestamps. A negative difference is shown as zero, because the timestamps can come from different
     clocks.
     """
     return format_duration(max(0, to_ms - from_ms))
 
 
-def _clock(ms: int) -> str:
+def local_time(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000).astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 

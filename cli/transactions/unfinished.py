@@ -15,6 +15,7 @@ from quorate.cli.transactions.run.command import run
 
 if TYPE_CHECKING:
     from quorate.transactions.administration import Administration
+    from quorate.transactions.sagas.records import Run
     from quorate.transactions.status_report import StatusReport
 
 T = TypeVar("T")
@@ -25,7 +26,8 @@ LIMIT_MAX = 1_000
 
 HELP = """Run distributed transactions, and show and manage the unfinished ones.
 
-Without a subcommand, this lists the unfinished transactions, most urgent first. For key-value transactions, see `quorate txn`.
+Without a subcommand, this lists the unfinished transactions, most urgent first. For key-value transactions, see `quorate txn`. For the
+runs of durable sagas, which are listed here only while their handlers are pending, see `quorate sagas`.
 
 Examples:
 
@@ -75,24 +77,31 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
     """
     from quorate.cli.transactions.listing import printable, show_advice, show_one
     from quorate.transactions.errors import Outcome
+    from quorate.transactions.sagas.records import RunState
+    from quorate.transactions.sagas.report import as_json
 
     _check(gid)
 
-    async def ask(log: "Administration") -> "tuple[StatusReport, Outcome]":
-        return await log.status(gid=gid, limit=1, timeout=invocation.timeout), await log.current_outcome(gid, timeout=invocation.timeout)
+    async def ask(log: "Administration") -> "tuple[Run | None, StatusReport, Outcome]":
+        saga_run = await log.run_of(gid, timeout=invocation.timeout)
+        report = await log.status(gid=gid, limit=1, timeout=invocation.timeout)
+        return saga_run, report, await log.current_outcome(gid, timeout=invocation.timeout)
 
-    found, outcome = _with_log(invocation, ask)
+    saga_run, found, outcome = _with_log(invocation, ask)
     is_known = outcome is not Outcome.UNKNOWN
-    label = found.labels.get(gid)
+    label = saga_run.key if saga_run else found.labels.get(gid)
     if label and not invocation.json:
         output.line(f"label: {printable(label)}")
     if invocation.json:
         document = found.shown[0].as_json() if found.shown else {"gid": gid, "state": outcome.value if is_known else None}
-        output.document(document | {"outcome": outcome.value, "finished": not found.shown, "known": is_known, "label": label})
+        document |= {"outcome": outcome.value, "finished": not found.shown, "known": is_known, "label": label}
+        output.document(document | ({"finished": saga_run.state == RunState.ENDED, "run": as_json(saga_run)} if saga_run else {}))
     elif found.shown:
         output.line(f"outcome: {outcome.value}")
         show_one(found.shown[0], found.now_ms)
         show_advice(found, invocation.addressed)
+    elif saga_run:
+        output.line(invocation.addressed(f"{outcome.value}; {_run_advice(saga_run)}"))
     elif is_known:
         output.line(f"{outcome.value}; all branches have finished")
     else:
@@ -109,7 +118,7 @@ def find(
         str | None, typer.Option("--label", metavar="TEXT", help="Find the transactions with this label, including those that have ended.")
     ] = None,
     action: Annotated[
-        str | None, typer.Option("--action", metavar="NAME", help="Find the transactions that may still need a handler of this action.")
+        str | None, typer.Option("--action", metavar="NAME", help="Find the transactions and runs that may still need this action.")
     ] = None,
 ) -> None:
     """Find transactions by their label, or by an action that they have called, and show their outcomes.
@@ -192,6 +201,8 @@ def retry(
         branches = "1 branch" if count == 1 else f"{count:,} branches"
         output.line(f"retrying {branches} now" if count else "no pending branches")
     if not count:
+        if gid and (saga_run := _with_log(invocation, lambda log: log.run_of(gid, timeout=invocation.timeout))):
+            output.error_line(invocation.addressed(_run_advice(saga_run)))
         raise ExitWith(Exit.NO)
 
 
@@ -246,7 +257,7 @@ def rollback(
         str, typer.Option("--reason", metavar="TEXT", help="The reason to record with the transaction.")
     ] = "rolled back by an operator",
 ) -> None:
-    """Roll back an undecided transaction.
+    """Roll back an undecided transaction, or cancel the run of a durable saga that has this id.
 
     The exit code is 1 if the coordinator has no record of the transaction, and 5 if it has already been committed.
 
@@ -341,6 +352,12 @@ def _with_log(invocation: Invocation, work: "Callable[[Administration], Awaitabl
     from quorate.transactions.administration import Administration
 
     return invocation.with_client(lambda client: work(Administration(client)))
+
+
+def _run_advice(saga_run: "Run") -> str:
+    from quorate.transactions.sagas.report import condition
+
+    return f"this is a run of a durable saga in the state `{condition(saga_run)}`; see `quorate sagas show {saga_run.gid}`"
 
 
 def _check(gid: str) -> None:

@@ -31,12 +31,15 @@ class BackupContents:
     role_count: int = 0
     revisions: dict[str, int] = field(default_factory=dict)
     """The revision of each key-value group."""
+    restore_warnings: list[str] = field(default_factory=list)
 
     def add(self, group: str, machine: GroupMachine) -> None:
         self.groups.add(group)
         self.created_groups.update(machine.created_groups)
         if (batching := machine.inner_hooks.batching) is not None:
             self.revisions[group] = batching.revision
+        if warning := machine.inner_hooks.restore_warning():
+            self.restore_warnings.append(warning)
         if isinstance(machine.inner, Accounts):
             self.user_count, self.role_count = len(machine.inner.users), len(machine.inner.roles)
 

@@ -40,6 +40,7 @@ class Runbook(Enum):
     HANDSHAKES = "handshakes-fail"
     REFUSALS = "requests-are-refused"
     TRANSACTIONS = "transactions-do-not-finish"
+    SAGAS = "durable-sagas-do-not-finish"
     UNPROTECTED = "the-cluster-is-not-protected"
     MIXED_RELEASES = "nodes-run-different-releases"
     DISK_STALLED = AlarmKind.DISK_STALLED.value
@@ -59,6 +60,7 @@ class Runbook(Enum):
 RUNBOOKS_BY_STATUS_LABEL = {
     "Last backup": Runbook.NO_BACKUP,
     "Transactions": Runbook.TRANSACTIONS,
+    "Durable sagas": Runbook.SAGAS,
     "certificates": Runbook.CERTIFICATE,
     "new certificates": Runbook.TLS_FILES,
     "security": Runbook.UNPROTECTED,

@@ -469,6 +469,10 @@ class Service:
         """
         return ()
 
+    def _shared_facts(self) -> Iterable[StatusLine]:
+        """Returns the lines that only this node knows. They are part of its status, so that the dashboard of every node shows them."""
+        return ()
+
     def status(self, replica: "Replica") -> Mapping[str, object]:
         """Returns additional fields for a group's status. The values must be built-in types such as strings, numbers and lists.
 

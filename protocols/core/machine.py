@@ -202,6 +202,8 @@ class MachineHooks:
     """The machine's version at each earlier command version of the cluster. A missing entry means 0."""
     renumbering: Callable[[int], StateMachine] | None = None
     """Returns a machine that performs `begin_anew` on a snapshot without loading the state into memory."""
+    restore_warning: Callable[[], str] = str
+    """Describes what an operator must do after this state has been restored from a backup, if anything."""
 
 
 class ExtendedMachine(StateMachine):

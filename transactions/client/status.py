@@ -3,13 +3,15 @@
 Invariant: the outcome and the branches come from the same read of the log.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from quorate.transactions.administration import Administration
 from quorate.transactions.commands import RESOLVED_AS_MIXED, AlreadyDecided, ShowResult
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import OUTCOMES, check_gid
 from quorate.transactions.records import State
+from quorate.transactions.sagas.records import RunState
+from quorate.transactions.sagas.report import waits_for
 from quorate.transactions.status_report import BRANCH_STATES, participant
 from quorate.transactions.verdicts import verdict_of
 
@@ -49,7 +51,16 @@ class TransactionStatus:
 
 
 async def read_status(log: Administration, gid: str, *, has_labels: bool, timeout: float) -> TransactionStatus | None:
-    found = await log.look_up(check_gid(gid), timeout=timeout)
+    run = await log.run_of(check_gid(gid), timeout=timeout)  # It is read first, so a run that has ended has a finished transaction.
+    status = await _read_transaction(log, gid, has_labels=has_labels, timeout=timeout)
+    if run is None or status is None:
+        return status
+    status = replace(status, is_finished=run.state == RunState.ENDED, label=run.key)
+    return replace(status, reason=run.reason or status.reason, waits_for=status.waits_for or waits_for(run))
+
+
+async def _read_transaction(log: Administration, gid: str, *, has_labels: bool, timeout: float) -> TransactionStatus | None:
+    found = await log.look_up(gid, timeout=timeout)
     if not isinstance(found, AlreadyDecided | ShowResult):
         return None
     report = await log.status(gid=gid, limit=1, timeout=timeout)

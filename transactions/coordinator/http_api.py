@@ -35,6 +35,8 @@ from quorate.transactions.log import check_tag
 from quorate.transactions.owners import check_service
 from quorate.transactions.records import Branch, Mode, State, TransactionRecord, is_gid
 from quorate.transactions.resources import BRANCH_LENGTH_MAX
+from quorate.transactions.sagas.records import RunState
+from quorate.transactions.sagas.report import as_json
 from quorate.transactions.status_report import StatusReport
 from quorate.units import parse_duration
 
@@ -148,6 +150,7 @@ class HttpApi:
 
     async def _show(self, request: web.Request) -> web.Response:
         gid = _gid(request)
+        run = await self._connections.log().run_of(gid, timeout=REQUEST_TIMEOUT_S)
         known = await self._known(gid)
         outcome = await self._connections.log().outcome_after(gid, known.outcome, wait_s=0)
         document: dict[str, object] = {
@@ -161,6 +164,8 @@ class HttpApi:
             document["label"] = found.labels.get(gid)
             for each in found.shown:
                 document |= {name: value for name, value in each.as_json().items() if name in ("deadline_ms", "branches", "awaited")}
+        if run is not None:
+            document |= {"finished": run.state == RunState.ENDED, "label": run.key, "run": as_json(run)}
         return web.json_response(document, headers={"Cache-Control": "no-store"})
 
     async def _known(self, gid: str) -> OutcomeLookup:
@@ -230,6 +235,8 @@ class HttpApi:
                 return error_response(409, "Refused", f"transaction {gid} needs an operator: {transaction.reason}")
             if transaction.worker:
                 return error_response(409, "Refused", f"transaction {gid} can be committed only by the process that began it")
+            if all(each.mode == Mode.ACTION for each in transaction.branches) and await log.run_of(gid, timeout=REQUEST_TIMEOUT_S):
+                return error_response(409, "Refused", f"transaction {gid} is a run of a durable saga, which only its function can commit")
             votes = await self._ask(transaction)
         outcome, reason = await log.decide(
             gid,

@@ -162,6 +162,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
             start_command=self.start_command,
             start_query=self.start_query,
             effort_of=self.effort_of,
+            restore_warning=self.restore_warning,
             earlier_versions=self.earlier_versions,
         )
 

@@ -19,7 +19,7 @@ from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.replica.admission import Unpaced
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
+from quorate.cluster.wire.permissions import ANY_USER, OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded, Unavailable
 from quorate.protocols.shared import sessions
@@ -30,12 +30,13 @@ from quorate.transactions.coordinator.groups import GroupWorker, expire, finish_
 from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction, is_batch
 from quorate.transactions.coordinator.reassignment import reassign
 from quorate.transactions.coordinator.retention import cleanup_horizon_ms, expire_idempotency_keys
+from quorate.transactions.coordinator.sagas import summary
 from quorate.transactions.coordinator.sagas.service import SagaLeader
-from quorate.transactions.coordinator.sagas.summary import summarize
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.coordinator.unfinished import build_report, local_machine, samples, status_line
 from quorate.transactions.encoding import stamped
 from quorate.transactions.records import GROUP, State
+from quorate.transactions.sagas.status import SagaSummary
 
 if TYPE_CHECKING:
     from aiohttp.web import RouteDef
@@ -62,7 +63,7 @@ class TransactionsService(Service):
     name = "transactions"
     Settings = TransactionsSettings
     groups: ClassVar[tuple[str, ...]] = (GROUP,)
-    http_modules = ("quorate.transactions.coordinator.http_api",)
+    http_modules = ("quorate.transactions.coordinator.http_api", "quorate.transactions.coordinator.sagas.page")
 
     @classmethod
     def machine(cls) -> CoordinatorMachine:
@@ -115,8 +116,9 @@ class TransactionsService(Service):
 
     def routes(self) -> "Iterable[RouteDef]":
         from quorate.transactions.coordinator.http_api import HttpApi
+        from quorate.transactions.coordinator.sagas.page import route
 
-        return HttpApi(self.node, self.settings, self.connections).routes()
+        return [*HttpApi(self.node, self.settings, self.connections).routes(), route(self.node, self.connections.log)]
 
     def hosts(self) -> Iterable[str]:
         return self.settings.hosts
@@ -128,16 +130,28 @@ class TransactionsService(Service):
         """
         if method == "POST":
             return PARTICIPANT
+        if path == summary.PAGE_PATH:
+            return ANY_USER  # The page checks its own permissions, like the rest of the dashboard.
         return OPERATOR if path == "/transactions" else READER
 
     def samples(self) -> Iterable[Sample]:
         for replica in self.node.replicas:
             if replica.group == GROUP and isinstance(replica.machine, CoordinatorMachine):
                 yield from samples(replica.machine, self.driver, self.node.unix_ms())
+                yield from summary.samples(self._saga_summaries())
 
     def facts(self) -> Iterable[StatusLine]:
         if any(replica.group == GROUP for replica in self.node.replicas):
             yield status_line(local_machine(self.node), self.driver, self.node.unix_ms())
+            yield summary.status_line(self._saga_summaries())
+
+    def _shared_facts(self) -> Iterable[StatusLine]:
+        if self.sagas is not None and any(replica.group == GROUP for replica in self.node.replicas):
+            yield from summary.ownerless_lines(self._saga_summaries())
+
+    def _saga_summaries(self) -> list[SagaSummary]:
+        runners = self.sagas.scheduler.live_runners(self.node.clock.now_ms()) if self.sagas is not None else None
+        return summary.summarize(local_machine(self.node).runs, runners)
 
     # Client requests
 
@@ -255,8 +269,8 @@ class TransactionsService(Service):
         connection.reply(id, self._leading_sagas().watch(worker_id, gid))
 
     def _summarize_sagas(self, connection: ServerConnection, id: int) -> None:
-        runners = self._leading_sagas().scheduler.live_runners(self.node.clock.now_ms())
-        connection.reply(id, summarize(local_machine(self.node).runs, runners))
+        self._leading()
+        connection.reply(id, self._saga_summaries())
 
     def _leading_sagas(self) -> SagaLeader:
         self._leading()

@@ -189,6 +189,10 @@ class ListRuns(Request[Runs], tag=Query.RUNS):
     only_failing: bool
     after: str
     limit: int
+    version: int = 0
+    """The version of the saga, or 0 for any."""
+    action: str = ""
+    """If it is not empty, only the runs whose journal has a call of this action are listed."""
 
 
 RunQuery = GetRun | ListRuns

@@ -32,10 +32,12 @@ class SagaLog:
             raise _unknown(run)
         return found.runs[0]
 
-    async def select(self, states: Iterable[int], *, key_prefix: str = "", only_failing: bool = False, limit: int) -> list[Run]:
+    async def select(
+        self, states: Iterable[int], *, key_prefix: str = "", version: int = 0, action: str = "", only_failing: bool = False, limit: int
+    ) -> list[Run]:
         """Returns the oldest matching runs, each with only its last step."""
         found: list[Run] = []
-        query = commands.ListRuns(key_prefix, list(states), only_failing, "", limit)
+        query = commands.ListRuns(key_prefix, list(states), only_failing, "", limit, version, action)
         while query.limit > 0 and (page := (await _if_supported(self.log._ask(query, self._timeout))).runs):
             found += page
             query.after, query.limit = page[-1].gid, limit - len(found)

@@ -88,6 +88,23 @@ class SagaSummary(NamedTuple):
     runner_count: int | None
     """None on a follower, and until the runners have had time to find a new leader."""
 
+    @property
+    def name(self) -> str:
+        """The text `service/name`."""
+        return self.saga.rpartition("/")[0]
+
+    @property
+    def version(self) -> int:
+        return int(self.saga.rpartition("/")[2])
+
+    @property
+    def run_count(self) -> int:
+        return sum(self.counts.values())
+
+    @property
+    def stuck_count(self) -> int:
+        return self.counts.get("stuck", 0)
+
 
 def outcome_of(run: Run) -> Outcome:
     if run.is_mixed:

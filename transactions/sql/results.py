@@ -8,6 +8,7 @@ import asyncio
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
+from quorate.errors import BadRequest
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure, scalar, verbatim
@@ -45,13 +46,24 @@ class Results:
                 except SQLAlchemyError as error:
                     if self._connections.dialect.failure(error) is not Failure.FORBIDDEN:
                         raise
-                    grant = f"GRANT SELECT, INSERT, DELETE ON {self._name} TO {self._tables.grantee}"
-                    raise self._tables.advice("lacks the privileges to store the results of actions", [self.create(), grant]) from None
+                    raise self._missing_privileges() from None
             self._is_prepared = True
 
     def adopt(self) -> None:
         """Enables the deletion of old rows, once Django's connection has used the table."""
         self._is_prepared = True
+
+    async def dry_run(self, connection: AsyncConnection) -> None:
+        """Raises BadRequest if the database user cannot create or use the table. The database is not changed."""
+        uses = f"INSERT INTO {self._name} SELECT * FROM {self._name} WHERE 1 = 0", f"DELETE FROM {self._name} WHERE gid = ''"
+        try:
+            await self._tables.dry_run_statements(connection, uses, [self.create()])
+        except BadRequest:
+            raise self._missing_privileges() from None
+
+    def _missing_privileges(self) -> BadRequest:
+        grant = f"GRANT SELECT, INSERT, DELETE ON {self._name} TO {self._tables.grantee}"
+        return self._tables.advice("lacks the privileges to store the results of actions", [self.create(), grant])
 
     def insert(self, branch: BranchId, value: bytes) -> str:
         """Returns the statement that stores a result, if one is needed. It has no parameters, so it can be sent together with COMMIT."""

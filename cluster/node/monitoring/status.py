@@ -33,6 +33,7 @@ def identity(node: WiredNode) -> dict[str, object]:
 def status(node: WiredNode) -> dict[str, object]:
     is_ready, detail = ready(node)
     member = node.opened.hosting.configuration().get(node.config.node)
+    facts = [*node.security.facts(), *(fact for service in node.services for fact in service._shared_facts())]
     return identity(node) | {
         "number": member.number if member is not None else 0,
         "incarnation": node.opened.network.identity.incarnation,
@@ -43,7 +44,7 @@ def status(node: WiredNode) -> dict[str, object]:
         "http_address": node.ports.http_address,
         "disk_free_bytes": node.space.free_bytes,
         "disk_size_bytes": node.space.size_bytes,
-        "facts": [{"what": fact.label, "how": fact.value, "is_alarming": fact.is_alarming} for fact in node.security.facts()],
+        "facts": [{"what": fact.label, "how": fact.value, "is_alarming": fact.is_alarming} for fact in facts],
         "alarms": [{"kind": kind.label, "text": text} for kind, text in node.alarms],
         "peers": [{"name": peer, "problem": problem} for peer, problem in node.opened.network.link_problems().items()],
         "data_directory": node.opened.directory.path,

@@ -31,6 +31,11 @@ tests:
       - {series: 'quorate_transactions_oldest_unfinished_seconds{job="q", instance="nobody is awaited"}', values: "0+10x400"}
       - {series: 'quorate_transactions_heuristic_branches{job="q", instance="n1"}', values: "0x400"}
       - {series: 'quorate_transactions_ownerless_branches{job="q", instance="n1"}', values: "0x400"}
+      - {series: 'quorate_sagas_runs{job="q", instance="n1", state="waiting"}', values: "40000x400"}
+      - {series: 'quorate_sagas_runs{job="q", instance="n2", state="waiting"}', values: "40000x400"}
+      - {series: 'quorate_sagas_runs{job="q", instance="n1", state="stuck"}', values: "0x400"}
+      - {series: 'quorate_sagas_failing_runs{job="q", instance="n1"}', values: "0x400"}
+      - {series: 'quorate_sagas_ownerless_runs{job="q", instance="n1"}', values: "0x400"}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS[2h])', eval_time: 1h, exp_samples: []}
 
@@ -72,6 +77,10 @@ tests:
       - {series: 'quorate_transactions_oldest_unfinished_seconds{job="q", instance="n1"}', values: "0+10x400"}
       - {series: 'quorate_transactions_awaited_branches{job="q", instance="n1"}', values: "1x400"}
       - {series: 'quorate_transactions_ownerless_branches{job="q", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_sagas_runs{job="q", instance="n1", state="waiting"}', values: "40000x400"}
+      - {series: 'quorate_sagas_runs{job="q", instance="n1", state="stuck"}', values: "1x400"}
+      - {series: 'quorate_sagas_failing_runs{job="q", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_sagas_ownerless_runs{job="q", instance="n1"}', values: "1x400"}
       - {series: 'quorate_transactions_heuristic_branches{job="heuristic", instance="n1"}', values: "1x400"}
     promql_expr_test:
       # Of the alerts that fire after an hour, the second at which each first fired: at no evaluation before it did.
@@ -101,6 +110,10 @@ tests:
           - {labels: '{alertname="QuorateNoneMayFail", job="q"}', value: 300}
           - {labels: '{alertname="QuorateQuotaExceeded", job="q"}', value: 0}
           - {labels: '{alertname="QuorateRequestsRefused", job="q"}', value: 680}  # over 30 in 5m at 80 s, then 10m
+          - {labels: '{alertname="QuorateSagasStuck", job="q"}', value: 60}
+          - {labels: '{alertname="QuorateSagaStepsFail", job="q"}', value: 300}
+          - {labels: '{alertname="QuorateSagasHaveNoRunner", job="q"}', value: 300}
+          - {labels: '{alertname="QuorateSagasNearLimit", job="q"}', value: 300}
           - {labels: '{alertname="QuorateSlowDisk", job="q"}', value: 310}  # the first rate at 10 s, then 5m
           - {labels: '{alertname="QuorateStoreNearQuota", job="q"}', value: 300}
           - {labels: '{alertname="QuorateTlsFilesUnusable", job="q"}', value: 300}

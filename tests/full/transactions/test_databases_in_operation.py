@@ -99,6 +99,11 @@ async def test_the_doctor_names_missing_privileges_before_any_program_has_used_t
     code, [*_, tables] = await examined(quorate, bank, address, "--mode", mode)
     assert (0, "tables", True) == (code, tables["what"], tables["is_fine"])
 
+    code, [*_, tables] = await examined(quorate, bank, address, "--mode", mode, "--sagas")
+    assert (1, True) == (code, "quorate_results" in tables["detail"])
+    await bank.account.execute(*tables["detail"].partition("run: ")[2].strip(";").split("; "))
+    assert 0 == (await examined(quorate, bank, address, "--mode", mode, "--sagas"))[0]
+
 
 @pytest.mark.parametrize("mode", ["at", "local"])
 async def test_the_doctor_accepts_sqlite_in_the_modes_that_do_not_prepare(

@@ -7,6 +7,7 @@ Invariants:
 """
 
 from quorate.steps import Steps
+from quorate.text import counted
 from quorate.transactions.commands import RESOLVED_AS_MIXED, AlreadyDecided, Decide, Decision, Ended, ShowResult
 from quorate.transactions.coordinator.decisions import NOTE_LENGTH_MAX, Decisions
 from quorate.transactions.coordinator.sagas import transitions
@@ -41,6 +42,14 @@ class SagaDecisions(Decisions):
         super().begin_anew(index)
         for run in list(self.runs.unfinished.values()):
             self.runs.put(transitions.restored(run))
+
+    def restore_warning(self) -> str:
+        if not (count := sum(run.state < RunState.FINISHING for run in self.runs.unfinished.values())):
+            return ""
+        return (
+            f"{counted(count, 'unfinished run')} of durable sagas will be stuck until you run `quorate sagas retry --all`, which repeats "
+            'the steps that followed the backup. First read the runbook "Durable sagas after a restore"'
+        )
 
     def change_run(self, now_ms: int, command: commands.RunCommand) -> Steps[tuple[object, ...]]:
         match command:

@@ -1,12 +1,26 @@
 """Counts the unfinished runs of durable sagas for operators. Only the leader knows which sagas the connected runners offer."""
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
+from quorate.cluster.http.samples import Sample
+from quorate.cluster.node.services import StatusLine
+from quorate.text import counted
+from quorate.transactions.coordinator.sagas.decisions import RUNS_MAX
 from quorate.transactions.coordinator.sagas.scheduler import ConnectedRunner
 from quorate.transactions.coordinator.sagas.table import RunTable
 from quorate.transactions.sagas.records import RunState
 from quorate.transactions.sagas.status import STATE_NAMES, SagaSummary
+
+LABEL, PAGE_PATH = "Durable sagas", "/dashboard/sagas"
+ALARMING_RUN_COUNT = RUNS_MAX * 4 // 5
+"""The number of unfinished runs above which an alarm is raised. deploy/alerts.yaml has the same threshold."""
+UNFINISHED_STATES = sorted({name for state, name in STATE_NAMES.items() if state != RunState.ENDED})
+GAUGES = {
+    "quorate_sagas_runs": "unfinished runs of durable sagas, by saga, version and state",
+    "quorate_sagas_failing_runs": "runs whose current step has been attempted at least ten times, by saga and version",
+    "quorate_sagas_ownerless_runs": "runs whose version no connected runner offers; only the leader reports them",
+}
 
 
 def summarize(runs: RunTable, runners: Mapping[str, ConnectedRunner] | None) -> list[SagaSummary]:
@@ -23,3 +37,30 @@ def summarize(runs: RunTable, runners: Mapping[str, ConnectedRunner] | None) -> 
         SagaSummary(saga, dict(states[saga]), failing[saga], ownerless[saga], None if runners is None else offered[saga])
         for saga in sorted({*states, *offered})
     ]
+
+
+def samples(summaries: Sequence[SagaSummary]) -> Iterator[Sample]:
+    for each in summaries:
+        values = [("runs", {"state": state}, each.counts.get(state, 0)) for state in UNFINISHED_STATES]
+        for suffix, labels, value in (*values, ("failing_runs", {}, each.failing_count), ("ownerless_runs", {}, each.ownerless_count)):
+            name = f"quorate_sagas_{suffix}"
+            yield Sample(name, "gauge", GAUGES[name], {"saga": each.name, "version": str(each.version), **labels}, value)
+
+
+def status_line(summaries: Sequence[SagaSummary]) -> StatusLine:
+    """Returns the dashboard's line with what every node knows. A run that only waits is never alarming."""
+    total = sum(each.run_count for each in summaries)
+    counts = {"stuck": sum(each.stuck_count for each in summaries), "failing": sum(each.failing_count for each in summaries)}
+    problems = [f"{count:,} {name}" for name, count in counts.items() if count]
+    if total > ALARMING_RUN_COUNT:
+        problems.append(f"starts are refused at {RUNS_MAX:,}")
+    text = ", ".join([counted(total, "unfinished run"), *problems]) if total else "none unfinished"
+    return StatusLine(LABEL, text, is_alarming=bool(problems), path=PAGE_PATH)
+
+
+def ownerless_lines(summaries: Sequence[SagaSummary]) -> Iterator[StatusLine]:
+    if ownerless := [each for each in summaries if each.ownerless_count]:
+        first, count = ownerless[0], sum(each.ownerless_count for each in ownerless)
+        others = f" or {counted(len(ownerless) - 1, 'other version')}" if len(ownerless) > 1 else ""
+        text = f"no connected runner offers version {first.version} of {first.name}{others}, so {counted(count, 'run')} cannot continue"
+        yield StatusLine(LABEL, text, is_alarming=True)

@@ -9,13 +9,16 @@ from heapq import heappop, heappush, nsmallest
 
 from quorate.steps import Steps
 from quorate.transactions.encoding import slices
+from quorate.transactions.owners import names_action
 from quorate.transactions.sagas.commands import ListRuns
-from quorate.transactions.sagas.records import Run, RunState
+from quorate.transactions.sagas.records import Run, RunState, StepKind
 
 RUN_BYTES, STEP_BYTES = 1_000, 400
 """The memory overhead of one run, and that of one step or signal, without their values."""
 PAGE_COUNT = 200
 """The maximum number of runs in one response. Each can have two long error messages."""
+SHORT_JOURNAL_COUNT = 10
+"""The number of steps up to which a whole slice of journals is searched without a pause."""
 
 
 class RunTable:
@@ -82,11 +85,20 @@ class RunTable:
         found: list[Run] = []
         for part in slices(list(self if RunState.ENDED in states else self.unfinished.values())):
             later = (run for run in part if run.state in states and run.gid > query.after and run.key.startswith(query.key_prefix))
-            found += (run for run in later if not query.only_failing or run.is_failing)
+            for run in later:
+                if query.version in (0, run.version) and (not query.only_failing or run.is_failing):
+                    if not query.action or _has_called(run, query.action):
+                        found.append(run)
+                    if query.action and len(run.steps) > SHORT_JOURNAL_COUNT:
+                        yield
             if len(found) > 2 * limit:
                 found = nsmallest(limit, found)
             yield
         return [run._replace(steps=run.steps[-1:], signals=()).without_values() for run in nsmallest(limit, found)]
+
+
+def _has_called(run: Run, action: str) -> bool:
+    return any(step.kind == StepKind.ACTION and names_action(action, step.name) for step in run.steps)
 
 
 def memory_bytes(run: Run) -> int:

@@ -66,6 +66,10 @@ CASES = {
     "QuorateHandshakesFail": (cluster(), counted(failed_handshake_count=31), "31 TLS handshakes failed on n1"),
     "QuorateRequestsRefused": (cluster(), counted(refusal_count=31), "31 requests were denied"),
     "QuorateBranchesHaveNoOwner": (alarming("Transactions"), {}, "Transactions"),
+    "QuorateSagasStuck": (alarming("Durable sagas"), {}, "Durable sagas"),
+    "QuorateSagaStepsFail": (alarming("Durable sagas"), {}, "Durable sagas"),
+    "QuorateSagasHaveNoRunner": (alarming("Durable sagas"), {}, "Durable sagas"),
+    "QuorateSagasNearLimit": (alarming("Durable sagas"), {}, "Durable sagas"),
     "QuorateTransactionsStuck": (alarming("Transactions"), {}, "Transactions"),
     **{
         f"Quorate{kind.name.title().replace('_', '')}": (cluster(alarms=(NodeAlarm(kind.label, "A fault."),)), {}, "n2: A fault.")

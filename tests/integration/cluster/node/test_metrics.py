@@ -15,6 +15,7 @@ from quorate.cluster.node.monitoring.metrics import METRICS, OLD_NAMES, PREFIX, 
 from quorate.cluster.storage.commit import Counters
 from quorate.protocols.core import Progress
 from quorate.transactions.coordinator import unfinished as transactions
+from quorate.transactions.coordinator.sagas import summary as sagas
 from quorate.transactions.topics.broker import service as topics
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.cluster.node.world import World
@@ -35,7 +36,7 @@ def test_the_page_lists_every_metric() -> None:
 
     of_services = [(name, "gauge", text) for name, text in (GAUGES | etcd.GAUGES).items()]
     of_services.append((f"{etcd.CALLS}_total", "counter", etcd.CALLS_HELP))
-    of_services += [(name, "gauge", text) for name, text in transactions.GAUGES.items()]
+    of_services += [(name, "gauge", text) for name, text in (transactions.GAUGES | sagas.GAUGES).items()]
     decisions = (f"{transactions.DECISIONS}_total", "counter", transactions.DECISIONS_HELP)
     of_topics = [(name, "gauge", text) for name, text in topics.GAUGES.items()]
     published = (f"{topics.PUBLISHED}_total", "counter", topics.PUBLISHED_HELP)

@@ -1,0 +1,64 @@
+"""Formats the output of `quorate sagas`."""
+
+import shlex
+from collections.abc import Callable, Sequence
+
+from quorate.cli import output
+from quorate.cli.output import Column
+from quorate.cli.transactions.listing import elapsed, local_time, printable
+from quorate.clock import unix_ms
+from quorate.transactions.sagas.records import Run
+from quorate.transactions.sagas.report import condition, reason_of, waits_for
+from quorate.transactions.sagas.status import SagaSummary, outcome_of, status_of
+
+
+def show_runs(summaries: Sequence[SagaSummary], runs: Sequence[Run]) -> None:
+    if summaries:
+        numbers = (Column(title, number=True) for title in ("VERSION", "UNFINISHED", "WAITING", "STUCK", "FAILING", "RUNNERS"))
+        output.table([Column("SAGA"), *numbers], list(map(_summary_row, summaries)))
+        output.line()
+    if runs:
+        columns = [Column(title, title in ("VERSION", "SINCE")) for title in ("RUN", "VERSION", "STATE", "SINCE", "WAITS FOR", "WHY")]
+        output.table(columns, list(map(_run_row, runs)))
+    for each in summaries:
+        if each.ownerless_count:
+            output.error_line(f"warning: no connected runner offers version {each.version} of {each.name}, so its runs cannot continue")
+
+
+def _summary_row(each: SagaSummary) -> list[str]:
+    counts = each.run_count, each.counts.get("waiting", 0), each.stuck_count, each.failing_count, each.runner_count
+    return [each.name, str(each.version), *("unknown" if count is None else f"{count:,}" for count in counts)]
+
+
+def _run_row(run: Run) -> list[str]:
+    state = outcome_of(run).value if run.is_settled else condition(run)
+    return [run.key, str(run.version), state, elapsed(run.since_ms, unix_ms()), waits_for(run), reason_of(run)]
+
+
+def show_run(run: Run, addressed: Callable[[str], str]) -> None:
+    status = status_of(run)
+    facts = {
+        "run": f"{run.key}, version {run.version}",
+        "transaction": run.gid,
+        "started": local_time(run.began_ms),
+        "state": f"{status.state} since {local_time(run.since_ms)}",
+        "outcome": status.outcome.value,
+        "waits for": waits_for(run) + (f", until {local_time(status.due_ms)}" if status.due_ms else ""),
+        "deadline": status.deadline_ms and local_time(status.deadline_ms),
+        "reason": reason_of(run),
+        "unread signals": ", ".join(status.unread_signals),
+    }
+    output.line("\n".join(printable(f"{name}: {text}") for name, text in facts.items() if text))
+    if status.steps:
+        columns = [
+            Column(title, title in ("STEP", "ATTEMPTS")) for title in ("STEP", "KIND", "NAME", "STATE", "BEGAN", "ATTEMPTS", "ERROR")
+        ]
+        rows = (
+            [str(number), step.kind, step.name, step.state, local_time(step.began_ms), str(step.attempt_count or ""), step.error]
+            for number, step in enumerate(status.steps, 1)
+        )
+        output.line(f"\n{output.plain_table(columns, rows)}")
+    if status.state == "stuck":
+        output.line(addressed(f"\nonce the cause is fixed, run `quorate sagas retry {shlex.quote(run.key)}`"))
+    elif status.state in ("confirming", "compensating"):
+        output.line(addressed(f"\n`quorate transactions show {run.gid}` shows the progress of its handlers"))

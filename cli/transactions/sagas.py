@@ -1,0 +1,252 @@
+"""`quorate sagas`: lists the runs of durable sagas, and lets an operator signal, cancel, retry or resolve them."""
+
+import json
+import sys
+from collections.abc import Awaitable, Callable
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+from quorate.cli import output
+from quorate.cli.exits import Exit, ExitWith, HintedError, Unfinished, UsageError
+from quorate.cli.invocation import Invocation
+from quorate.cli.options import common_options
+from quorate.errors import QuorateError
+from quorate.text import counted
+
+if TYPE_CHECKING:
+    from quorate.transactions.sagas.log import SagaLog
+    from quorate.transactions.sagas.records import Run
+
+T = TypeVar("T")
+
+RETRIES_AT_ONCE = 100
+"""The number of concurrent retries. They share log entries, and leave room for the commands of applications."""
+
+HELP = """Show and manage the runs of durable sagas.
+
+Without a subcommand, this counts the unfinished runs and the connected runners of each version, and then lists the runs, stuck and failing
+ones first. A version can be removed once it has no unfinished runs and no process starts any.
+
+Examples:
+
+- `quorate sagas`
+- `quorate sagas --saga shop/checkout --version 1 --state stuck`
+- `quorate sagas show shop/checkout/order-7`
+"""
+sagas_app = typer.Typer(invoke_without_command=True, help=HELP, rich_markup_mode="markdown")
+
+_State = StrEnum("_State", "stuck failing ready running waiting confirming compensating ended")
+_RUN = typer.Argument(metavar="RUN", show_default=False, help="The run, as `service/name/id` or as its transaction id.")
+RunArgument = Annotated[str, _RUN]
+SagaOption = Annotated[str | None, typer.Option("--saga", metavar="SERVICE[/NAME]", help="Only the runs of this service or saga.")]
+VersionOption = Annotated[int | None, typer.Option("--version", metavar="N", min=1, max=2**63 - 1, help="Only the runs of this version.")]
+
+
+@sagas_app.callback()
+@common_options(filters=("saga", "version", "state"))
+def sagas(
+    invocation: Invocation,
+    saga: SagaOption = None,
+    version: VersionOption = None,
+    state: Annotated[_State | None, typer.Option("--state", metavar="STATE", help=f"List only one of: {', '.join(_State)}.")] = None,
+    limit: Annotated[int, typer.Option("--limit", metavar="N", min=0, max=1_000_000, help="The maximum number of runs to list.")] = 100,
+) -> None:
+    from quorate.cli.transactions.saga_listing import show_runs
+    from quorate.transactions.sagas.report import UNFINISHED, URGENT, as_json, select_runs
+    from quorate.transactions.sagas.status import SagaSummary
+
+    prefix, selections = _key_prefix(saga), (state.value,) if state else (*URGENT, UNFINISHED)
+
+    async def ask(log: "SagaLog") -> "tuple[list[SagaSummary], list[Run]]":
+        return await log.summaries(), await select_runs(log, *selections, key_prefix=prefix, version=version or 0, limit=limit + 1)
+
+    summaries, runs = _with_log(invocation, ask)
+    summaries = [each for each in summaries if each.saga.startswith(prefix) and version in (None, each.version)]
+    if invocation.json:
+        versions = [dict(each._asdict(), saga=each.name, version=each.version, run_count=each.run_count) for each in summaries]
+        output.document({"sagas": versions, "runs": list(map(as_json, runs[:limit])), "more": len(runs) > limit})
+        return
+    show_runs(summaries, runs[:limit])
+    if not runs:
+        output.line(f"no {state or 'unfinished'} runs")
+    elif 0 < limit < len(runs):
+        output.error_line("more runs are not shown; use --limit, --saga or --state")
+
+
+@sagas_app.command("show")
+@common_options()
+def show(invocation: Invocation, run: RunArgument) -> None:
+    """Show the state and the steps of one run, without its arguments and results.
+
+    The exit code is 1 if there is no such run.
+
+    Example:
+
+    - `quorate sagas show shop/checkout/order-7`
+    """
+    from quorate.cli.transactions.saga_listing import show_run
+    from quorate.transactions.sagas.report import as_json
+
+    found = _with_log(invocation, lambda log: log.get(run), run)
+    if invocation.json:
+        output.document(as_json(found, with_journal=True))
+    else:
+        show_run(found, invocation.addressed)
+
+
+@sagas_app.command("signal")
+@common_options()
+def signal(
+    invocation: Invocation,
+    run: RunArgument,
+    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The name of the signal.")],
+    value: Annotated[str, typer.Argument(metavar="JSON", help="The value that the run's wait returns.")] = "null",
+) -> None:
+    """Send a signal to a run. The signal is kept if the run is not waiting for it yet.
+
+    The exit code is 1 if there is no such run, and 5 if the run will never see the value.
+
+    Examples:
+
+    - `quorate sagas signal shop/checkout/order-7 approved`
+    - `quorate sagas signal shop/checkout/order-7 paid '{"receipt": "r-1"}'`
+    """
+    from quorate.transactions.sagas.values import encode, is_equal
+
+    def is_same(first: bytes, second: bytes) -> bool:
+        try:
+            return is_equal(first, second)
+        except (LookupError, QuorateError):  # The earlier value has a class of the application, so it is not JSON.
+            return False
+
+    try:
+        parsed = json.loads(value)
+    except (ValueError, RecursionError):
+        raise UsageError(f"the value must be JSON, got {value!r:.100}; a string needs double quotes, as in '\"text\"'") from None
+    encoded = encode("the value of the signal", parsed)
+    _with_log(invocation, lambda log: log.signal(run, name, encoded, is_same), run)
+    invocation.report({"run": run, "signal": name}, f"run {run} has received the signal {name!r}")
+
+
+@sagas_app.command("cancel")
+@common_options()
+def cancel(
+    invocation: Invocation,
+    run: RunArgument,
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="The reason to record.")] = "cancelled by an operator",
+) -> None:
+    """Roll a run back. Its service then compensates the actions in its journal, which this command does not wait for.
+
+    After a restore, the journal lacks the actions that followed the backup. The exit code is 1 if there is no such run, and 5 if it has
+    committed.
+
+    Example:
+
+    - `quorate sagas cancel shop/checkout/order-7 --reason "the customer called"`
+    """
+    from quorate.transactions.sagas.commands import Intervention
+
+    _with_log(invocation, lambda log: log.intervene(run, Intervention.CANCEL, reason), run)
+    invocation.report({"run": run, "cancelled": True}, f"run {run} is cancelled")
+
+
+@sagas_app.command("retry")
+@common_options()
+def retry(
+    invocation: Invocation,
+    run: Annotated[str | None, _RUN] = None,
+    every: Annotated[bool, typer.Option("--all", help="Retry all stuck and failing runs that match the filters.")] = False,
+    saga: SagaOption = None,
+    version: VersionOption = None,
+    state: Annotated[_State | None, typer.Option("--state", metavar="STATE", help="Only the `stuck` or only the `failing` runs.")] = None,
+) -> None:
+    """Continue a stuck run from its last step, or retry a failed step without waiting for the backoff.
+
+    A sleep or a wait for a signal is not shortened. The exit code is 1 if there is nothing to retry.
+
+    Examples:
+
+    - `quorate sagas retry shop/checkout/order-7`
+    - `quorate sagas retry --all --saga shop/checkout --version 2`
+    """
+    from quorate.transactions.sagas.report import URGENT, select_runs
+
+    if every == (run is not None) or (not every and (saga, version, state) != (None, None, None)):
+        raise UsageError("pass either a run, or --all with any of --saga, --version and --state")
+    if state and state.value not in URGENT:
+        raise UsageError(f"--state must be `stuck` or `failing`, got {state.value!r}")
+    prefix, selections = _key_prefix(saga), (state.value,) if state else URGENT
+
+    async def work(log: "SagaLog") -> int:
+        if run is not None:
+            return await _retry(log, [await log.get(run)])
+        return await _retry(log, await select_runs(log, *selections, key_prefix=prefix, version=version or 0, limit=sys.maxsize))
+
+    count = _with_log(invocation, work, run)
+    invocation.report({"runs": count}, f"retrying {counted(count, 'run')}" if count else "no stuck run or failed step to retry")
+    if not count:
+        raise ExitWith(Exit.NO)
+
+
+async def _retry(log: "SagaLog", runs: "list[Run]") -> int:
+    import asyncio
+
+    from quorate.transactions.sagas.commands import Intervention
+    from quorate.transactions.sagas.records import RunState
+    from quorate.transactions.sagas.report import reason_of
+
+    gids = [run.gid for run in runs if run.state == RunState.STUCK or (run.state < RunState.STUCK and reason_of(run))]
+    for start in range(0, len(gids), RETRIES_AT_ONCE):
+        retries = (log.intervene(gid, Intervention.RETRY) for gid in gids[start : start + RETRIES_AT_ONCE])
+        results = await asyncio.gather(*retries, return_exceptions=True)
+        for error in filter(None, results):
+            if isinstance(error, QuorateError) and (count := start + results.count(None)):
+                raise Unfinished(f"only {count:,} of {len(gids):,} runs were retried: {error.message}")
+            raise error
+    return len(gids)
+
+
+@sagas_app.command("resolve")
+@common_options()
+def resolve(
+    invocation: Invocation,
+    run: RunArgument,
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", show_default=False, help="What became of the remaining steps.")],
+) -> None:
+    """End a run that is stuck after its commit, with the outcome `mixed`. Its remaining steps never run, and nothing is compensated.
+
+    The exit code is 1 if there is no such run, and 5 if it is not stuck or has not committed.
+
+    Example:
+
+    - `quorate sagas resolve shop/checkout/order-7 --reason "shipped by hand"`
+    """
+    from quorate.transactions.sagas.commands import Intervention
+
+    _with_log(invocation, lambda log: log.intervene(run, Intervention.RESOLVE, reason), run)
+    invocation.report({"run": run, "resolved": True}, f"run {run} is resolved, and its outcome is mixed")
+
+
+def _with_log(invocation: Invocation, work: "Callable[[SagaLog], Awaitable[T]]", run: str | None = None) -> T:
+    from quorate.transactions.log import CoordinatorLog
+    from quorate.transactions.records import is_gid
+    from quorate.transactions.sagas.log import SagaLog
+
+    if run is not None and not (is_gid(run) or (run.count("/") >= 2 and run.isprintable())):
+        raise UsageError(f"RUN must be `service/name/id` or a transaction id, got {run!r:.200}; `quorate sagas` lists the runs")
+    try:
+        return invocation.with_client(lambda client: work(SagaLog(CoordinatorLog(client), invocation.timeout)))
+    except HintedError as hinted:
+        raise HintedError(hinted.error, hinted.hint if hinted.error.definite else "repeat the command, which is safe") from None
+
+
+def _key_prefix(saga: str | None) -> str:
+    if saga is not None and not (saga.count("/") < 2 and all(saga.split("/")) and saga.isprintable()):
+        raise UsageError(f"--saga must be `service` or `service/name`, got {saga!r:.200}")
+    return f"{saga}/" if saga else ""
+
+
+def add_to(app: typer.Typer) -> None:
+    app.add_typer(sagas_app, name="sagas", rich_help_panel="Transactions")
