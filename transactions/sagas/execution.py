@@ -65,7 +65,7 @@ class Execution(TransactionContext):
         self._journal = Journal(log, run)
         self._scopes = _SealedScopes()
         self._scopes.gid, self._scopes.holder = run.gid, asyncio.current_task()
-        self._is_in_operation = self._has_committed = False
+        self._is_in_operation = self._has_committed = self._was_cancelled = False
 
     async def execute(self, function: SagaFunction) -> None:
         """Calls the function, and logs how it has ended."""
@@ -74,6 +74,8 @@ class Execution(TransactionContext):
         with tracing.span(f"saga {run.key.split('/')[1]}", attributes, run.trace) as self._span:
             try:
                 error = await self._call(function)
+                if self._was_cancelled and cancellation_count():  # The runner is stopping, or has lost the run.
+                    journal.last_event = journal.last_event and journal.event(EventKind.RELEASE)
                 await journal.close(is_patient=not cancellation_count())
                 self._report(error)
             finally:
@@ -94,8 +96,7 @@ class Execution(TransactionContext):
                 self._end(EventKind.FINISH, data=encode("the result of the saga", result))
         except (Exception, BaseExceptionGroup, Suspended, asyncio.CancelledError) as error:
             journal.stop(EventKind.HALT, f"its function raised {type(error).__name__}: {error_text(error)}")
-            if isinstance(error, asyncio.CancelledError) and cancellation_count():  # The runner is stopping, or has lost the run.
-                journal.last_event = journal.last_event and journal.event(EventKind.RELEASE)
+            self._was_cancelled |= isinstance(error, asyncio.CancelledError)
             return error if isinstance(error, Exception) else None
         finally:
             if current.get() is self:  # The coroutine of a closed event loop is finalized in another context.
@@ -143,6 +144,7 @@ class Execution(TransactionContext):
         except Exception as error:
             raise journal.stop(EventKind.HALT, error_text(error)) from None
         except asyncio.CancelledError:
+            self._was_cancelled = True  # The function's cleanup code may replace the exception.
             journal.stop(EventKind.HALT, CANCELLED)
             raise
         finally:
