@@ -19,6 +19,7 @@ from contextlib import ExitStack
 from quorate.testkit.databases.servers import KINDS, running
 from tests.support.transactions.programs.campaign import Campaign, Verdict
 from tests.support.transactions.programs.journal import What
+from tests.support.transactions.programs.options import add_campaign_options, seeds_of
 from tests.support.transactions.programs.real.runner import real_campaign
 from tests.support.transactions.programs.simulated.runner import simulated_campaign
 from tests.support.transactions.programs.syntax import Api
@@ -30,13 +31,7 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="programs", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("runner", choices=("simulator", "postgresql", "mariadb"), help="virtual time, or a private database server")
     parser.add_argument("--api", type=Api, choices=list(Api), default=Api.ASYNCIO, help="the API that programs use (default: asyncio)")
-    parser.add_argument("--first", type=int, default=0, help="the first seed (default: 0)")
-    parser.add_argument("--count", type=int, default=500, help="the number of programs (default: 500)")
-    parser.add_argument("--seed", type=int, action="append", help="run only this seed, and print its program; can be repeated")
-    parser.add_argument("--shrink", action="store_true", help="reduce each failing program before printing it")
-    parser.add_argument("--journal", action="store_true", help="also print what each printed program has observed")
-    parser.add_argument("--logs", action="store_true", help="print the warnings of Quorate and SQLAlchemy")
-    parser.add_argument("--json", action="store_true", help="print only the summary, as JSON")
+    add_campaign_options(parser)
     arguments = parser.parse_args()
     if arguments.runner == "simulator" and arguments.api is not Api.ASYNCIO:
         parser.error(f"--api {arguments.api} needs threads, which the simulator lacks; choose postgresql or mariadb")
@@ -62,7 +57,7 @@ def main() -> int:
     groups: dict[str, list[Verdict]] = defaultdict(list)
     outcomes: Counter[str] = Counter()
     with ExitStack() as stack, _campaign(arguments, stack) as campaign:
-        for verdict in campaign.run(arguments.seed or range(arguments.first, arguments.first + arguments.count)):
+        for verdict in campaign.run(seeds_of(arguments)):
             outcomes[_outcome(verdict)] += 1
             if verdict.violations:
                 groups[verdict.violations[0].group].append(verdict)

@@ -31,7 +31,7 @@ class Rule(Enum):
 
 
 class Violation(NamedTuple):
-    rule: Rule
+    rule: Enum
     subject: str
     detail: str
 

@@ -4,32 +4,22 @@ There are three processes: the one that runs the programs, a peer of the same se
 """
 
 import asyncio
-import gc
-import warnings
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from contextvars import Context
-from inspect import CORO_CREATED, getcoroutinestate
+from collections.abc import Callable, Sequence
 from itertools import count
 from random import Random
-from types import AsyncGeneratorType, CoroutineType
-from unittest.mock import patch
 
 from quorate.cluster.config.settings import TimingConfig
-from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
-from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
-from quorate.testkit.node_simulator.host import EPOCH_MS
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.settings import QUIET, RunSettings
-from quorate.transactions import Coordinator
-from quorate.transactions.sql.urls import DIALECTS
-from quorate.transactions.topics.client.topics import Topics
 from tests.support.transactions.programs.application import SCHEMA, AsyncApplication
 from tests.support.transactions.programs.campaign import Campaign
 from tests.support.transactions.programs.execution import FAULT_NOTICE_S, RECONNECT_S, AsyncRun
 from tests.support.transactions.programs.generator import OUTAGE_S
 from tests.support.transactions.programs.inspection import PATIENCE_S, Inspector
 from tests.support.transactions.programs.journal import WORLD, Event, Evidence, What
-from tests.support.transactions.programs.simulated.database import Connection, Server, SimulatedDialect, engine_for
+from tests.support.transactions.programs.simulated.database import Server
+from tests.support.transactions.programs.simulated.processes import ServiceProcess, simulation
 from tests.support.transactions.programs.syntax import FAULTS, IDS_MAX, MODES, Api, Kind, Node
 
 BATCH_COUNTS = dict.fromkeys((None, *FAULTS), 40)
@@ -38,33 +28,16 @@ SETTINGS = RunSettings(nodes=1, timing=TimingConfig(election_timeout_ms=3000, he
 """Other simulations fail the nodes. Here, further nodes and heartbeats would only cost time."""
 
 
-class Member:
-    """A simulated process of a service."""
-
+class Member(ServiceProcess):
     def __init__(self, world: "SimulatedWorld", service: str) -> None:
-        self.client, self.process = world.cluster.client(f"{service}-{len(world.cluster.clients)}")
-        self.connections: list[Connection] = []
-        self._rng = Random(self.process.name)
+        super().__init__(world.cluster, service, world.servers)
         self._world = world
-        engines = {name: engine_for(server, self.connections) for name, server in world.servers.items()}
-        self.app = AsyncApplication(Coordinator(self.client, make_id=self.make_id, service=service), engines, self._record)
+        self.app = AsyncApplication(self.coordinator, self.engines, self._record)
         self.run(self.app.coordinator.__aenter__())
-
-    def make_id(self, size: int) -> str:
-        return self._rng.randbytes(size).hex()
 
     def _record(self, event: Event) -> None:
         if self.process.alive:
             self._world.events.append(event)
-
-    def run(self, work):
-        return self._world.cluster.run(self.process.spawn(work))
-
-    def kill(self) -> None:
-        self._world.cluster.streams.died(self.process, power_loss=False)
-        self.process.kill()
-        for connection in list(self.connections):
-            connection.stop()
 
 
 class SimulatedWorld:
@@ -162,41 +135,5 @@ class SimulatedWorld:
         return [each.value for each in await asyncio.gather(*map(self._peer.app.coordinator.outcome, gids))]
 
 
-@contextmanager
-def _simulated_world() -> Iterator[SimulatedWorld]:
-    with ExitStack() as stack:
-        world = _start(stack)
-        try:
-            yield world
-        finally:
-            # The cleanup code of the killed coroutines fails without a loop. It runs now, so that it cannot use the next world's loop.
-            with warnings.catch_warnings(action="ignore"), patch("sys.unraisablehook", lambda _: None):
-                Context().run(stack.close)
-                vars(world).clear()
-                Context().run(_collect_garbage)
-
-
-def _collect_garbage() -> None:
-    gc.collect()
-    gc.collect()  # The first pass has run cleanup code, which has made more coroutines.
-    # SQLAlchemy's suspended greenlets keep some of them alive, and Python would warn about those at exit.
-    for each in gc.get_objects():
-        if type(each) is CoroutineType and getcoroutinestate(each) == CORO_CREATED:
-            each.close()
-        elif type(each) is AsyncGeneratorType and each.ag_code is Topics._consume.__code__:
-            with suppress(StopIteration, RuntimeError):
-                each.aclose().send(None)
-
-
-def _start(stack: ExitStack) -> SimulatedWorld:
-    stack.enter_context(patch.dict(DIALECTS, sqlite=SimulatedDialect()))
-    # The scans repair failovers, which do not happen here, and they would cost more than the programs.
-    stack.enter_context(patch("quorate.transactions.client.recovery.SCAN_INTERVAL_S", 600))
-    cluster = stack.enter_context(quiet_cluster(0, SETTINGS))
-    stack.enter_context(patch("time.time_ns", lambda: EPOCH_MS * MILLISECOND + cluster.loop.now_ns))
-    cluster.run_for(3 * SECOND)  # The node creates the groups of its services.
-    return SimulatedWorld(cluster)
-
-
 def simulated_campaign() -> Campaign:
-    return Campaign(_simulated_world, Api.ASYNCIO, batch_counts=BATCH_COUNTS)
+    return Campaign(lambda: simulation(SimulatedWorld, 0, SETTINGS), Api.ASYNCIO, batch_counts=BATCH_COUNTS)

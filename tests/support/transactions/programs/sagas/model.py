@@ -1,0 +1,303 @@
+"""Judges a history by the documented guarantees of durable sagas. It reads neither a run's journal nor any other state of Quorate.
+
+The values that the function has seen determine one *path* through its program. Every effect and the outcome must agree with that path.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from enum import Enum
+from itertools import combinations
+from math import inf
+from typing import NamedTuple
+
+from quorate.testkit.engine_simulator.world.clock import DRIFT_MAX_PPM
+from quorate.transactions.errors import Outcome
+from tests.support.transactions.programs.history import Violation
+from tests.support.transactions.programs.sagas.history import REFUSED, TIMED_OUT, Event, History, What
+from tests.support.transactions.programs.sagas.syntax import (
+    ATTEMPTS,
+    CALLS,
+    DATABASE,
+    EXTERNAL,
+    WITH_CONFIRM,
+    Ending,
+    FaultKind,
+    Kind,
+    Operation,
+    Program,
+    Scenario,
+)
+
+DRIFT, ROUNDING_S = DRIFT_MAX_PPM / 1e6, 0.002
+REVOKED_S = 30.0
+"""How long the step of a cancelled run may continue."""
+LATE_CHECK_S = 6.0
+"""The time within which a process notices that its late step has been compensated. Only that process knows of the step."""
+
+
+class Rule(Enum):
+    ONCE = "a database action or its handler does not take effect exactly once"
+    VALUE = "the function sees a wrong value"
+    PATH = "a call does not follow from the program"
+    KEY = "an external step does not have one key of its own"
+    COMPENSATION = "an effect is not compensated correctly"
+    ORDER = "compensations are not in reverse order"
+    CONFIRMATION = "a confirm handler does not follow the outcome"
+    OUTCOME = "the outcome is wrong"
+    SIGNAL = "a wait does not have one winner"
+    TIMER = "a timer or a wakeup is early or late"
+    OVERTAKEN = "the step of a live runner is restarted, interrupted or compensated"
+    ATTEMPTS = "a step exceeds its attempts"
+    NO_PROGRESS = "a run stops without a reason"
+    LEFTOVER = "something is left behind"
+
+
+Findings = Iterator[tuple[Rule, str]]
+
+
+class Visit(NamedTuple):
+    """An operation on the path."""
+
+    operation: Operation
+    argument: object
+    reached_s: float
+    is_after_commit: bool
+
+
+class Call(NamedTuple):
+    value: str
+    process: str
+    from_s: float
+    until_s: float
+    ending: Ending
+
+
+def judge(scenario: Scenario, history: History) -> list[Violation]:
+    found = [each for program in scenario.programs for each in RunModel(scenario, program, history).violations()]
+    owners = {(each.key, each.saga, each.id) for each in history.events if each.key}
+    if len(owners) > len({key for key, _, _ in owners}):
+        found.append(Violation(Rule.KEY, "two steps share a key", ""))
+    return found + [Violation(Rule.LEFTOVER, each.partition(":")[0], each) for each in history.leftovers]
+
+
+def _earliest_s(from_s: float, duration_s: float) -> float:
+    return from_s + duration_s * (1 - DRIFT) - ROUNDING_S
+
+
+class RunModel:
+    def __init__(self, scenario: Scenario, program: Program, history: History) -> None:
+        self._program, self._history = program, history
+        self._has_free_slots = scenario.concurrency >= len(scenario.programs)
+        self._events: defaultdict[tuple[int, What], list[Event]] = defaultdict(list)
+        for event in history.events:
+            if event.saga == program.name:
+                self._events[event.id, event.what].append(event)
+        self._path: list[Visit] = []
+        self._values = [each.value for each in self._events[0, What.BEGAN][:1]]
+        self._commit_s = inf
+        self._ending = self._follow(program.body) if self._values else Ending.INTERRUPTED
+        self._outcome = next((each.value for each in self._events[0, What.OUTCOME]), None)
+        self._has_committed = self._outcome is Outcome.COMMITTED or bool(self._events[0, What.RESOLVED])
+
+    def _follow(self, body: tuple[Operation, ...]) -> Ending:
+        for operation in body:
+            if operation.kind is not Kind.TRY:
+                ending = self._visit(operation)
+            elif (ending := self._follow(operation.body)) is not Ending.INTERRUPTED:
+                ending = ending if (cleanup := self._follow(operation.cleanup)) is Ending.RETURNS else cleanup
+            if ending is not Ending.RETURNS:
+                return ending
+        return Ending.RETURNS
+
+    def _visit(self, operation: Operation) -> Ending:
+        # A suspension also reaches the operations of `finally` blocks, but with fewer values.
+        reached_s = min((each.time_s for each in self._events[operation.id, What.REACHED] if each.value == len(self._values)), default=inf)
+        self._path.append(Visit(operation, self._values[-1], reached_s, self._commit_s < inf))
+        if not (seen := self._events[operation.id, What.SAW]):
+            return Ending.INTERRUPTED
+        self._values.append(seen[0].value)
+        if operation.kind is Kind.COMMIT:
+            self._commit_s = seen[0].time_s
+        return Ending.REFUSES if seen[0].value in (REFUSED, TIMED_OUT) and not operation.is_caught else Ending.RETURNS
+
+    def _first_s(self, id: int, what: What) -> float:
+        return min((each.time_s for each in self._events[id, what]), default=inf)
+
+    def _values_of(self, id: int, what: What) -> set:
+        return {each.value for each in self._events[id, what]}
+
+    def _calls(self, id: int) -> list[Call]:
+        ends = {each.value: (each.time_s, each.detail) for each in self._events[id, What.ENDED]}
+        calls = self._events[id, What.CALLED]
+        return [Call(each.value, each.process, each.time_s, *ends.get(each.value, (inf, Ending.INTERRUPTED))) for each in calls]
+
+    def _is_live(self, call: Call, until_s: float) -> bool:
+        return call.process not in self._history.losses(call.from_s, max(call.from_s, until_s))
+
+    def violations(self) -> list[Violation]:
+        name = self._program.name
+        if self._outcome is None:
+            return [Violation(Rule.NO_PROGRESS, "it does not end", name)]
+        found = [Violation(*each, name) for each in (*self._check_outcome(), *self._check_progress(), *self._check_order())]
+        for visit in self._path:
+            found += [Violation(*each, f"{name}, {visit.operation.kind} {visit.operation.id}") for each in self._check_visit(visit)]
+        return found
+
+    # The whole run
+
+    def _check_outcome(self) -> Findings:
+        events, outcome = self._events, self._outcome
+        arguments, starts = self._values_of(0, What.BEGAN), events[0, What.BEGAN] + events[0, What.STARTED]
+        if len({each.key for each in starts}) > 1 or len(arguments) > 1 or "too late" in arguments:
+            yield Rule.OUTCOME, "a repeated start has an effect"
+        if len({(each.value, each.detail) for each in events[0, What.OUTCOME]}) > 1:
+            yield Rule.OUTCOME, "it changes"
+        if outcome is Outcome.COMMITTED and (self._ending, tuple(self._values)) != (Ending.RETURNS, events[0, What.OUTCOME][0].detail):
+            yield Rule.OUTCOME, "the function has not returned this result"
+        if any(each.detail == self._has_committed for each in events[0, What.CANCELLED]):
+            yield Rule.OUTCOME, "it contradicts the response to a cancellation"
+        if self._has_committed:
+            return
+        if self._commit_s < inf:
+            yield Rule.OUTCOME, "a rollback follows the commit"
+        irreversible = [each.operation.id for each in self._path if each.operation.kind is Kind.IRREVERSIBLE]
+        if outcome is Outcome.MIXED and all(REFUSED in self._values_of(id, What.SAW) for id in irreversible):
+            yield Rule.OUTCOME, "it is mixed although every step has a compensation"
+        if outcome is Outcome.ROLLED_BACK and any(events[id, What.EFFECT] for id in irreversible):
+            yield Rule.OUTCOME, "it hides a step without a compensation"
+
+    def _check_progress(self) -> Findings:
+        history, timeout_s, ended_s = self._history, self._program.timeout_s, self._first_s(0, What.OUTCOME)
+        refuses = self._ending is Ending.REFUSES
+        may_be_stuck = self._commit_s < inf and (refuses or any(self._may_fail(each) for each in self._path if each.is_after_commit))
+        if self._events[0, What.STUCK] and not may_be_stuck:
+            yield Rule.NO_PROGRESS, "it is stuck"
+        undone_s = min([ended_s, *(self._first_s(each.operation.id, What.COMPENSATING) for each in self._path)])
+        is_overdue = undone_s >= _earliest_s(self._first_s(0, What.STARTING), timeout_s)
+        has_failed = self._ending is Ending.INTERRUPTED and any(map(self._may_fail, self._path[-1:]))
+        if not (self._has_committed or refuses or is_overdue or has_failed or self._events[0, What.CANCELLED]):
+            yield Rule.NO_PROGRESS, "it is rolled back"
+        deadline_s = history.latest_s(self._first_s(0, What.STARTED) + timeout_s * (1 + DRIFT))
+        undecided = [each for each in self._path if not each.is_after_commit]
+        if self._has_committed and any(each.reached_s > deadline_s for each in undecided):
+            yield Rule.TIMER, "the run commits after its deadline"
+        if ended_s > history.latest_s(self._first_s(0, What.SETTLED)):
+            yield Rule.TIMER, "the result is reported late"
+
+    def _may_fail(self, visit: Visit) -> bool:
+        """Returns True if an action may have failed for good. A lost runner can use up an attempt without making the call."""
+        operation, calls = visit.operation, self._calls(visit.operation.id)
+        attempt_count = len(calls) + len(self._history.losses(visit.reached_s, inf))
+        if any(each.ending is Ending.REFUSES for each in calls):
+            return operation.kind in DATABASE or (operation.kind in EXTERNAL and attempt_count > 1)
+        return operation.kind is Kind.LIMITED and attempt_count >= ATTEMPTS
+
+    def _check_order(self) -> Findings:
+        ids = [each.operation.id for each in self._path]
+        if any(
+            events and id not in (0, *ids) and what not in (What.REACHED, What.SIGNALLED) for (id, what), events in self._events.items()
+        ):
+            yield Rule.PATH, "the function has not got that far"
+        for earlier, later in combinations(ids, 2):
+            if self._first_s(earlier, What.COMPENSATING) < self._first_s(later, What.COMPENSATED) < inf:
+                yield Rule.ORDER, "one begins before that of a later action has ended"
+
+    # One operation
+
+    def _check_visit(self, visit: Visit) -> Findings:
+        id, kind = visit.operation.id, visit.operation.kind
+        if len(self._values_of(id, What.SAW)) > 1:
+            yield Rule.VALUE, "two executions disagree"
+        if kind in CALLS:
+            yield from self._check_calls(visit)
+            yield from self._check_repetitions(visit.operation)
+            yield from self._check_confirmation(visit.operation)
+            yield from self._check_compensation(visit.operation)
+        if kind in (Kind.SLEEP, Kind.WAIT):
+            yield from self._check_wait(visit)
+
+    def _check_calls(self, visit: Visit) -> Findings:
+        id, kind = visit.operation.id, visit.operation.kind
+        calls, seen = self._calls(id), self._values_of(id, What.SAW)
+        phases = [self._events[id, what] for what in (What.EFFECT, What.CONFIRMED, What.COMPENSATED)]
+        if any(each.detail != visit.argument for events in (*phases, self._events[id, What.CALLED]) for each in events):
+            yield Rule.PATH, "it has another argument"
+        if calls and calls[0].from_s < visit.reached_s:
+            yield Rule.PATH, "it is made during a suspension"
+        if len({each.key for events in phases for each in events}) > 1:
+            yield Rule.KEY, "the key changes"
+        if kind in DATABASE and any(len(events) > min(1, len(phases[0])) for events in phases):
+            yield Rule.ONCE, "a phase is repeated, or has no try phase"
+        possible = {
+            REFUSED if each.ending is Ending.REFUSES else each.value for each in calls if each.ending in (Ending.RETURNS, Ending.REFUSES)
+        }
+        if not seen <= (possible & self._values_of(id, What.EFFECT) if kind in DATABASE else possible):
+            yield Rule.VALUE, "no call has had this result"
+        if kind in EXTERNAL and REFUSED in seen and len(calls) > 1:
+            yield Rule.VALUE, "a refusal hides another attempt"
+
+    def _check_repetitions(self, operation: Operation) -> Findings:
+        calls = self._calls(operation.id)
+        if operation.kind is Kind.LIMITED and len(calls) > ATTEMPTS * (1 + len(self._events[0, What.STUCK])):
+            yield Rule.ATTEMPTS, "it is called too often"
+        if operation.kind in DATABASE:
+            return  # The database keeps attempts apart, and a lost connection can fail any of them.
+        for first, second in combinations(calls, 2):
+            is_needless = first.ending is Ending.RETURNS or second.from_s < first.until_s
+            if is_needless and self._is_live(first, second.from_s) and self._is_live(second, second.from_s):
+                yield Rule.OVERTAKEN, "it is restarted"
+        undone_s = self._first_s(operation.id, What.COMPENSATING)
+        for call in calls:
+            if undone_s < call.until_s and self._is_live(call, undone_s):
+                yield Rule.OVERTAKEN, "it is compensated"
+            is_revoked = not self._has_committed and call.until_s - call.from_s >= REVOKED_S
+            if call.ending is Ending.INTERRUPTED and self._is_live(call, call.until_s) and not is_revoked:
+                yield Rule.OVERTAKEN, "it is interrupted"
+
+    def _check_confirmation(self, operation: Operation) -> Findings:
+        is_due = self._has_committed and operation.kind in WITH_CONFIRM
+        expected = self._values_of(operation.id, What.SAW) - {REFUSED} if is_due else set()
+        if expected != self._values_of(operation.id, What.CONFIRMED):
+            yield Rule.CONFIRMATION, "it is missing, is not due, or has another result"
+        elif expected and self._first_s(operation.id, What.CONFIRMED) > min(self._commit_s, self._first_s(0, What.OUTCOME)):
+            yield Rule.CONFIRMATION, "the commit has not waited for it"
+
+    def _check_compensation(self, operation: Operation) -> Findings:
+        id, history, ended_s = operation.id, self._history, self._first_s(0, What.OUTCOME)
+        compensations, seen = self._events[id, What.COMPENSATED], self._values_of(id, What.SAW)
+        if self._has_committed or REFUSED in seen or operation.kind is Kind.IRREVERSIBLE:
+            if compensations:
+                yield Rule.COMPENSATION, "the compensation is not due"
+            return
+        returned = {each.value: each for each in self._calls(id) if each.ending is Ending.RETURNS}
+        for effect in self._events[id, What.EFFECT]:
+            later = {each.value for each in compensations if each.time_s >= effect.time_s}
+            if self._first_s(id, What.COMPENSATED) > ended_s:
+                yield Rule.COMPENSATION, "the run has ended without the compensation"
+            elif history.has_exited(effect.process, history.latest_s(max(effect.time_s, ended_s) + LATE_CHECK_S)):
+                continue
+            elif not later:
+                yield Rule.COMPENSATION, "a late step survives"
+            elif effect.time_s > ended_s and effect.value in returned.keys() - later:
+                yield Rule.COMPENSATION, "the handler of a late step lacks its result"
+        if compensations and operation.kind is not Kind.LOCAL:
+            first = compensations[0]
+            known = {each.value for each in returned.values() if self._is_live(each, first.time_s)} & self._values_of(id, What.EFFECT)
+            if operation.kind in DATABASE and any(each.kind is FaultKind.DISCONNECT_DATABASE for each in history.disturbances):
+                known = set()  # The call may have failed although it has committed.
+            if first.value not in (seen or known or {None, *returned}):
+                yield Rule.COMPENSATION, "the handler gets another result"
+
+    def _check_wait(self, visit: Visit) -> Findings:
+        operation, latest_s = visit.operation, self._history.latest_s
+        signals, seen = self._events[operation.id, What.SIGNALLED], self._values_of(operation.id, What.SAW)
+        accepted, refused = ({each.value for each in signals if each.detail is answer} for answer in (True, False))
+        earliest_s, woken_s = _earliest_s(visit.reached_s, operation.seconds), self._first_s(operation.id, What.SAW)
+        if len(accepted) > 1 or accepted & refused or (operation.kind is Kind.WAIT and not seen <= (accepted or {TIMED_OUT})):
+            yield Rule.SIGNAL, "the senders and the function disagree"
+        if seen and not accepted and min(woken_s, self._first_s(operation.id, What.SIGNALLED)) < earliest_s:
+            yield Rule.TIMER, "the wait ends early"
+        logged_s = latest_s(visit.reached_s)
+        due_s = min([logged_s + operation.seconds * (1 + DRIFT), *(max(logged_s, each.time_s) for each in signals if each.detail)])
+        if seen and self._has_free_slots and woken_s > latest_s(due_s):
+            yield Rule.TIMER, "the wait ends late"

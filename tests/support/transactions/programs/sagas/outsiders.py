@@ -1,0 +1,96 @@
+"""Starts a program's run, sends its requests, waits for its result, and acts as the operator if it is stuck."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from quorate.errors import Unavailable, Uncertain
+from quorate.transactions.errors import Closed, Mixed, Outcome, RolledBack
+from quorate.transactions.records import COMMITTED, GROUP
+from quorate.transactions.sagas.commands import Intervention
+from quorate.transactions.sagas.records import RunState
+from tests.support.transactions.programs.sagas.application import Member
+from tests.support.transactions.programs.sagas.history import What
+from tests.support.transactions.programs.sagas.syntax import Program, Request, Starter, Verb
+
+if TYPE_CHECKING:
+    from tests.support.transactions.programs.sagas.world import World
+
+INTERVAL_S = 0.5
+IMPATIENCE_S = 0.0003
+"""A request reaches the leader in this time, but its response does not return."""
+
+
+async def insist(request: Callable[[], Awaitable]):
+    """Repeats a request until it has a definite response."""
+    while True:
+        with suppress(Unavailable, Uncertain):
+            return await request()
+        await asyncio.sleep(INTERVAL_S)
+
+
+class Outsider:
+    def __init__(self, world: "World", program: Program) -> None:
+        self._world, self._program, self._member = world, program, world.outsider
+        self._handle = self._member.sagas[program.name].get(program.name)
+        self._record = partial(self._member.record, program.name)
+        self._unsent = list(program.requests)
+
+    async def run(self) -> None:
+        self._record(0, What.STARTING)
+        if self._program.starter is not Starter.OUTSIDER:
+            runner = self._world.members[0]
+            starting = runner.process.spawn(insist(partial(self._start, runner, "first")))
+            await asyncio.wait([starting], timeout=INTERVAL_S if self._program.starter is Starter.RUNNER else IMPATIENCE_S)
+            starting.cancel()
+        await insist(partial(self._start, self._member, "second"))
+        await asyncio.gather(self._operate(), self._report())
+        await insist(partial(self._start, self._member, "too late"))
+        await self._report()
+
+    async def _start(self, member: Member, argument: str) -> None:
+        handle = await member.sagas[self._program.name].start(self._program.name, argument)
+        member.record(self._program.name, 0, What.STARTED, argument, key=handle._gid)
+
+    async def _report(self) -> None:
+        try:
+            self._record(0, What.OUTCOME, Outcome.COMMITTED, tuple(await insist(self._handle.result)))
+        except (RolledBack, Mixed) as error:
+            self._record(0, What.OUTCOME, Outcome.MIXED if isinstance(error, Mixed) else Outcome.ROLLED_BACK, error.message)
+
+    async def _operate(self) -> None:
+        """Retries a stuck run once, and then ends it. It looks into the leader, because requests could hide a lost wakeup."""
+        cluster, key, has_retried = self._world.cluster, self._handle._key, False
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            runs = [each.machine.runs.find(key) for each in cluster.replicas(GROUP) if each.is_leader]
+            if not any(run and (run.is_settled or run.state == RunState.STUCK) for run in runs):
+                continue
+            log = self._member.coordinator._sagas.log
+            if (run := await insist(partial(log.get, key))).is_settled:
+                return self._record(0, What.SETTLED)
+            if run.state == RunState.STUCK:
+                self._record(0, What.STUCK, detail=run.reason)
+                ending = Intervention.RESOLVE if run.decision == COMMITTED else Intervention.CANCEL
+                if has_retried and ending is Intervention.RESOLVE:
+                    self._record(0, What.RESOLVED)
+                await insist(partial(log.intervene, key, ending if has_retried else Intervention.RETRY, "the operator gives up"))
+                has_retried = True
+
+    def on_reached(self, id: int) -> None:
+        for request in [each for each in self._unsent if each.after == id]:
+            self._unsent.remove(request)
+            self._world.spawn(self._send(request))
+
+    async def _send(self, request: Request) -> None:
+        await asyncio.sleep(request.delay_s)
+        if request.verb is Verb.START:
+            await insist(partial(self._start, self._member, "too late"))
+            return
+        is_signal, is_accepted = request.verb is Verb.SIGNAL, False
+        with suppress(Closed):
+            await insist(partial(self._handle.signal, f"signal{request.wait}", request.value) if is_signal else self._handle.cancel)
+            is_accepted = True
+        self._record(request.wait, What.SIGNALLED if is_signal else What.CANCELLED, request.value, is_accepted)
