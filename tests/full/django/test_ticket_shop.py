@@ -24,7 +24,7 @@ from tests.support.documentation.pages import page
 from tests.support.documentation.programs import play
 from tests.support.documentation.tours import Tour
 from tests.support.paths import ROOT
-from tests.support.waiting import PATIENCE_S, wait_until
+from tests.support.waiting import PATIENCE_S, TimedOut, wait_until
 
 __all__ = ["postgresql"]
 
@@ -45,6 +45,16 @@ class Shop:
 
     def buy(self, customer: str, card: str = "visa") -> httpx.Response:
         return self.http.post(f"/{customer}/buy", data={"card": card})
+
+    def reserve(self, customer: str, **form: int) -> str:
+        return wait_until(lambda: self.http.post(f"/{customer}/reserve", data=form).json().get("ticket"), "a seat is reserved")
+
+    def pay(self, customer: str, ticket: str, card: str = "visa") -> str:
+        """Returns the error, or else "paid"."""
+        response = self.http.post(f"/{customer}/pay/{ticket}", data={"card": card}).json()
+        if "pending" in response:
+            raise TimedOut("the payment is still pending")
+        return response.get("error", "paid")
 
     def pid(self, name: str) -> int:
         return int((self.data / f"{name}.pid").read_text())
@@ -84,7 +94,7 @@ def running_shop(folder: Path, **environment: str) -> Iterator[Shop]:
     assert [] == [pid for pid in pids if Path(f"/proc/{pid}").exists()]
 
 
-def test_the_readme_is_true_and_the_limits_hold_across_workers(tmp_path: Path) -> None:
+def test_the_readme_is_true_and_the_limits_and_reservations_hold_across_processes(tmp_path: Path) -> None:
     with running_shop(tmp_path) as shop:
         play(Tour(tmp_path), page(TICKET_SHOP).replace(":8000", f":{shop.port}"))
 
@@ -93,10 +103,14 @@ def test_the_readme_is_true_and_the_limits_hold_across_workers(tmp_path: Path) -
 
         assert {201: 2, 409: 3, 429: 7} == statuses
         assert 3 == wait_until(shop.settled, "the records agree")["sold"]
+        kept, expiring = shop.reserve("bob"), shop.reserve("eve", seconds=5)
 
     with running_shop(tmp_path) as shop:
         assert 409 == shop.buy("alan", "declined").status_code
-        assert 3 == wait_until(shop.settled, "the records agree after a restart")["sold"]
+        wait_until(lambda: 1 == wait_until(shop.status)["reserved"], "one reservation expires")
+        assert ["the card was declined", "paid"] == [shop.pay("bob", kept, card) for card in ("declined", "visa")]
+        assert "refunded" in shop.pay("bob", kept) and "refunded" in shop.pay("eve", expiring)
+        assert 4 == wait_until(shop.settled, "the records agree after a restart")["sold"]
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
