@@ -145,7 +145,9 @@ def samples(machine: CoordinatorMachine, driver: Driver | None, unix_ms: int) ->
     first = next(iter(unfinished), None)
     for state, label in LABELS.items():
         yield _gauge("unfinished", by_state[state], {"state": label})
-    yield _gauge("oldest_unfinished_seconds", max(0, unix_ms - first.began_ms) / 1000 if first is not None else 0)
+    # The run of a durable saga may have slept for days, which must not make its second phase look overdue.
+    since_ms = unix_ms if first is None else first.decided_ms if first.gid in machine.runs.unfinished else first.began_ms
+    yield _gauge("oldest_unfinished_seconds", max(0, unix_ms - since_ms) / 1000)
     branches = [branch for transaction in decided(machine) for branch in transaction.branches]
     awaited = Counter(participant(branch) for branch in branches if branch.state == BranchState.OPEN)
     for name, count in awaited.items():
