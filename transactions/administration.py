@@ -20,9 +20,9 @@ from quorate.transactions.commands import (
 )
 from quorate.transactions.encoding import Done, ResultTag
 from quorate.transactions.errors import DuplicateTransaction, Outcome, UnknownRun
-from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, TEXT_LENGTH_MAX, CoordinatorLog, check_same_service
+from quorate.transactions.log import CALL_TIMEOUT_S, TEXT_LENGTH_MAX, CoordinatorLog, check_same_service
 from quorate.transactions.owners import REASSIGNED_MAX, gid_suffix, names_action, owner_of, scoped_key
-from quorate.transactions.records import ACTIVE, BranchState, TransactionRecord, describe_row
+from quorate.transactions.records import ACTIVE, OUTCOMES, BranchState, TransactionRecord, describe_row
 from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sagas.records import Run, RunState
 from quorate.transactions.status_report import StatusReport

@@ -51,6 +51,7 @@ from quorate.transactions.records import (
     GID_LENGTH,
     GROUP,
     LABEL_LENGTH_MAX,
+    OUTCOMES,
     TIMEOUT_MS_MIN,
     Branch,
     BranchState,
@@ -80,7 +81,6 @@ OWN_OUTCOMES_MAX = 10_000
 """The maximum number of outcomes that this process remembers because the log might lack them. This many take about 2 MB."""
 
 _DONE = bytes((Status.DONE,))
-OUTCOMES = {State.ACTIVE: Outcome.UNDECIDED, State.COMMITTED: Outcome.COMMITTED, State.ROLLED_BACK: Outcome.ROLLED_BACK}
 
 
 class Opening(NamedTuple):

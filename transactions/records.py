@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from msgpack import Packer, packb, unpackb
 
+from quorate.transactions.errors import Outcome
 from quorate.transactions.owners import AGAIN, plain_name, with_owner
 
 GROUP = "_transactions"
@@ -49,6 +50,7 @@ class State(IntEnum):
     ROLLED_BACK = 2
 
 
+OUTCOMES = {State.ACTIVE: Outcome.UNDECIDED, State.COMMITTED: Outcome.COMMITTED, State.ROLLED_BACK: Outcome.ROLLED_BACK}
 STATES_BY_NUMBER = ACTIVE, COMMITTED, ROLLED_BACK = State.ACTIVE, State.COMMITTED, State.ROLLED_BACK
 """The members of `State` as module-level names, for hot paths. Calling `State` or looking up one of its members takes several times as long
 as reading such a name.

@@ -13,7 +13,8 @@ from quorate.transactions.client.participants import Participants
 from quorate.transactions.commands import Decision
 from quorate.transactions.encoding import Forgotten
 from quorate.transactions.errors import Outcome
-from quorate.transactions.log import OUTCOMES, CoordinatorLog
+from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.records import OUTCOMES
 from quorate.transactions.resources import BranchId, DecidingResource
 from quorate.transactions.topics.client.topics import Topics
 from quorate.transactions.verdicts import POLL_BACKOFF_S, wait_for_verdict

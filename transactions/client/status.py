@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from quorate.transactions.administration import Administration
 from quorate.transactions.commands import RESOLVED_AS_MIXED, AlreadyDecided, ShowResult
 from quorate.transactions.errors import Outcome
-from quorate.transactions.log import OUTCOMES, check_gid
-from quorate.transactions.records import State
+from quorate.transactions.log import check_gid
+from quorate.transactions.records import OUTCOMES, State
 from quorate.transactions.sagas.records import RunState
 from quorate.transactions.sagas.report import waits_for
 from quorate.transactions.status_report import BRANCH_STATES, participant

@@ -5,9 +5,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from quorate.transactions.errors import Outcome
-from quorate.transactions.log import OUTCOMES
 from quorate.transactions.owners import plain_name
-from quorate.transactions.records import ACTIVE
+from quorate.transactions.records import ACTIVE, OUTCOMES
 from quorate.transactions.sagas.records import Run, RunState, Step, StepKind, StepState
 
 STATE_NAMES: Mapping[int, str] = {
