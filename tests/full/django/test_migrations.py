@@ -19,10 +19,11 @@ def use_without_django(project: Project) -> None:
         coordinator = Coordinator(data=project.folder / "data")
         database = coordinator.database("shop", project.async_url, mode="local")
         outbox = database.outbox()
-        async with coordinator, database.engine.begin() as connection:
+        async with coordinator:
             await database._resource.results.prepare()
-            await database.is_first_delivery(connection, "billing", "m")
-            await outbox.send(connection, "orders", 7)
+            async with database.engine.begin() as connection:
+                await database.is_first_delivery(connection, "billing", "m")
+                await outbox.send(connection, "orders", 7)
 
     asyncio.run(use())
 
