@@ -13,7 +13,7 @@ from hashlib import blake2b
 from typing import Literal, TypeVar, get_args
 
 from sqlalchemy.engine import URL, Connection
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DataError, DBAPIError, ProgrammingError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.errors import BadRequest, Refused, Unavailable, Uncertain
@@ -312,6 +312,8 @@ class SqlDatabase(DecidingResource, LocalResource):
         return value
 
     def is_transient(self, error: Exception) -> bool:
+        if isinstance(error, DataError | ProgrammingError):  # If the driver has raised it, it lacks a code, just like a lost connection.
+            return error.connection_invalidated
         if isinstance(error, DBAPIError):
             return isinstance(self.connections.explained(error), Unavailable)
         return isinstance(error, Unavailable | Uncertain | ConnectionError | TimeoutError)

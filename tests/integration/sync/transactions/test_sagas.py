@@ -6,12 +6,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 
 import pytest
+from sqlalchemy import text
 
 from quorate.sync import BadRequest, Refused
 from quorate.sync.bridge.calls import run as run_on_bridge
 from quorate.sync.transactions import Closed, Coordinator, RolledBack, SagaRun, SagaStatus, UnknownRun, branch_key
 from quorate.transactions.sagas import runner
-from tests.support.sync.bank import KINDS, OPENING, Store, add
+from tests.support.sync.bank import KINDS, OPENING, Store, add, only_with_all
 from tests.support.waiting import PATIENCE_S, wait_until
 
 
@@ -91,6 +92,19 @@ def test_a_function_sees_refusals_and_timeouts_but_not_retries(coordinator: Coor
     with coordinator.run_sagas():
         assert ["Refused", "TimeoutError", 1] == order.start("a").result(timeout=PATIENCE_S)
     assert [keys[0]] * 2 == keys
+
+
+@pytest.mark.parametrize("store", ["sqlite", *only_with_all("postgresql", "postgresql+asyncpg")], indirect=True)
+def test_a_parameter_that_the_driver_rejects_is_not_retried(coordinator: Coordinator, store: Store) -> None:
+    @coordinator.database("bank", store.url, mode="local").action
+    def debit(session):
+        session.execute(text("UPDATE account SET balance = :balance"), {"balance": object()})
+
+    debit.cancel(print)
+    order = coordinator.saga("order", version=1)(lambda saga: debit())
+    with coordinator.run_sagas():
+        run = order.start("a")
+        assert wait_until(lambda: (status := run.status()).reason and status).state in ("compensating", "ended")
 
 
 async def coroutine_function(*arguments) -> None: ...
