@@ -172,10 +172,10 @@ def reset() -> None:
 
 
 def _drop_runs(runner: Runner) -> None:
-    """Interrupts the steps of an asyncio runner that outlives a test. The next test must see neither them nor their compensations."""
+    """Interrupts the steps of an asyncio runner that outlives a test."""
     for slot in runner._slots.values():
         if slot.execution is not None:
-            slot.execution._journal.unreported = None
+            slot.execution._journal.unreported = None  # The next cluster does not know the run, which would be logged as an error.
         if slot.task is not None:
             with suppress(RuntimeError):  # The loop is closed.
                 slot.task.cancel()

@@ -198,10 +198,10 @@ class TestRunnersThatOutliveATest:
         assert ["a1"] == calls
 
     @pytest.mark.asyncio(loop_scope="class")
-    async def test_an_unfinished_step_ends_with_its_test(self, quorate_cluster, shared_asyncio_runner, repetition):
+    async def test_an_unfinished_step_ends_with_its_test(self, quorate_cluster, shared_asyncio_runner, repetition, caplog):
         await trial.start("b")
         await quorate_cluster.advance_async(DAY)
-        assert ["sending", "sent"] == calls
+        assert (["sending", "sent"], False) == (calls, "ERROR" in caplog.text)
         await trial.start("a", HOUR)
         while len(calls) < 3:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
