@@ -182,7 +182,7 @@ class SagaRun(Generic[T]):
             check_number(timeout, "timeout")
         try:
             async with timeout_after(timeout and float(timeout)):
-                run = await self._registry.settled(self._gid or (await self._registry.log.get(self._key)).gid)
+                run = await self._registry.settled(self._gid or await self._registry.gid_of(self._key))
         except TimeoutError:
             run = await self._registry.log.get(self._gid or self._key, with_values=True)
             if not run.is_settled:

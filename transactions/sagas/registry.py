@@ -7,7 +7,8 @@ from contextlib import asynccontextmanager, suppress
 
 from msgpack import unpackb
 
-from quorate.errors import BadRequest, Overloaded, Unavailable, Uncertain
+from quorate.cluster.client.requests import RETRYABLE
+from quorate.errors import BadRequest, Unavailable
 from quorate.inputs.arguments import check_number, require
 from quorate.isolation import track
 from quorate.loops import running_loop
@@ -100,6 +101,13 @@ class SagaRegistry:
             finally:
                 self.runner = None
 
+    async def gid_of(self, key: str) -> str:
+        """Returns the gid of the run with this key, through any outage of the cluster."""
+        while True:
+            with suppress(*RETRYABLE):
+                return (await self.log.get(key)).gid
+            await asyncio.sleep(RETRY_DELAY_S)
+
     async def settled(self, gid: str) -> Run:
         """Waits until the run's result is known, through any outage of the cluster."""
         log = self.log
@@ -108,7 +116,7 @@ class SagaRegistry:
             self._waiters[gid].append(notified)
             try:
                 is_watched = False
-                with suppress(Unavailable, Uncertain, Overloaded):
+                with suppress(*RETRYABLE):
                     if not (is_watched := await log.watch(gid)) and (found := await log.get(gid, with_values=True)).is_settled:
                         return found
                 await asyncio.wait([notified], timeout=WATCH_INTERVAL_S if is_watched else RETRY_DELAY_S)

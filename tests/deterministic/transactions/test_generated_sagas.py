@@ -29,7 +29,8 @@ from tests.support.transactions.programs.sagas.syntax import (
     Verb,
 )
 
-GATE_SEEDS = (0, 7)
+GATE_SEEDS = (7, 102)
+"""Both have found a bug: a shutdown made a run stuck, and `result` raised NotLeader while the cluster had no quorum."""
 EFFECT = "before an external effect"
 STEP, SLOW_STEP, REFUSE = Operation(1, Kind.STEP), Operation(1, Kind.STEP, 3), Operation(9, Kind.REFUSE)
 CANCEL = (Request(Verb.CANCEL, 1, 1),)
@@ -80,6 +81,11 @@ def test_a_shutdown_that_interrupts_a_step_hands_the_run_over_although_its_final
     verdict = run(scenario._replace(faults=(Fault(FaultKind.SHUT_DOWN, 0, 0.5),)))
     assert any(each.detail is Ending.INTERRUPTED for each in verdict.history.events)
     require_no_violation([verdict])
+
+
+@pytest.mark.full
+def test_a_handle_that_knows_only_the_id_waits_for_the_result_through_an_outage() -> None:
+    require_no_violation([run(struck(saga(STEP), FaultKind.KILL_CLUSTER, "after START_RUN", delay_s=0.0003))])
 
 
 def stale_runners_are_not_fenced(patch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from quorate.errors import Unavailable, Uncertain
+from quorate.cluster.client.requests import RETRYABLE
 from quorate.transactions.errors import Closed, Mixed, Outcome, RolledBack
 from quorate.transactions.records import COMMITTED, GROUP
 from quorate.transactions.sagas.commands import Intervention
@@ -26,7 +26,7 @@ IMPATIENCE_S = 0.0003
 async def insist(request: Callable[[], Awaitable]):
     """Repeats a request until it has a definite response."""
     while True:
-        with suppress(Unavailable, Uncertain):
+        with suppress(*RETRYABLE):
             return await request()
         await asyncio.sleep(INTERVAL_S)
 
@@ -56,7 +56,7 @@ class Outsider:
 
     async def _report(self) -> None:
         try:
-            self._record(0, What.OUTCOME, Outcome.COMMITTED, tuple(await insist(self._handle.result)))
+            self._record(0, What.OUTCOME, Outcome.COMMITTED, tuple(await self._handle.result()))
         except (RolledBack, Mixed) as error:
             self._record(0, What.OUTCOME, Outcome.MIXED if isinstance(error, Mixed) else Outcome.ROLLED_BACK, error.message)
 
