@@ -70,6 +70,7 @@ def test_a_run_survives_a_fault_at_every_point(ending: str, kind: FaultKind) -> 
 
 @pytest.mark.full
 @pytest.mark.exhaustive
+@pytest.mark.timeout(900)  # Each of up to 75 points needs a new cluster.
 @pytest.mark.parametrize("kind", SWEPT)
 @pytest.mark.parametrize("seed", range(len(CONSENSUS)), ids=CONSENSUS)
 def test_a_generated_saga_survives_a_fault_at_every_point(seed: int, kind: FaultKind) -> None:
