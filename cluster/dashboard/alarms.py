@@ -147,7 +147,7 @@ def node_alarms(statuses: Sequence[NodeStatus], unreachable: Mapping[str, str]) 
         yield from _single_node_alarms(status)
     if with_quota := [status for status in statuses if status.quota_bytes]:
         yield from _quota_alarms(max(with_quota, key=lambda status: (status.is_over_quota, status.store_bytes / status.quota_bytes)))
-    if len(releases := {status.version for status in statuses}) > 1:
+    if len(releases := {f"{status.version} (protocol {status.protocol})" for status in statuses}) > 1:
         yield Alarm(Runbook.MIXED_RELEASES, f"The nodes run different releases: {', '.join(sorted(releases))}.")
 
 
