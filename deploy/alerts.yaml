@@ -207,6 +207,15 @@ groups:
           action: "Run `quorate sagas --state failing` to see their errors."
           runbook: docs/operations/runbooks.md#durable-sagas-do-not-finish
 
+      - alert: QuorateSagaStepsHang
+        expr: max by (job, saga, version) (quorate_sagas_stalled_runs) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.job }}: steps of {{ $labels.saga }} version {{ $labels.version }} do not return"
+          action: "Run `quorate sagas --state running` to find them."
+          runbook: docs/operations/runbooks.md#durable-sagas-do-not-finish
+
       - alert: QuorateSagasHaveNoRunner
         expr: max by (job, saga, version) (quorate_sagas_ownerless_runs) > 0
         for: 5m

@@ -31,6 +31,7 @@ class Command(IntEnum):
     WAKE_RUNS = 16
     SIGNAL_RUN = 17
     INTERVENE_IN_RUN = 18
+    FORGET_RUNS = 19
 
 
 BATCH_PREFIX = bytes((0x92, Command.BATCH))

@@ -237,12 +237,8 @@ class LocalResource(ABC):
     async def try_once(self, branch: BranchId, work: Callable[[Any], Awaitable[object]], encode: Callable[[object], bytes]) -> bytes:
         """Runs a TRY like `run`, and stores its encoded result in the same database transaction. Every call returns that result.
 
-        An unacknowledged commit raises a transient error, because a concurrent call might have committed another result instead.
+        An unacknowledged commit raises an error, because a concurrent call might have committed another result instead.
         """
-
-    @abstractmethod
-    def is_transient(self, error: Exception) -> bool:
-        """Returns True if `try_once` has failed because of a connection, a lock, a deadlock or a serialization conflict."""
 
 
 class UndoingResource(ABC):

@@ -23,6 +23,8 @@ def show_runs(summaries: Sequence[SagaSummary], runs: Sequence[Run]) -> None:
     for each in summaries:
         if each.ownerless_count:
             output.error_line(f"warning: no connected runner offers version {each.version} of {each.name}, so its runs cannot continue")
+        if each.stalled_count:
+            output.error_line(f"warning: a step of {each.name} has not returned for ten minutes; `--state running` lists the candidates")
 
 
 def _summary_row(each: SagaSummary) -> list[str]:

@@ -229,6 +229,33 @@ def resolve(
     invocation.report({"run": run, "resolved": True}, f"run {run} is resolved, and its outcome is mixed")
 
 
+@sagas_app.command("forget")
+@common_options()
+def forget(
+    invocation: Invocation,
+    older_than: Annotated[
+        float,
+        typer.Option(
+            "--older-than", metavar="SECONDS", min=60, max=30 * 86_400, show_default=False, help="The time since a run has ended."
+        ),
+    ],
+    saga: SagaOption = None,
+) -> None:
+    """Delete ended runs before their retention has expired, to free their memory.
+
+    Their results are lost, and **a repeated start with one of their ids runs the saga again**. Unfinished runs are never deleted.
+
+    Example:
+
+    - `quorate sagas forget --older-than 1h --saga shop/checkout`
+    """
+    from quorate.transactions.sagas.commands import ForgetRuns
+
+    command = ForgetRuns(_key_prefix(saga), round(older_than * 1000))
+    count = _with_log(invocation, lambda log: log.write(command)).run_count
+    invocation.report({"runs": count}, f"deleted {counted(count, 'ended run')}")
+
+
 def _with_log(invocation: Invocation, work: "Callable[[SagaLog], Awaitable[T]]", run: str | None = None) -> T:
     from quorate.transactions.log import CoordinatorLog
     from quorate.transactions.records import is_gid

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, overload
 
-from django.db import DEFAULT_DB_ALIAS, DataError, Error, InternalError, ProgrammingError, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, Error, InternalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.django.configuration import InvalidSetting, configuration_or_problem
@@ -21,7 +21,7 @@ from quorate.django.interruptions import discard, discarding_if_interrupted, ski
 from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
 from quorate.django.results import read_result, store_result
 from quorate.django.statements import insert_unless_present
-from quorate.errors import Refused, Unavailable, Uncertain
+from quorate.errors import BadRequest, Refused, Uncertain
 from quorate.interruptions import is_interruption
 from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.functions import PlainFunction
@@ -35,6 +35,7 @@ from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase, adm
 from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.evidence import proof
 from quorate.transactions.sql.postgresql import Unacknowledged
+from quorate.transactions.sql.refusals import database_failure
 from quorate.transactions.sql.tables import Mark, Row, row
 from quorate.transactions.sql.urls import DIALECTS
 
@@ -43,6 +44,10 @@ T = TypeVar("T")
 
 POSTGRESQL_TIMEOUTS = "SELECT set_config('lock_timeout', %(ms)s, true), set_config('idle_in_transaction_session_timeout', %(ms)s, true)"
 """The statement that keeps a paused process from blocking the cancel phase of its branch forever."""
+LOST_CALLBACK = (
+    "the action has committed, but an `on_commit` callback has failed, and a retry of the run will not call it again; do its work by hand "
+    "first, and move that work into a step or an outbox message"
+)
 WRITTEN_BY = "SELECT operation FROM quorate_branches WHERE gid = %s AND branch = %s AND phase = %s"
 
 
@@ -153,14 +158,6 @@ class _Database(LocalResource):
             resource.results.adopt()
         return value
 
-    def is_transient(self, error: Exception) -> bool:
-        if not isinstance(error, Error):
-            return isinstance(error, Unavailable | Uncertain | ConnectionError | TimeoutError)
-        # A mistake that Django or the driver has found lacks the server's error code, just like a lost connection.
-        if error.__cause__ is None or isinstance(error, DataError | ProgrammingError):
-            return False
-        return DIALECTS[connections[self._alias].vendor].failure(error.__cause__) in (Failure.LOST, Failure.BLOCKED, Failure.READ_ONLY)
-
 
 _in_memory_lock = threading.RLock()
 """Makes phases take turns in an in-memory SQLite database, where a second writer fails instead of waiting."""
@@ -195,7 +192,11 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
                 if is_admitted and phase.encode:
                     store_result(connection, phase.branch, stored := phase.encode(result))
                 progress.append("committing")
-        except Error as error:
+        except Exception as error:
+            if phase.encode and "committed" in progress and not isinstance(error.__cause__, Unacknowledged):
+                raise BadRequest(f"{LOST_CALLBACK}. It raised {type(error).__name__}: {first_line(error)}") from error
+            if not isinstance(error, Error):
+                raise
             if is_in_transaction(connection):  # The check below would see the uncommitted barrier row.
                 discard(connection)
             is_in_doubt = progress == ["committing"] or isinstance(error.__cause__, Unacknowledged)
@@ -233,10 +234,12 @@ class _Barrier:
         """Raises Refused if the function has returned although its transaction has failed. Django would roll back without an error."""
         try:
             is_intact = not self._connection.needs_rollback and exists_durably(self._connection, WRITTEN_BY, own[:3])
-        except InternalError:  # PostgreSQL rejects every statement that follows an error.
+        except InternalError as error:  # PostgreSQL rejects every statement that follows an error.
+            if DIALECTS[self._connection.vendor].failure(error.__cause__ or error) is Failure.LOST:
+                raise
             is_intact = False
         if not is_intact:
-            raise Refused(
+            raise database_failure(
                 f"the changes of {function} were rolled back, because it caught a database error or called set_rollback; let the error "
                 "propagate, or wrap the failing statement in an atomic block of its own"
             )

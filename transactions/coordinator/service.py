@@ -147,11 +147,11 @@ class TransactionsService(Service):
 
     def _shared_facts(self) -> Iterable[StatusLine]:
         if self.sagas is not None and any(replica.group == GROUP for replica in self.node.replicas):
-            yield from summary.ownerless_lines(self._saga_summaries())
+            yield from summary.leader_lines(self._saga_summaries())
 
     def _saga_summaries(self) -> list[SagaSummary]:
-        runners = self.sagas.scheduler.live_runners(self.node.clock.now_ms()) if self.sagas is not None else None
-        return summary.summarize(local_machine(self.node).runs, runners)
+        scheduler = None if self.sagas is None else self.sagas.scheduler
+        return summary.summarize(local_machine(self.node).runs, scheduler, self.node.clock.now_ms(), self.node.unix_ms())
 
     # Client requests
 

@@ -32,6 +32,11 @@ def _seconds(argument: str, value: float, minimum: float = 0) -> float:
     return float(value)
 
 
+def _delay_s(argument: str, value: float) -> float:
+    check_number(value, argument)
+    return _seconds(argument, max(0, value))  # The time until a date that has just passed is negative.
+
+
 class SagaContext:
     """The first argument of a durable saga's function. Its operations, like the calls of actions, are recorded in the run's journal.
 
@@ -58,9 +63,9 @@ class SagaContext:
         """Suspends the run. It holds no task, thread or connection, and time passes even while nothing is running.
 
         Args:
-            seconds: The duration, which is at most 30 days. Only the first execution's value counts.
+            seconds: The duration, which is at most 30 days. A negative one counts as 0. Only the first execution's value counts.
         """
-        await self._execution.operate(lambda: self._execution.suspend(StepKind.SLEEP, "", _seconds("seconds", seconds)))
+        await self._execution.operate(lambda: self._execution.suspend(StepKind.SLEEP, "", _delay_s("seconds", seconds)))
 
     async def wait(self, name: str, *, timeout: float = DURATION_S_MAX) -> Any:
         """Suspends the run until it has received a signal, which may have arrived earlier. A run can wait for each name once.
@@ -76,7 +81,7 @@ class SagaContext:
             TimeoutError: If the signal did not arrive in time. A later signal with this name is refused.
         """
         execution = self._execution
-        return await execution.operate(lambda: execution.suspend(StepKind.WAIT, check_tag(name, "name"), _seconds("timeout", timeout)))
+        return await execution.operate(lambda: execution.suspend(StepKind.WAIT, check_tag(name, "name"), _delay_s("timeout", timeout)))
 
     @overload
     async def record(self, name: str, function: Callable[[], Awaitable[T]]) -> T: ...

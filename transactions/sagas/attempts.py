@@ -25,6 +25,7 @@ from quorate.transactions.sagas.commands import EventKind
 from quorate.transactions.sagas.journal import Journal, Suspended, describe
 from quorate.transactions.sagas.records import Step, StepState
 from quorate.transactions.sagas.values import decode, encode
+from quorate.transactions.sql.refusals import is_refusal
 
 DATABASE_BACKOFF_S = Backoff(0.2, DURABLE_BACKOFF_S_MAX, jitter=0.9)
 """The backoff of a database action. Without jitter, transactions that have conflicted would meet again."""
@@ -79,12 +80,13 @@ class Attempt(ABC):
     def _on_failed(self, error: Exception) -> Suspended:
         journal, text = self._journal, f"{type(error).__name__}: {error_text(error)}"
         journal.queue(journal.event(EventKind.FAILED, text))
-        if not isinstance(error, Refused):
+        delay_s = self._delay_s(error)
+        if delay_s is not None or not isinstance(error, Refused):
             trace = error if self._number == 1 else None
             application_logger().warning("a saga's step failed", run=journal.run.key, step=self._subject, reason=text, exc_info=trace)
-        if (misuse := self._context.failure or error) is not error or isinstance(error, BadRequest):  # A corrected release can continue.
+        if misuse := error if isinstance(error, BadRequest) else self._context.failure:  # A corrected release can continue.
             return journal.stop(EventKind.HALT, f"{self._subject} failed: {error_text(misuse)}")
-        if (delay_s := self._delay_s(error)) is None:
+        if delay_s is None:
             return self._give_up(text)
         return journal.stop(EventKind.RELEASE, f"{self._subject} failed: {text}", delay_s=min(delay_s, TIMEOUT_MS_MAX / 1000))
 
@@ -161,6 +163,6 @@ class DatabaseAttempt(ActionAttempt):
             return await action._resource.try_once(self._id, lambda session: action._function(session, *args, **kwargs), self._encode)
 
     def _delay_s(self, error: Exception) -> float | None:
-        if not self._action._resource.is_transient(error):
+        if is_refusal(error):
             return None
         return DATABASE_BACKOFF_S.jittered(DATABASE_BACKOFF_S.delay(self._number - 1), Random(f"{self._id} {self._number}"))

@@ -103,6 +103,10 @@ class OtherValue(Record, tag=ResultTag.DUPLICATE):
     value: bytes
 
 
+class Forgot(Record, tag=ResultTag.OK):
+    run_count: int
+
+
 class Runs(Record, tag=ResultTag.OK):
     runs: Sequence[Run]
 
@@ -168,7 +172,14 @@ class InterveneInRun(Request[Done | Denied | Unknown], tag=Command.INTERVENE_IN_
     reason: str
 
 
-RunCommand = StartRun | ClaimRun | AdvanceRun | WakeRuns | SignalRun | InterveneInRun
+class ForgetRuns(Request[Forgot], tag=Command.FORGET_RUNS):
+    """Deletes the runs that ended at least `age_ms` ago, although their retention has not expired."""
+
+    key_prefix: str
+    age_ms: int
+
+
+RunCommand = StartRun | ClaimRun | AdvanceRun | WakeRuns | SignalRun | InterveneInRun | ForgetRuns
 
 
 # Queries

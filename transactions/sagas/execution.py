@@ -41,7 +41,7 @@ NOT_IN_SEQUENCE = (
     "the operations of a durable saga must be called one after another by its function, and not from a step, another task or another "
     "thread; remove `gather`, `wait_for` or `create_task`"
 )
-CANCELLED = "an operation was cancelled, which a replay could not repeat; move the timeout into the step"
+CANCELLED = "an operation was cancelled, which a replay could not repeat; handle timeouts and cancellations inside the step"
 
 SagaFunction = Callable[["Execution", Sequence[object], Mapping[str, object]], Awaitable[object]]
 
@@ -90,6 +90,7 @@ class Execution(TransactionContext):
         try:
             try:
                 result = await function(self, *decode(self.run.arguments))
+                await asyncio.sleep(0)  # An operation in a task that the function has just created must be noticed before the commit.
             except Refused as refusal:
                 self._end(EventKind.ROLL_BACK, error_text(refusal))
             else:

@@ -114,6 +114,8 @@ class Run(NamedTuple):
     """The number of the last command of this epoch."""
     lost_count: int = 0
     """The number of consecutive runners that have disappeared without progress."""
+    backoff_count: int = 0
+    """The number of backoffs since the last progress, including those for a database that could not be reached before an attempt."""
     due_ms: int = 0
     """When the timer fires. For an ended run, it is the steady time (log_clock.py) at which the retention expires."""
     result: bytes = b""
@@ -147,8 +149,8 @@ class Run(NamedTuple):
 
     @property
     def is_failing(self) -> bool:
-        step = self.pending
-        return step is not None and self.state < RunState.STUCK and step.attempt_count >= FAILING_ATTEMPT_COUNT
+        attempt_count = step.attempt_count if (step := self.pending) is not None else 0
+        return self.state < RunState.STUCK and max(attempt_count, self.backoff_count) >= FAILING_ATTEMPT_COUNT
 
     @property
     def value_bytes(self) -> int:

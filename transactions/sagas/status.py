@@ -86,6 +86,8 @@ class SagaSummary(NamedTuple):
     """The number of runs that cannot continue, because no connected runner offers the version."""
     runner_count: int | None
     """None on a follower, and until the runners have had time to find a new leader."""
+    stalled_count: int
+    """The number of runs whose runner has made no progress for a long time."""
 
     @property
     def name(self) -> str:

@@ -14,7 +14,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePool, StaticPool
 
-from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
+from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.logs import application_logger
 from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId, check_name
@@ -22,6 +22,7 @@ from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.location import Location, locate
 from quorate.transactions.sql.open_transaction import CONTROL_OPTION, OpenTransaction, discard, install, is_autocommit, notice_loss
 from quorate.transactions.sql.pool_renewal import renewal_of
+from quorate.transactions.sql.refusals import database_failure
 from quorate.transactions.sql.sessions import Sessions, plain_session
 from quorate.transactions.sql.tables import Tables
 from quorate.transactions.sql.urls import make_engine, supported
@@ -237,7 +238,7 @@ class Connections:
                 renewal_of(engine, self.dialect).renew()
         if failure in (Failure.LOST, Failure.BLOCKED, Failure.READ_ONLY):
             return Unavailable(f"{self}: {self._redacted_message(error)}")
-        return Refused(f"{self} returned an error: {self._redacted_message(error)}")
+        return database_failure(f"{self} returned an error: {self._redacted_message(error)}")
 
     def __str__(self) -> str:
         url = self.engine.url

@@ -13,7 +13,6 @@ from hashlib import blake2b
 from typing import Literal, TypeVar, get_args
 
 from sqlalchemy.engine import URL, Connection
-from sqlalchemy.exc import DataError, DBAPIError, ProgrammingError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.errors import BadRequest, Refused, Unavailable, Uncertain
@@ -310,13 +309,6 @@ class SqlDatabase(DecidingResource, LocalResource):
         last = self.in_own_role(self.results.insert(branch, value) if is_admitted else self.evidence.proof())
         await asyncio.shield(self.spawn(self.commit(transaction, is_known_to_have_committed, last)))
         return value
-
-    def is_transient(self, error: Exception) -> bool:
-        if isinstance(error, DataError | ProgrammingError):  # If the driver has raised it, it lacks a code, just like a lost connection.
-            return error.connection_invalidated
-        if isinstance(error, DBAPIError):
-            return isinstance(self.connections.explained(error), Unavailable)
-        return isinstance(error, Unavailable | Uncertain | ConnectionError | TimeoutError)
 
     @asynccontextmanager
     async def _phase(self, branch: BranchId, operation: Operation) -> AsyncIterator[tuple[OpenTransaction, bool]]:

@@ -21,13 +21,14 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.sql.expression import RollbackToSavepointClause
 
-from quorate.errors import BadRequest, Refused
+from quorate.errors import BadRequest
 from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
 from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.connection_user import ConnectionUser
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send, first_line
+from quorate.transactions.sql.refusals import database_failure
 from quorate.transactions.sql.savepoints import follow_statement
 from quorate.transactions.sql.session_writes import SessionWrites
 from quorate.transactions.sql.sqlalchemy_internals import before_commit_listeners
@@ -206,11 +207,11 @@ class OpenTransaction:
         if self.stage is Stage.OPEN and self._has_begun and not self._end_reason and self._dialect.has_left_transaction(*self._driver):
             self._end_reason = ENDED_UNSEEN
         if self._end_reason:
-            raise Refused(self._end_reason)
+            raise database_failure(self._end_reason)
         if self.stage is Stage.ENDED:
-            raise Refused(ALREADY_ENDED)
+            raise database_failure(ALREADY_ENDED)
         if self.stage is not Stage.OPEN:
-            raise Refused(f"cannot run more statements, because this transaction has been {self.stage.value}")
+            raise database_failure(f"cannot run more statements, because this transaction has been {self.stage.value}")
 
     async def flush_objects(self) -> None:
         """Sends the changes of the session's ORM objects. An ended transaction is left for `flush` to report."""
@@ -373,7 +374,7 @@ def _on_begin(connection: Connection) -> None:
     if (transaction := transaction_of(connection)) is not None:
         transaction.check()
     elif OPTION in connection.get_execution_options():
-        raise Refused(ALREADY_ENDED)
+        raise database_failure(ALREADY_ENDED)
 
 
 def _on_commit(connection: Connection) -> None:

@@ -13,10 +13,11 @@ from sqlalchemy import event, text
 from sqlalchemy.engine import AdaptedConnection, Connection, ExceptionContext
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from quorate.errors import BadRequest, Refused
+from quorate.errors import BadRequest
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.asyncpg_internals import asyncpg_sender
 from quorate.transactions.sql.dialect import Dialect, Durability, Failure, Send, first_line, scalar, verbatim
+from quorate.transactions.sql.refusals import database_failure
 from quorate.transactions.sql.statements import standard_ending
 
 FAILURES = {
@@ -29,7 +30,7 @@ FAILURES = {
     "25006": Failure.READ_ONLY,
     "42501": Failure.FORBIDDEN,
 }
-LOST = ("08", "57P")
+LOST = ("08", "57P", "25P03", "25P04")
 """The SQLSTATE prefixes that mean a lost connection: connection exceptions and server shutdown."""
 IN_FAILED_TRANSACTION = "25P02"
 TIMEOUT_MS_MAX = 2**31 - 1
@@ -262,7 +263,7 @@ async def _end(send: Send, statements: str) -> None:
         await send(statements)
     except Exception as error:
         if getattr(error, "sqlstate", None) == IN_FAILED_TRANSACTION:
-            raise Refused(f"the transaction was rolled back because an earlier statement failed: {first_line(error)}") from None
+            raise database_failure(f"the transaction was rolled back because an earlier statement failed: {first_line(error)}") from None
         raise
 
 

@@ -16,9 +16,9 @@ from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
-from quorate.errors import Refused
 from quorate.transactions.sql.cursors import BufferedCursor
 from quorate.transactions.sql.open_transaction import transaction_of
+from quorate.transactions.sql.refusals import database_failure
 
 BUFFERED_ROWS_MAX = 100_000
 """The number of unread rows that remain readable after the transaction. It limits the memory that an abandoned stream costs."""
@@ -49,7 +49,9 @@ class _Stream:
     def end(self, *, keeps_rows: bool) -> None:
         """Closes the driver's cursor. With `keeps_rows`, the unread rows are first moved to memory."""
         cursor = self._driver_cursor
-        lost = Refused("the remaining rows of this stream were discarded when its transaction ended; read them inside the transaction")
+        lost = database_failure(
+            "the remaining rows of this stream were discarded when its transaction ended; read them inside the transaction"
+        )
         buffer = self._cursor = BufferedCursor(description=cursor.description, error=lost)
         try:
             if keeps_rows:

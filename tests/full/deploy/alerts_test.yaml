@@ -36,6 +36,7 @@ tests:
       - {series: 'quorate_sagas_runs{job="q", instance="n1", state="stuck"}', values: "0x400"}
       - {series: 'quorate_sagas_failing_runs{job="q", instance="n1"}', values: "0x400"}
       - {series: 'quorate_sagas_ownerless_runs{job="q", instance="n1"}', values: "0x400"}
+      - {series: 'quorate_sagas_stalled_runs{job="q", instance="n1"}', values: "0x400"}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS[2h])', eval_time: 1h, exp_samples: []}
 
@@ -81,6 +82,7 @@ tests:
       - {series: 'quorate_sagas_runs{job="q", instance="n1", state="stuck"}', values: "1x400"}
       - {series: 'quorate_sagas_failing_runs{job="q", instance="n1"}', values: "1x400"}
       - {series: 'quorate_sagas_ownerless_runs{job="q", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_sagas_stalled_runs{job="q", instance="n1"}', values: "1x400"}
       - {series: 'quorate_transactions_heuristic_branches{job="heuristic", instance="n1"}', values: "1x400"}
     promql_expr_test:
       # Of the alerts that fire after an hour, the second at which each first fired: at no evaluation before it did.
@@ -113,6 +115,7 @@ tests:
           - {labels: '{alertname="QuorateSagasStuck", job="q"}', value: 60}
           - {labels: '{alertname="QuorateSagaStepsFail", job="q"}', value: 300}
           - {labels: '{alertname="QuorateSagasHaveNoRunner", job="q"}', value: 300}
+          - {labels: '{alertname="QuorateSagaStepsHang", job="q"}', value: 300}
           - {labels: '{alertname="QuorateSagasNearLimit", job="q"}', value: 300}
           - {labels: '{alertname="QuorateSlowDisk", job="q"}', value: 310}  # the first rate at 10 s, then 5m
           - {labels: '{alertname="QuorateStoreNearQuota", job="q"}', value: 300}

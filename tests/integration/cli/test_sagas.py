@@ -113,7 +113,12 @@ async def test_an_operator_signals_cancels_and_resolves_runs(desk):
         await get("c").result()
 
     assert (["b"], [], ["a", "b", "c"]) == (shop.released, await desk.ids(), await desk.ids("--state ended"))
-    for line in ("show a/b/c", "signal a/b/c paid", "cancel a/b/c", "retry a/b/c", "resolve a/b/c --reason no"):
+    await shop.start("d")
+    desk.node.replica("_transactions").machine.outcomes.clock.steady_ms += 3_600_000
+    for options, count in (("2h", 0), ("1h --saga shop/refund", 0), ("1h --saga shop", 3)):
+        assert {"runs": count} == await desk.json(f"sagas forget --older-than {options}")
+    assert (["d"], []) == (await desk.ids(), await desk.ids("--state ended"))
+    for line in ("show shop/checkout/a", "signal a/b/c paid", "cancel a/b/c", "retry a/b/c", "resolve a/b/c --reason no"):
         assert "there is no run" in await desk.run(f"sagas {line}", 1)
 
 

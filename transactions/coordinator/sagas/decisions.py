@@ -65,6 +65,9 @@ class SagaDecisions(Decisions):
                 return command.reply(self._intervene(now_ms, command))
             case commands.WakeRuns():
                 return command.reply((yield from self._wake(now_ms, command)))
+            case commands.ForgetRuns():
+                before_ms = self.outcomes.clock.steady_ms - max(command.age_ms, RETENTION_MS_MIN)
+                return command.reply(commands.Forgot((yield from self.runs.forget(command.key_prefix, before_ms))))
 
     def _start_run(self, now_ms: int, start: commands.StartRun) -> Started:
         if (known := self.runs.find(start.key)) is not None:
@@ -145,6 +148,8 @@ class SagaDecisions(Decisions):
                 self._update(now_ms, transitions.retried(run, now_ms))
             case Intervention.RESOLVE if (run.state, run.decision) == (RunState.STUCK, COMMITTED):
                 self._update(now_ms, transitions.become(run, RunState.FINISHING, now_ms, is_mixed=True, reason=reason))
+            case Intervention.RESOLVE if run.state == RunState.ROLLING_BACK:
+                return Denied(f"it is compensating; `quorate transactions show {run.gid}` lists the branches that can be resolved")
             case Intervention.RESOLVE if not (run.is_mixed and run.reason == reason):  # Otherwise the command is a retry.
                 return Denied("only a run that is stuck after its commit can be resolved")
         return Done()

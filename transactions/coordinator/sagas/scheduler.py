@@ -180,6 +180,9 @@ class Scheduler:
         elif run.gid not in self._timers.due_ms[Timer.OFFER]:
             self._queue(run)
 
+    def held_runs(self) -> Iterator[Run]:
+        return (self._runs.unfinished[gid] for gids in self._held.values() for gid in gids)
+
     def live_runners(self, now_ms: int) -> Mapping[str, ConnectedRunner] | None:
         """Returns the runners by id, or None until they have had time to find this leader."""
         for id, runner in list(self._runners.items()):

@@ -1,13 +1,13 @@
 """Counts the unfinished runs of durable sagas for operators. Only the leader knows which sagas the connected runners offer."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import StatusLine
 from quorate.text import counted
 from quorate.transactions.coordinator.sagas.decisions import RUNS_MAX
-from quorate.transactions.coordinator.sagas.scheduler import ConnectedRunner
+from quorate.transactions.coordinator.sagas.scheduler import Scheduler
 from quorate.transactions.coordinator.sagas.table import RunTable
 from quorate.transactions.sagas.records import RunState
 from quorate.transactions.sagas.status import STATE_NAMES, SagaSummary
@@ -15,16 +15,21 @@ from quorate.transactions.sagas.status import STATE_NAMES, SagaSummary
 LABEL, PAGE_PATH = "Durable sagas", "/dashboard/sagas"
 ALARMING_RUN_COUNT = RUNS_MAX * 4 // 5
 """The number of unfinished runs above which an alarm is raised. deploy/alerts.yaml has the same threshold."""
+STALLED_MS = 600_000
+"""The time in one attempt after which a step is presumed to hang. It is not interrupted, because it may only be slow."""
 UNFINISHED_STATES = sorted({name for state, name in STATE_NAMES.items() if state != RunState.ENDED})
 GAUGES = {
     "quorate_sagas_runs": "unfinished runs of durable sagas, by saga, version and state",
     "quorate_sagas_failing_runs": "runs whose current step has been attempted at least ten times, by saga and version",
     "quorate_sagas_ownerless_runs": "runs whose version no connected runner offers; only the leader reports them",
+    "quorate_sagas_stalled_runs": "runs that have spent ten minutes in one attempt; only the leader reports them",
 }
 
 
-def summarize(runs: RunTable, runners: Mapping[str, ConnectedRunner] | None) -> list[SagaSummary]:
-    """Returns a summary for each version of a saga that has unfinished runs or a runner. `runners` is None if they are unknown."""
+def summarize(runs: RunTable, scheduler: Scheduler | None, now_ms: int, unix_ms: int) -> list[SagaSummary]:
+    """Returns a summary for each version of a saga that has unfinished runs or a runner. Only the leader has a scheduler."""
+    runners, held = (None, ()) if scheduler is None else (scheduler.live_runners(now_ms), scheduler.held_runs())
+    stalled = Counter(run.saga for run in held if unix_ms - max(run.since_ms, run.steps[-1].began_ms if run.steps else 0) >= STALLED_MS)
     offered = Counter(saga for runner in (runners or {}).values() for saga in runner.sagas)
     states: defaultdict[str, Counter[str]] = defaultdict(Counter)
     failing, ownerless = Counter[str](), Counter[str]()
@@ -34,7 +39,7 @@ def summarize(runs: RunTable, runners: Mapping[str, ConnectedRunner] | None) -> 
         if runners is not None and not offered[saga] and state < RunState.FINISHING:
             ownerless[saga] += count
     return [
-        SagaSummary(saga, dict(states[saga]), failing[saga], ownerless[saga], None if runners is None else offered[saga])
+        SagaSummary(saga, dict(states[saga]), failing[saga], ownerless[saga], None if runners is None else offered[saga], stalled[saga])
         for saga in sorted({*states, *offered})
     ]
 
@@ -42,7 +47,8 @@ def summarize(runs: RunTable, runners: Mapping[str, ConnectedRunner] | None) -> 
 def samples(summaries: Sequence[SagaSummary]) -> Iterator[Sample]:
     for each in summaries:
         values = [("runs", {"state": state}, each.counts.get(state, 0)) for state in UNFINISHED_STATES]
-        for suffix, labels, value in (*values, ("failing_runs", {}, each.failing_count), ("ownerless_runs", {}, each.ownerless_count)):
+        problems = {"failing_runs": each.failing_count, "ownerless_runs": each.ownerless_count, "stalled_runs": each.stalled_count}
+        for suffix, labels, value in values + [(suffix, {}, count) for suffix, count in problems.items()]:
             name = f"quorate_sagas_{suffix}"
             yield Sample(name, "gauge", GAUGES[name], {"saga": each.name, "version": str(each.version), **labels}, value)
 
@@ -58,7 +64,10 @@ def status_line(summaries: Sequence[SagaSummary]) -> StatusLine:
     return StatusLine(LABEL, text, is_alarming=bool(problems), path=PAGE_PATH)
 
 
-def ownerless_lines(summaries: Sequence[SagaSummary]) -> Iterator[StatusLine]:
+def leader_lines(summaries: Sequence[SagaSummary]) -> Iterator[StatusLine]:
+    """Yields the alarms that only the leader knows."""
+    if stalled_count := sum(each.stalled_count for each in summaries):
+        yield StatusLine(LABEL, f"a step has not returned for ten minutes in {counted(stalled_count, 'run')}", is_alarming=True)
     if ownerless := [each for each in summaries if each.ownerless_count]:
         first, count = ownerless[0], sum(each.ownerless_count for each in ownerless)
         others = f" or {counted(len(ownerless) - 1, 'other version')}" if len(ownerless) > 1 else ""

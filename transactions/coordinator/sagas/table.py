@@ -1,6 +1,6 @@
 """The runs of durable sagas in one replica, with their indexes and counts.
 
-Invariant: a run leaves the table only after it has ended and its retention has expired.
+Invariant: a run leaves the table only after it has ended and its retention has expired or an operator has cut it short.
 """
 
 from collections import Counter
@@ -74,10 +74,27 @@ class RunTable:
 
     def evict(self, steady_ms: int, count_max: int) -> None:
         while count_max and self.has_expired(steady_ms):
-            run = self.ended.pop(heappop(self._expiries)[1])
-            del self._gids[run.key]
-            self.memory_bytes -= memory_bytes(run)
+            self._remove(heappop(self._expiries)[1])
             count_max -= 1
+
+    def forget(self, key_prefix: str, ended_before_ms: int) -> Steps[int]:
+        """Removes the runs that ended before a steady time, and returns their number."""
+        count_before, kept = len(self.ended), list[tuple[int, str]]()
+        for part in slices(self._expiries):
+            for expiry in part:
+                run = self.ended[expiry[1]]
+                if run.key.startswith(key_prefix) and run.due_ms - run.retention_ms <= ended_before_ms:
+                    self._remove(run.gid)
+                else:
+                    heappush(kept, expiry)
+            yield
+        self._expiries = kept
+        return count_before - len(kept)
+
+    def _remove(self, gid: str) -> None:
+        run = self.ended.pop(gid)
+        del self._gids[run.key]
+        self.memory_bytes -= memory_bytes(run)
 
     def select(self, query: ListRuns) -> Steps[list[Run]]:
         limit = min(query.limit, PAGE_COUNT)

@@ -72,6 +72,7 @@ def _after_event(run: Run, event: Event, now_ms: int) -> Run:
             run = _with_step(run, event, Step(event.kind, "", now_ms, state=StepState.DONE))._replace(decision=COMMITTED)
             return become(run, CONFIRMING, now_ms) if run.as_transaction().branches else run
         case EventKind.RELEASE:
+            run = run._replace(backoff_count=run.backoff_count + bool(event.text))
             return become(run, WAITING if event.delay_ms else READY, now_ms, due_ms=now_ms + event.delay_ms, reason=event.text)
         case EventKind.FINISH:
             _check_next(run, event)
@@ -89,7 +90,9 @@ def _after_attempt(run: Run, event: Event) -> Run:
     if event.kind == EventKind.FAILED:
         return _with_last_step(run, error=event.text)
     state = StepState.DONE if event.kind == EventKind.RETURNED else StepState.REFUSED
-    return _with_last_step(run._replace(lost_count=0) if run.lost_count else run, state=state, value=event.data, error=event.text)
+    if run.lost_count or run.backoff_count:
+        run = run._replace(lost_count=0, backoff_count=0)
+    return _with_last_step(run, state=state, value=event.data, error=event.text)
 
 
 def signalled(run: Run, name: str, value: bytes, now_ms: int) -> Run:

@@ -69,6 +69,7 @@ CASES = {
     "QuorateSagasStuck": (alarming("Durable sagas"), {}, "Durable sagas"),
     "QuorateSagaStepsFail": (alarming("Durable sagas"), {}, "Durable sagas"),
     "QuorateSagasHaveNoRunner": (alarming("Durable sagas"), {}, "Durable sagas"),
+    "QuorateSagaStepsHang": (alarming("Durable sagas"), {}, "Durable sagas"),
     "QuorateSagasNearLimit": (alarming("Durable sagas"), {}, "Durable sagas"),
     "QuorateTransactionsStuck": (alarming("Transactions"), {}, "Transactions"),
     **{

@@ -12,7 +12,17 @@ from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.coordinator.sagas import decisions
 from quorate.transactions.coordinator.sagas.scheduler import STALE_TIMERS_MAX, Scheduler
 from quorate.transactions.encoding import stamped
-from quorate.transactions.sagas.commands import AdvanceRun, ClaimRun, Event, EventKind, InterveneInRun, SignalRun, StartRun, WakeRuns
+from quorate.transactions.sagas.commands import (
+    AdvanceRun,
+    ClaimRun,
+    Event,
+    EventKind,
+    ForgetRuns,
+    InterveneInRun,
+    SignalRun,
+    StartRun,
+    WakeRuns,
+)
 from quorate.transactions.sagas.records import RunState
 from tests.support.seeds import first_in_gate
 
@@ -20,7 +30,7 @@ NOW_MS = 1_700_000_000_000
 
 
 def start(number, runner="a.1"):
-    return StartRun(f"{NOW_MS:012x}{number:020x}", f"shop/order/{number}", 1, b"", 3_600_000, 60_000, "", runner)
+    return StartRun(f"{NOW_MS:012x}{number:020x}", f"shop/order/{number}", 1, b"", 3_600_000, 200_000, "", runner)
 
 
 def apply(machine, command, now_ms=NOW_MS):
@@ -43,6 +53,7 @@ def random_command(rng, machine, number):
         AdvanceRun(gid, "a.1", run.epoch, run.sequence + 1, events): 40,
         ClaimRun(gid, "a.1", run.epoch, run.sequence): 15,
         WakeRuns([(gid, run.epoch, rng.random() < 0.1)]): 5,
+        ForgetRuns(run.key[:-1], 0): 1,
         SignalRun(run.key, name, b"v"): 3,
         InterveneInRun(gid, rng.choice([0, 1, 1, 1, 2, 3]), "why"): 8,
         Finish([(gid, branch, rng.choice([run.decision, 3]), "")]): 8,

@@ -26,6 +26,10 @@ async def in_step(shop, body):
     await shop.book()
 
 
+async def forget(work):
+    asyncio.ensure_future(work).add_done_callback(asyncio.Task.exception)
+
+
 async def repeat(count, operation):
     for _ in range(count):
         await operation()
@@ -36,7 +40,7 @@ MISTAKES = {
     "task": (lambda shop, saga: asyncio.create_task(saga.sleep(1)), "one after another"),
     "wait in a step": (lambda shop, saga: in_step(shop, lambda: saga.sleep(1)), "one after another"),
     "action in a record": (lambda shop, saga: saga.record("seat", shop.book), "one after another"),
-    "timeout": (lambda shop, saga: inside(asyncio.timeout(1), lambda: in_step(shop, lambda: asyncio.sleep(9))), "move the timeout"),
+    "timeout": (lambda shop, saga: inside(asyncio.timeout(1), lambda: in_step(shop, lambda: asyncio.sleep(9))), "was cancelled"),
     "begin": (lambda shop, saga: inside(shop.coordinator.begin(), shop.book), "cannot contain"),
     "keys": (lambda shop, saga: shop.keys.put("a", "b"), "cannot contain"),
     "message in a step": (lambda shop, saga: in_step(shop, lambda: shop.coordinator.send("orders", 1)), "cannot contain"),
@@ -46,7 +50,8 @@ MISTAKES = {
     "result": (lambda shop, saga: in_step(shop, lambda: asyncio.sleep(0, object())), "the result of the action book cannot be stored"),
     "large result": (lambda shop, saga: saga.record("scan", lambda: bytes(70_000)), "must be at most 65536 bytes"),
     "called function": (lambda shop, saga: saga.record("now", 5), "not its result"),
-    "negative sleep": (lambda shop, saga: saga.sleep(-1), "between 0 s and 30 days"),
+    "forgotten task": (lambda shop, saga: forget(shop.book()), "one after another"),
+    "long sleep": (lambda shop, saga: saga.sleep(1e9), "between 0 s and 30 days"),
     "sleep past the deadline": (lambda shop, saga: saga.sleep(100), "exceeds the saga's timeout"),
     "wait after the last step": (lambda shop, saga: in_turn(lambda _: shop.ship(), lambda _: saga.wait("a"))(saga), "no cancel handler"),
     "action after the last step": (lambda shop, saga: repeat(2, shop.ship), "no cancel handler"),

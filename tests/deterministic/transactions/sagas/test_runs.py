@@ -8,6 +8,7 @@ import pytest
 
 from quorate.errors import Unavailable
 from quorate.transactions import Closed, Mixed, Outcome, Refused, RolledBack, UnknownRun
+from quorate.transactions.coordinator.sagas import summary
 from quorate.transactions.records import GROUP
 from quorate.transactions.sagas.commands import Intervention
 from tests.deterministic.transactions.sagas.service import Service, fail, in_turn, reached, shop, with_runner
@@ -167,8 +168,29 @@ async def test_closing_the_coordinator_ends_the_wait_for_a_result(shop):
 async def test_every_execution_and_compensation_continues_the_trace_of_the_start(shop):
     with recording() as spans:
         with spans.block("request"):
-            run = await shop.start(in_turn(lambda _: shop.book(), lambda s: s.sleep(1), lambda _: shop.hold(), lambda _: fail(Refused())))
+            run = await shop.start(in_turn(lambda _: shop.book(), lambda s: s.sleep(-1), lambda _: shop.hold(), lambda _: fail(Refused())))
         await reached(run, "ended")
 
     paths = ("saga order > action book", "saga order > action hold", "rollback hold", "rollback book")
     assert {f"request > start order > {path}" for path in paths} == spans.paths()
+
+
+@with_runner
+async def test_a_step_that_hangs_raises_an_alarm_but_a_series_of_steps_does_not(shop, monkeypatch):
+    monkeypatch.setattr(summary, "STALLED_MS", 10_000)
+    shop.step = asyncio.sleep
+    await shop.start(in_turn(lambda _: shop.book(8), lambda _: shop.book(20)))
+    for count in (0, 1, 0):
+        await asyncio.sleep(12)
+        summaries = await shop.log.summaries()
+        assert count == len(list(summary.leader_lines(summaries))) == summaries[0].stalled_count
+
+
+@with_runner
+async def test_a_database_that_was_never_reached_raises_the_alarm_until_the_run_continues(shop):
+    shop.coordinator._participants.qualified_name = lambda *_: fail(Unavailable("no route"))
+    await shop.start(in_turn(lambda _: shop.book(), lambda saga: saga.wait("paid")))
+    for wait_s, count in ((50, 1), (6, 0)):
+        await asyncio.sleep(wait_s)
+        assert [count] == [each.failing_count for each in await shop.log.summaries()]
+        vars(shop.coordinator._participants).pop("qualified_name", None)

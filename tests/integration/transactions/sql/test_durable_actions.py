@@ -1,14 +1,16 @@
 """The database actions of durable sagas take effect once and keep their results, on real databases."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from decimal import Decimal
 from functools import partial
 
 import pytest
 from sqlalchemy import make_url, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from quorate.backoff import Backoff
 from quorate.transactions import Coordinator, Refused, RolledBack, detached
 from quorate.transactions.records import GROUP, began_ms
 from quorate.transactions.resources import BranchId, Operation
@@ -123,16 +125,42 @@ async def test_serialization_failures_are_retried(ledger):
     await engine.dispose()
 
 
-@on(["sqlite", *SERVERS[:2]])
-async def test_a_violated_constraint_rolls_the_run_back_without_a_refund(ledger):
+@on(["sqlite", *SERVERS])
+@pytest.mark.parametrize("row", ["2, 0", "1, 1"], ids=["check", "unique"])
+async def test_a_violated_constraint_rolls_the_run_back_without_a_refund(ledger, row):
+    timing = "DEFERRABLE INITIALLY DEFERRED" * (ledger.engine.name == "postgresql")
+    await ledger.execute(f"CREATE TABLE seat (id INT UNIQUE {timing}, free INT CHECK (free > 0))", "INSERT INTO seat VALUES (1, 1)")
+
     async def work(session):
         await spend(session)
-        await session.execute(text("INSERT INTO account VALUES (1, 0)"))
+        await session.execute(text(f"INSERT INTO seat VALUES ({row})"))
 
     async with (bank := Bank(ledger, work)).started() as run:
-        with pytest.raises(RolledBack, match="failed: IntegrityError"):
+        with pytest.raises(RolledBack, match=r"bank\.act failed: "):
             await run.result()
     assert (1, 100) == (bank.call_count, await ledger.balance())
+
+
+@on(["postgresql", "sqlite", *SERVERS[1:]])
+async def test_the_faults_of_a_release_are_retried_instead_of_cancelling_the_run(ledger, monkeypatch):
+    monkeypatch.setattr("quorate.transactions.sagas.attempts.DATABASE_BACKOFF_S", Backoff(0.001, 0.001))
+
+    async def work(session):
+        await spend(session)
+        match bank.call_count:
+            case 1:
+                raise KeyError(1062)
+            case 2:
+                await session.execute(text("UPDATE account SET unmigrated = 1"))
+            case 3:
+                await session.execute(text("INSERT INTO account (id) VALUES (99)"))
+            case 4:
+                with suppress(DBAPIError):  # PostgreSQL fails the commit instead.
+                    await session.execute(text("SELECT unmigrated"))
+
+    async with (bank := Bank(ledger, work)).started() as run:
+        await run.result()
+    assert (4 + (ledger.engine.name == "postgresql"), 90) == (bank.call_count, await ledger.balance())
 
 
 @on(["sqlite"])
