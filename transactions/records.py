@@ -160,6 +160,8 @@ registration: Callable[[Branch], Registration] = itemgetter(slice(8))
 """Returns the fields of a branch that are sent in a command."""
 
 
+UNREPORTED_RESULT = b"\xc0"
+"""The `details` of a durable saga's action whose runner has not reported a result, which its database may have. It decodes as None."""
 CALLER_GONE = "the process that began it is gone"
 """The `reason` of a rollback after the caller's heartbeats have stopped."""
 REASSIGNED = "reassigned"

@@ -240,6 +240,10 @@ class LocalResource(ABC):
         An unacknowledged commit raises an error, because a concurrent call might have committed another result instead.
         """
 
+    @abstractmethod
+    async def cancel_with_result(self, branch: BranchId, work: Callable[..., Awaitable[None]], decode: Callable[[bytes], object]) -> None:
+        """Runs a CANCEL like `run`, and passes the result that `try_once` has stored as the keyword argument `result`."""
+
 
 class UndoingResource(ABC):
     """A database whose local transactions commit immediately and write an undo log (AT mode)."""

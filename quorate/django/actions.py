@@ -125,6 +125,8 @@ class _Phase:
     operation: Operation
     encode: Callable[[object], bytes] | None = None
     """Set in a durable saga, where the phase stores and returns the encoded result of its function."""
+    decode: Callable[[bytes], object] | None = None
+    """Set if the function receives that stored result."""
 
 
 class _Database(LocalResource):
@@ -158,6 +160,9 @@ class _Database(LocalResource):
             resource.results.adopt()
         return value
 
+    async def cancel_with_result(self, branch: BranchId, work: Callable[..., Awaitable[None]], decode: Callable[[bytes], object]) -> None:
+        await self._run(_Phase(self._alias, branch, Operation.CANCEL, decode=decode), work)
+
 
 _in_memory_lock = threading.RLock()
 """Makes phases take turns in an in-memory SQLite database, where a second writer fails instead of waiting."""
@@ -184,6 +189,8 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
                 barrier.limit_waits()
                 is_admitted = admit(barrier.insert, barrier.written_by, phase.branch, phase.operation)
                 stored = read_result(connection, phase.branch) if phase.encode else b""  # A missing table shows before the function runs.
+                if is_admitted and phase.decode and (stored := read_result(connection, phase.branch)):
+                    kwargs["result"] = phase.decode(stored)
                 if is_admitted:
                     result = function(*args, **kwargs)
                 else:

@@ -36,7 +36,7 @@ from quorate.transactions.client.scopes import Child, Effect, Scope, Stage
 from quorate.transactions.errors import Closed, NotJoined, RolledBack
 from quorate.transactions.log import unfinished_upgrade
 from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name, qualified
-from quorate.transactions.records import REASSIGNED, Branch, BranchState
+from quorate.transactions.records import REASSIGNED, UNREPORTED_RESULT, Branch, BranchState
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 
 P = ParamSpec("P")
@@ -211,11 +211,12 @@ class CompensableAction(Action[P, T], BranchFinisher):
         args, kwargs, *recorded = unpack_value(branch.arguments) if handler is not None else ([], dict[str, object]())
         if recorded and branch.note != REASSIGNED:
             self._check_source(branch.action, "confirm" if commit else "cancel", recorded[0])
-        if handler in self._result_takers:
-            kwargs.setdefault(RESULT, unpack_value(branch.details) if branch.details else None)
+        if takes_result := handler in self._result_takers and RESULT not in kwargs:
+            kwargs[RESULT] = unpack_value(branch.details) if branch.details else None
+        is_unreported = takes_result and branch.details == UNREPORTED_RESULT
         try:
             with detached():  # A handler behaves the same at the end of the block as in a worker.
-                return await self._finish(id, handler, args, kwargs, commit=commit)
+                return await self._finish(id, handler, args, kwargs, commit=commit, is_unreported=is_unreported)
         except TimeoutError as error:
             if not isinstance(error.__cause__, asyncio.CancelledError):
                 raise
@@ -235,9 +236,16 @@ class CompensableAction(Action[P, T], BranchFinisher):
 
     @abstractmethod
     async def _finish(
-        self, branch: BranchId, handler: Function[object] | None, args: list[object], kwargs: dict[str, object], *, commit: bool
+        self,
+        branch: BranchId,
+        handler: Function[object] | None,
+        args: list[object],
+        kwargs: dict[str, object],
+        *,
+        commit: bool,
+        is_unreported: bool,
     ) -> BranchState:
-        """Runs the confirm or the cancel handler, and interrupts it after `HANDLER_TIMEOUT_S`."""
+        """Runs the confirm or the cancel handler, and interrupts it after `HANDLER_TIMEOUT_S`. See also `UNREPORTED_RESULT`."""
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         transaction, id = self._current(), ""
@@ -390,7 +398,14 @@ class SagaStep(CompensableAction[P, T]):
                     raise
 
     async def _finish(
-        self, branch: BranchId, handler: Function[object] | None, args: list[object], kwargs: dict[str, object], *, commit: bool
+        self,
+        branch: BranchId,
+        handler: Function[object] | None,
+        args: list[object],
+        kwargs: dict[str, object],
+        *,
+        commit: bool,
+        is_unreported: bool,
     ) -> BranchState:
         if handler is not None:
             with _with_branch_key(branch):
@@ -435,20 +450,30 @@ class TccAction(CompensableAction[P, T]):
         return done[0]
 
     async def _finish(
-        self, branch: BranchId, handler: Function[object] | None, args: list[object], kwargs: dict[str, object], *, commit: bool
+        self,
+        branch: BranchId,
+        handler: Function[object] | None,
+        args: list[object],
+        kwargs: dict[str, object],
+        *,
+        commit: bool,
+        is_unreported: bool,
     ) -> BranchState:
         if handler is None and not commit:
             raise BadRequest(f"cannot cancel {self.name}, because this process has not declared its cancel handler")
         handler = handler or self.empty_handler
 
-        async def work(session: object) -> None:
+        async def work(session: object, **stored: object) -> None:
             if handler is not None:
                 if handler.runs_in_thread:  # See `Function.call`. Each of the handler's statements still has a timeout.
                     limit.reschedule(None)
-                await handler(session, *args, **kwargs)
+                await handler(session, *args, **kwargs | stored)
 
         async with timeout_after(HANDLER_TIMEOUT_S) as limit:
-            await self._resource.run(branch, Operation.CONFIRM if commit else Operation.CANCEL, work)
+            if is_unreported:
+                await self._resource.cancel_with_result(branch, work, unpack_value)
+            else:
+                await self._resource.run(branch, Operation.CONFIRM if commit else Operation.CANCEL, work)
         return BranchState.COMMITTED if commit else BranchState.ROLLED_BACK
 
 

@@ -155,10 +155,10 @@ class ExternalAttempt(ActionAttempt):
 
 class DatabaseAttempt(ActionAttempt):
     _action: TccAction[..., Any]
+    _is_result_stored = True
 
     async def _call(self) -> bytes:
         action, (args, kwargs) = self._action, decode(self._step.arguments)
-        self._is_result_stored = not action._result_takers  # Handlers read the result from the log.
         with self._context._work_span("action", action.name, "tcc"):
             return await action._resource.try_once(self._id, lambda session: action._function(session, *args, **kwargs), self._encode)
 

@@ -9,7 +9,7 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 from quorate.transactions.owners import handlers_of, plain_name
-from quorate.transactions.records import ACTIVE, COMMITTED, STATES_BY_NUMBER, Branch, Mode, State, TransactionRecord
+from quorate.transactions.records import ACTIVE, COMMITTED, STATES_BY_NUMBER, UNREPORTED_RESULT, Branch, Mode, State, TransactionRecord
 from quorate.transactions.resources import BRANCH_LENGTH_MAX
 
 STEPS_MAX, JOURNAL_BYTES_MAX = 1_000, 1 << 20
@@ -74,7 +74,8 @@ class Step(NamedTuple):
     def as_branch(self, index: int, worker: str, trace: str) -> Branch:
         """Returns the branch of an action. Its id depends only on the journal, so every runner uses the same idempotency key."""
         id = f"{plain_name(self.name)[:STEM_LENGTH_MAX]}.{index + 1}"
-        return Branch(id, Mode.ACTION, "", self.name, self.arguments, self.value, worker, trace)
+        result = UNREPORTED_RESULT if self.state == StepState.PENDING else self.value
+        return Branch(id, Mode.ACTION, "", self.name, self.arguments, result, worker, trace)
 
 
 class Signal(NamedTuple):

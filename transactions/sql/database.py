@@ -310,6 +310,14 @@ class SqlDatabase(DecidingResource, LocalResource):
         await asyncio.shield(self.spawn(self.commit(transaction, is_known_to_have_committed, last)))
         return value
 
+    async def cancel_with_result(self, branch: BranchId, work: Callable[..., Awaitable[None]], decode: Callable[[bytes], object]) -> None:
+        async def with_result(session: AsyncSession) -> None:
+            assert isinstance(session.bind, AsyncConnection), session.bind
+            stored = await self.results.read(session.bind, branch)
+            await work(session, result=decode(stored) if stored else None)
+
+        await self.run(branch, Operation.CANCEL, with_result)
+
     @asynccontextmanager
     async def _phase(self, branch: BranchId, operation: Operation) -> AsyncIterator[tuple[OpenTransaction, bool]]:
         """Yields the transaction of a phase, and whether its function has to run. An error rolls it back. Otherwise, it stays open."""

@@ -31,7 +31,7 @@ FAILURES = {
     "42501": Failure.FORBIDDEN,
 }
 LOST = ("08", "57P", "25P03", "25P04")
-"""The SQLSTATE prefixes that mean a lost connection: connection exceptions and server shutdown."""
+"""The SQLSTATE prefixes that mean a lost connection: connection exceptions, server shutdown, and timeouts that end the session."""
 IN_FAILED_TRANSACTION = "25P02"
 TIMEOUT_MS_MAX = 2**31 - 1
 """The largest value of lock_timeout and idle_in_transaction_session_timeout: 24.8 days."""

@@ -178,3 +178,23 @@ def test_a_step_that_hangs_does_not_block_the_shutdown_and_is_repeated(coordinat
     with coordinator.run_sagas():
         run.result(timeout=PATIENCE_S)
     assert ([keys[0]] * 2, [True]) == (keys, seen)
+
+
+@pytest.mark.parametrize("store", KINDS, indirect=True)
+def test_a_cancel_handler_gets_a_result_that_only_the_database_has(coordinator: Coordinator, store: Store, monkeypatch) -> None:
+    monkeypatch.setattr("quorate.transactions.sagas.journal.Journal.queue", lambda *_: None)
+
+    @coordinator.database("bank", store.url, mode="local").action
+    def debit(session):
+        add(session, -7)
+        return 7
+
+    debit.cancel(lambda session, *, result: add(session, result or 0))
+
+    @coordinator.saga("pay", version=1)
+    def pay(saga):
+        raise Refused(f"debited {debit()}")
+
+    with coordinator, coordinator.run_sagas(), pytest.raises(RolledBack, match="debited 7"):
+        pay.start("a").result(timeout=PATIENCE_S)
+    assert list(OPENING) == store.balances()

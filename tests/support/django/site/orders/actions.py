@@ -4,7 +4,7 @@ from pathlib import Path
 
 from shop.actions import debit, record, reserve
 
-from quorate.django import coordinator
+from quorate.django import action, coordinator
 from quorate.django.project import lifetime
 from quorate.sync.transactions import OutboxMessage, Refused
 from tests.support.waiting import wait_until
@@ -20,6 +20,21 @@ def order(saga) -> object:
     saga.commit()
     debit(saga.id)
     return reserved
+
+
+@action
+def choose_seat() -> str:
+    return "12A"
+
+
+@choose_seat.cancel
+def free_seat(*, result: str) -> None:
+    record("free", result)
+
+
+@coordinator.saga("seating", version=1)
+def seating(saga) -> None:
+    raise Refused(choose_seat())
 
 
 @coordinator.action

@@ -3,19 +3,20 @@
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from select import select
 from unittest import mock, skipIf
 
 from django.db import OperationalError, connection, connections, transaction
-from django.db.models import ProtectedError
 from django.test import TestCase, TransactionTestCase
 from shop.actions import hooks
-from shop.models import entries
+from shop.models import Entry, entries
 
-from orders.actions import order
+from orders.actions import order, seating
 from quorate.django import coordinator, outbox
 from quorate.sync import BadRequest
 from quorate.sync.transactions import Outcome, UnknownRun
 from quorate.testing import ClusterMixin
+from tests.support.waiting import wait_until
 
 
 def execute(statement: str, *parameters: object) -> object:
@@ -75,16 +76,45 @@ class Runs(ClusterMixin, TransactionTestCase):
         hooks["try"] = lambda: execute(statements.pop())
         assert 7 == self.pay()
 
-    def test_other_database_errors_roll_back(self):
-        mistakes = {
-            "server": partial(execute, "INSERT INTO shop_entry (text) VALUES (NULL)"),
-            "driver": partial(execute, "SELECT %s", 1, 2),
-            "django": mock.Mock(side_effect=ProtectedError("protected", set())),
-        }
-        for id, hooks["try"] in mistakes.items():
-            run = order.start(id)
+    def test_the_faults_of_a_release_are_retried(self):
+        attempts = [
+            lambda: 7,
+            partial(execute, "INSERT INTO shop_entry (text) VALUES (NULL)"),
+            partial(execute, "SELECT %s", 1, 2),
+            partial(transaction.set_rollback, True),
+        ]
+        hooks["try"] = lambda: attempts.pop()()
+        assert 7 == self.pay()
+
+    @skipIf(connection.vendor != "postgresql", "only PostgreSQL has the timeout")
+    def test_an_idle_timeout_is_retried_and_reported_as_such(self):
+        def stay_idle():
+            execute("SET LOCAL idle_in_transaction_session_timeout = 100")
+            select([connection.connection.fileno()], [], [], 5)
+
+        hooks["try"] = stay_idle
+        run = order.start("a")
+        assert "set_rollback" not in wait_until(lambda: run.status().reason)
+        hooks["try"] = lambda: 7
+        assert 7 == self.pay()
+
+    def test_a_violated_constraint_rolls_back(self):
+        hooks["try"] = lambda: [Entry.objects.create(id=999, text="twice") for _ in range(2)]
+        run = order.start("a")
+        self.quorate_cluster.wait_for_sagas()
+        assert (Outcome.ROLLED_BACK, []) == (run.status().outcome, entries())
+
+    def test_a_failed_commit_callback_makes_the_run_stuck(self):
+        hooks["try"] = lambda: transaction.on_commit(mock.Mock(side_effect=ConnectionError))
+        run = order.start("a")
+        self.quorate_cluster.wait_for_sagas()
+        assert ("stuck", True) == (run.status().state, "will not call it again" in run.status().reason)
+
+    def test_a_cancel_handler_gets_a_result_that_only_the_database_has(self):
+        with mock.patch("quorate.transactions.sagas.journal.Journal.queue"):
+            seating.start("a")
             self.quorate_cluster.wait_for_sagas()
-            assert (Outcome.ROLLED_BACK, []) == (run.status().outcome, entries()), id
+        assert ["free 12A"] == entries()
 
     def test_a_result_that_cannot_be_stored_makes_the_run_stuck_without_an_effect(self):
         hooks["try"] = object

@@ -21,7 +21,6 @@ from tests.support.transactions.programs.sagas.syntax import (
     EXTERNAL,
     WITH_CONFIRM,
     Ending,
-    FaultKind,
     Kind,
     Operation,
     Program,
@@ -283,8 +282,8 @@ class RunModel:
         if compensations and operation.kind is not Kind.LOCAL:
             first = compensations[0]
             known = {each.value for each in returned.values() if self._is_live(each, first.time_s)} & self._values_of(id, What.EFFECT)
-            if operation.kind in DATABASE and any(each.kind is FaultKind.DISCONNECT_DATABASE for each in history.disturbances):
-                known = set()  # The call may have failed although it has committed.
+            if operation.kind in DATABASE:
+                known = self._values_of(id, What.EFFECT)
             if first.value not in (seen or known or {None, *returned}):
                 yield Rule.COMPENSATION, "the handler gets another result"
 
