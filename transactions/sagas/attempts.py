@@ -78,7 +78,8 @@ class Attempt(ABC):
         return step
 
     def _on_failed(self, error: Exception) -> Suspended:
-        journal, text = self._journal, f"{type(error).__name__}: {error_text(error)}"
+        # Operators see this text, and the further lines of a database's error contain the values of the statement.
+        journal, text = self._journal, f"{type(error).__name__}: {error_text(error).lstrip()}".splitlines()[0]
         journal.queue(journal.event(EventKind.FAILED, text))
         delay_s = self._delay_s(error)
         if delay_s is not None or not isinstance(error, Refused):

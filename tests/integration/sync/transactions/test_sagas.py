@@ -95,7 +95,7 @@ def test_a_function_sees_refusals_and_timeouts_but_not_retries(coordinator: Coor
 
 
 @pytest.mark.parametrize("store", ["sqlite", *only_with_all("postgresql", "postgresql+asyncpg")], indirect=True)
-def test_a_parameter_that_the_driver_rejects_is_not_retried(coordinator: Coordinator, store: Store) -> None:
+def test_a_parameter_that_the_driver_rejects_is_retried_without_showing_the_statement(coordinator: Coordinator, store: Store) -> None:
     @coordinator.database("bank", store.url, mode="local").action
     def debit(session):
         session.execute(text("UPDATE account SET balance = :balance"), {"balance": object()})
@@ -104,7 +104,8 @@ def test_a_parameter_that_the_driver_rejects_is_not_retried(coordinator: Coordin
     order = coordinator.saga("order", version=1)(lambda saga: debit())
     with coordinator.run_sagas():
         run = order.start("a")
-        assert wait_until(lambda: (status := run.status()).reason and status).state in ("compensating", "ended")
+        [step] = wait_until(lambda: [step for step in run.status().steps if step.attempt_count > 1])
+        assert "Error" in step.error and "[parameters" not in step.error
 
 
 async def coroutine_function(*arguments) -> None: ...
