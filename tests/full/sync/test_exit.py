@@ -205,13 +205,13 @@ def test_a_hundred_thousand_calls_leave_no_task_thread_or_object_behind(start: S
             return len(asyncio.all_tasks(current_runtime().loop)), threading.active_count(), object_count
         call(2_000)
         before = count()
-        for _ in range(10):
-            call(10_000)
+        for _ in range(100):
+            call(1_000)
             say("working")
         say(*(later - earlier for earlier, later in zip(before, count())))
         """,
     )
-    task_count, thread_count, object_count = map(int, [program.hear() for _ in range(11)][-1].split())
+    task_count, thread_count, object_count = map(int, [program.hear() for _ in range(101)][-1].split())
 
     # Each kind of call runs at least 2,500 times, so any leak exceeds these limits, which allow for the node's background work.
     assert (True, True, True) == (task_count < 10, thread_count < 5, object_count < 1_000), (task_count, thread_count, object_count)

@@ -66,7 +66,9 @@ def run(seed):
         clients = [cluster.client(f"p{number}") for number in range(3)]
         for client, process in clients:
             process.spawn(world.live(client))
-        for _ in range(10):
+        for pause_count in range(30):
+            if pause_count >= 10 and (world.refused_count or world.wrong):  # Ten pauses can miss every writer.
+                break
             cluster.run_for(SECOND)
             _, process = world.rng.choice(clients)
             process.pause()
