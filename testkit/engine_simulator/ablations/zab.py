@@ -169,7 +169,7 @@ ROWS: tuple[Row, ...] = (
     _row(ServesBeforeTheQuorum, 0, SYNCHRONIZATION, "a leader serves only after a quorum has acknowledged NEWLEADER", *WRONG_LOG),
     _row(
         LeadsWithoutQuorum,
-        24,
+        5,
         "ZooKeeper: syncLimit",
         "a leader that cannot reach a quorum steps down",
         *LIVENESS_INVARIANTS,
