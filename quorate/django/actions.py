@@ -30,12 +30,12 @@ from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.writes import WritePermission
 from quorate.transactions.client.current import open_transaction
 from quorate.transactions.client.participants import Participants
+from quorate.transactions.refusals import database_failure
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase, admit
 from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.evidence import proof
 from quorate.transactions.sql.postgresql import Unacknowledged
-from quorate.transactions.sql.refusals import database_failure
 from quorate.transactions.sql.tables import Mark, Row, row
 from quorate.transactions.sql.urls import DIALECTS
 

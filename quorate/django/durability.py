@@ -8,10 +8,10 @@ from django.db import Error, OperationalError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.django.interruptions import discard
+from quorate.transactions.refusals import database_failure
 from quorate.transactions.sql.dialect import Failure, ReadOnlyServer
 from quorate.transactions.sql.mariadb import FLUSH_LOG, NOT_DURABLE
 from quorate.transactions.sql.postgresql import COMMIT_DURABLY, Unacknowledged, requiring_acknowledgement
-from quorate.transactions.sql.refusals import database_failure
 from quorate.transactions.sql.sqlite import EXTRA, SETTINGS, check_journal_mode
 from quorate.transactions.sql.urls import DIALECTS
 

@@ -20,12 +20,12 @@ from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.scopes import Scope
 from quorate.transactions.errors import Closed, NotJoined, error_text
 from quorate.transactions.records import TIMEOUT_MS_MAX
+from quorate.transactions.refusals import is_refusal
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sagas.commands import EventKind
 from quorate.transactions.sagas.journal import Journal, Suspended, describe
 from quorate.transactions.sagas.records import Step, StepState
 from quorate.transactions.sagas.values import decode, encode
-from quorate.transactions.sql.refusals import is_refusal
 
 DATABASE_BACKOFF_S = Backoff(0.2, DURABLE_BACKOFF_S_MAX, jitter=0.9)
 """The backoff of a database action. Without jitter, transactions that have conflicted would meet again."""

@@ -17,12 +17,12 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePoo
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.logs import application_logger
 from quorate.tasks import timeout_after
+from quorate.transactions.refusals import database_failure
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.location import Location, locate
 from quorate.transactions.sql.open_transaction import CONTROL_OPTION, OpenTransaction, discard, install, is_autocommit, notice_loss
 from quorate.transactions.sql.pool_renewal import renewal_of
-from quorate.transactions.sql.refusals import database_failure
 from quorate.transactions.sql.sessions import Sessions, plain_session
 from quorate.transactions.sql.tables import Tables
 from quorate.transactions.sql.urls import make_engine, supported

@@ -25,10 +25,10 @@ from quorate.errors import BadRequest
 from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
 from quorate.tasks import timeout_after
+from quorate.transactions.refusals import database_failure
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.connection_user import ConnectionUser
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send, first_line
-from quorate.transactions.sql.refusals import database_failure
 from quorate.transactions.sql.savepoints import follow_statement
 from quorate.transactions.sql.session_writes import SessionWrites
 from quorate.transactions.sql.sqlalchemy_internals import before_commit_listeners

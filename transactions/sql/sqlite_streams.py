@@ -16,9 +16,9 @@ from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
+from quorate.transactions.refusals import database_failure
 from quorate.transactions.sql.cursors import BufferedCursor
 from quorate.transactions.sql.open_transaction import transaction_of
-from quorate.transactions.sql.refusals import database_failure
 
 BUFFERED_ROWS_MAX = 100_000
 """The number of unread rows that remain readable after the transaction. It limits the memory that an abandoned stream costs."""

@@ -46,7 +46,9 @@ def random_command(rng, machine, number):
         return start(number, rng.choice(["", "a.1"]))
     run = rng.choice(list(machine.runs if rng.random() < 0.1 else machine.runs.unfinished.values()))
     gid, name = run.gid, rng.choice(["a@shop+cancel", "b@shop+confirm", ""])
-    kinds = rng.choices([*range(13), *[EventKind.ACTION, EventKind.RETURNED] * 6, EventKind.COMMIT], k=rng.randrange(3))
+    kinds = rng.choices(
+        [*range(13), *[EventKind.ACTION, EventKind.RETURNED] * 12, *[EventKind.COMMIT, EventKind.FINISH] * 4], k=rng.randrange(3)
+    )
     events = [Event(kind, len(run.steps) - bool(run.pending), name, b"v", rng.randrange(2)) for kind in kinds]
     branch = rng.choice([each.id for each in run.as_transaction().branches] or [""])
     weights = {
@@ -66,7 +68,9 @@ def random_command(rng, machine, number):
 @pytest.mark.parametrize("seed", first_in_gate(range(10)))
 def test_any_commands_decide_a_run_once_and_leave_a_restored_replica_identical(seed):
     rng, machine, restored, decided, states = Random(seed), CoordinatorMachine(), CoordinatorMachine(), {}, set()
-    for number in range(2_500):
+    for number in range(50_000):
+        if number > 2_500 and len(states) == len(RunState):
+            break
         command, now_ms = random_command(rng, machine, number), NOW_MS + 1_000 * number
         assert apply(machine, command, now_ms) == apply(restored, command, now_ms)
         for run in machine.runs:
@@ -81,7 +85,7 @@ def test_any_commands_decide_a_run_once_and_leave_a_restored_replica_identical(s
             list(restored.restore([snapshot(machine)]))
             assert (machine.memory_use(), machine.runs.counts) == (restored.memory_use(), restored.runs.counts)
 
-    assert len(states) >= len(RunState) - 2
+    assert set(RunState) == states
     assert len(machine.runs) < len(decided)
 
 

@@ -18,7 +18,7 @@ from tests.support.waiting import PATIENCE_S, until
 
 __all__ = ["cluster"]
 
-WITH_ROWS = ["quorate_branches", "quorate_dead_letters", "quorate_inbox", "quorate_outbox", "quorate_undo"]
+WITH_ROWS = ["quorate_branches", "quorate_dead_letters", "quorate_inbox", "quorate_outbox", "quorate_results", "quorate_undo"]
 
 
 @pytest.fixture(params=["sqlite", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("postgresql", "mariadb"))])
@@ -31,6 +31,7 @@ async def use_all_tables(cluster: Client, url: str) -> None:
     shop = coordinator.database("shop", url, mode="at")
     outbox = shop.outbox(lambda topic, message: None)
     async with coordinator:
+        await shop._resource.results.prepare()  # The first database action of a durable saga does this.
         async with coordinator.begin(), shop.session() as session:
             await session.execute(text("UPDATE stock SET n = n - 1"))
         async with shop.engine.begin() as connection:
