@@ -19,6 +19,7 @@ class _Group:
     loop: asyncio.AbstractEventLoop
     closes_ms: float
     timers: "dict[_Timer, Callable[[], object]]"
+    underlying: Cancellable | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -44,14 +45,18 @@ class SharedTimers:
     def call_later(self, delay_ms: int, callback: Callable[[], object]) -> Cancellable:
         group, now_ms, loop = self._latest.get(delay_ms), self.now_ms(), asyncio.get_running_loop()
         if group is None or now_ms >= group.closes_ms or group.loop is not loop:
+            if group is not None and group.underlying is not None and not group.timers and group.loop is loop:
+                group.underlying.cancel()
+                group.underlying = None
             group = self._latest[delay_ms] = _Group(loop, now_ms + delay_ms * EARLY_FRACTION_MAX, {})
-            self._timing.call_later(delay_ms, partial(_fire, group))
+            # The underlying timer outlives its first caller, whose context it must not keep alive.
+            group.underlying = Context().run(self._timing.call_later, delay_ms, partial(_fire, group))
         timer = _Timer(group, copy_context())
         group.timers[timer] = callback
         return timer
 
 
 def _fire(group: _Group) -> None:
-    group.closes_ms = float("-inf")
+    group.closes_ms, group.underlying = float("-inf"), None
     for timer in list(group.timers):
         timer.fire()
