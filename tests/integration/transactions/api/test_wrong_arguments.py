@@ -17,6 +17,7 @@ from quorate.sync.transactions.transaction import transaction_block
 from quorate.transactions import Outcome
 from quorate.transactions.actions.actions import SagaStep
 from tests.support.transactions.services import Stop
+from tests.support.waiting import wait_until
 
 
 class Logged(NamedTuple):
@@ -96,6 +97,20 @@ RUNNING: dict[str, dict[str, tuple]] = {
         "delay": (0, nan, -1, "1", None),
     },
 }
+DELAY = (0, nan, inf, "1", None)
+SAGAS: dict[str, dict[str, tuple]] = {
+    "Coordinator.saga": {"name": NAME, "version": (1, 0, "1", 1.5, True), "timeout": (1, *DELAY), "retention": (60, *DELAY)},
+    "Coordinator.run_sagas": {"concurrency": (1, 0, nan, "1", 10_000), "shutdown_timeout": (0, -1, nan, "1", None)},
+    "Saga.start": {"id": NAME, "args": ((), (object(),)), "kwargs": ({}, {"a": object()})},
+    "Saga.get": {"id": NAME},
+    "SagaRun.signal": {"name": NAME, "value": (1, object())},
+    "SagaRun.cancel": {"reason": ("a", None, OSError())},
+    "SagaRun.result": {"timeout": (0, nan, "1")},
+    "SagaContext.sleep": {"seconds": DELAY},
+    "SagaContext.wait": {"name": NAME, "timeout": (60, *DELAY[1:])},
+    "SagaContext.record": {"name": NAME, "function": (int, "int", 7)},
+}
+"""The operations of a `SagaContext` refuse a value by making the run stuck."""
 CALLED_BY_QUORATE = {"aiohttp_client", "described", "publish"}
 
 
@@ -110,7 +125,7 @@ def test_the_tables_have_every_public_argument() -> None:
             if not (is_internal or method.__name__.startswith("_") or method.__name__ in CALLED_BY_QUORATE):
                 found[f"{owner.__name__}.{method.__name__}"] = method
     wanted = {(label, name) for label, each in found.items() for name in inspect.signature(each).parameters if name != "self"}
-    covered = {(label, name) for label, table in (DECLARING | RUNNING).items() for name in table}
+    covered = {(label, name) for label, table in (DECLARING | RUNNING | SAGAS).items() for name in table}
 
     assert {("Coordinator.action", "retries"), ("Database.outbox", "pause")} == wanted - covered  # `pause` is the old name of `backoff`.
 
@@ -187,6 +202,46 @@ def test_each_wrong_value_is_refused_or_logged(api: Any, tmp_path: Path, monkeyp
         check("Outbox.export", {}, "refused" if api is sync else "logged", **objects)
 
     assert [] == surprises, "\n".join(surprises)
+
+
+@pytest.mark.parametrize("api", [transactions, sync], ids=["asyncio", "sync"])
+def test_each_wrong_value_for_a_durable_saga_is_refused(api: Any, tmp_path: Path) -> None:
+    cases, coordinator = list(calls(SAGAS)), api.Coordinator(data=tmp_path, service="shop")
+
+    def operate(saga: Any, *args: object, **kwargs: object) -> Any:
+        label, given, _ = cases[int(saga.id)]
+        return getattr(saga, label.partition(".")[2])(**given)
+
+    async def operate_async(saga: Any, *args: object, **kwargs: object) -> None:
+        await operate(saga)
+
+    function = operate if api is sync else operate_async
+    saga = coordinator.saga("order", version=1)(function)
+
+    def is_accepted(index: int, label: str, given: dict[str, Any]) -> bool:
+        with suppress(BadRequest):
+            match label.split("."):
+                case "Coordinator", "saga":
+                    api.Coordinator(service="shop").saga(**given)(function)
+                case "Coordinator", _:
+                    with entered(coordinator.run_sagas(**given)):
+                        pass
+                case "Saga", member:
+                    completed(getattr(saga, member)(given["id"], *given.get("args", ()), **given.get("kwargs", {})))
+                case "SagaRun", member:
+                    with suppress(TimeoutError):
+                        completed(getattr(completed(saga.start(member)), member)(**given))
+                case _:
+                    with entered(coordinator.run_sagas()):
+                        run = completed(saga.start(str(index)))
+                        wait_until(lambda: completed(run.status()).state in ("waiting", "stuck", "ended"))
+                    return completed(run.status()).state != "stuck"
+            return True
+        return False
+
+    with entered(coordinator):
+        surprises = [case for index, case in enumerate(cases) if is_accepted(index, *case[:2]) != (case[2] == "accepted")]
+    assert [] == surprises
 
 
 def test_an_outcome_in_a_condition_and_a_second_handler_are_logged_once(
