@@ -1,4 +1,4 @@
-"""Runs the tests in sequential stages and prints the duration of each stage. It is called by scripts/test."""
+"""Runs the tests in stages and prints the duration of each stage. It is called by scripts/test."""
 
 import argparse
 import csv
@@ -10,8 +10,10 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import IO
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = Path(os.environ.pop("TEST_RESULTS", "build/test-results"))
@@ -22,6 +24,8 @@ stage fails.
 """
 NO_TESTS = 5
 """The exit code of pytest when no tests were selected."""
+BACKGROUND_OPTIONS = ("--timeout=1800", "--override-ini=faulthandler_timeout=1860")
+"""A test in the background may get only a tenth of a core, so its time limit is longer."""
 
 EXAMPLES = """\
 Other arguments are passed to pytest. The duration of each test is written to build/test-results/STAGE.csv.
@@ -43,20 +47,22 @@ class Stage:
     worker_count: int
     """The number of xdist workers. With 0, the tests run one at a time."""
     distribution: str = "loadfile"
-    reruns_timeouts: bool = True
+    uses_real_time: bool = True
+    """False if the speed of the machine cannot change a result, so the stage can run in the background and no test is rerun."""
     is_in_gate: bool = True
 
 
+Plan = Sequence[tuple[Stage, Sequence[str]]]
+"""The stages to run, each with the paths that pytest collects."""
+
 STAGES = (
-    Stage("deterministic", Path("tests/deterministic"), CORE_COUNT, "worksteal", reruns_timeouts=False),
+    Stage("deterministic", Path("tests/deterministic"), CORE_COUNT, "worksteal", uses_real_time=False),
     # These tests spend about half of their time waiting for a server or a timer.
     Stage("integration", Path("tests/integration"), CORE_COUNT + 1),
     Stage("smoke", Path("tests/smoke"), 0),
-    # A test with real nodes keeps up to two cores busy.
-    Stage("full", Path("tests/full"), max(2, CORE_COUNT // 2), is_in_gate=False),
+    # Most of these tests wait for elections, leases and faults.
+    Stage("full", Path("tests/full"), CORE_COUNT + 2, is_in_gate=False),
 )
-CHECKS = {"lowest versions": ["scripts/test-lowest"], "newest versions": ["scripts/test-newest"], "new seeds": ["scripts/simulate", "20"]}
-"""The checks of the full suite that run as separate programs. They are skipped when --area is given."""
 
 
 @dataclass
@@ -76,10 +82,13 @@ class Report:
         return self.exit_code in (0, NO_TESTS)
 
 
-def run_pytest(arguments: Sequence[str], results: Path) -> tuple[int, dict[str, str]]:
-    """Returns the exit code of pytest and the outcome of each test."""
+def run_pytest(arguments: Sequence[str], results: Path, log: IO[str] | None = None) -> tuple[int, dict[str, str]]:
+    """Returns the exit code of pytest and the outcome of each test. With a `log` for its output, pytest runs at a low priority."""
     results.unlink(missing_ok=True)
-    code = subprocess.call([sys.executable, "-m", "pytest", f"--results={results}", *arguments])
+    command = [sys.executable, "-m", "pytest", f"--results={results}"]
+    if log:
+        command = ["nice", *command, *BACKGROUND_OPTIONS]
+    code = subprocess.call([*command, *arguments], stdout=log, stderr=log)
     if not results.exists():
         return code, {}
     with results.open(newline="", encoding="utf-8") as file:
@@ -94,16 +103,16 @@ def stops_early(options: Sequence[str]) -> bool:
     return any(re.match(r"-[qsv]*x|--exitfirst|--maxfail", option) for option in options)
 
 
-def run_stage(stage: Stage, targets: Sequence[str], options: Sequence[str]) -> Report:
+def run_stage(stage: Stage, targets: Sequence[str], options: Sequence[str], log: IO[str] | None = None) -> Report:
     """Runs the tests of one stage. If the only failures are a few timeouts, reruns those tests once, sequentially."""
-    print(f"\n=== Stage: {stage.name}", flush=True)
+    print(f"\n=== Stage: {stage.name}", file=log, flush=True)
     started = time.monotonic()
     is_parallel = stage.worker_count > 1 and "--pdb" not in options
     workers = [f"--numprocesses={stage.worker_count}", f"--dist={stage.distribution}"] if is_parallel else []
-    code, outcomes = run_pytest([*workers, "--durations=5", "--durations-min=2", *options, *targets], RESULTS / f"{stage.name}.csv")
+    code, outcomes = run_pytest([*workers, "--durations=5", "--durations-min=2", *options, *targets], RESULTS / f"{stage.name}.csv", log)
     timed_out = [test for test, outcome in outcomes.items() if outcome == "timed out"]
     rerun = []
-    may_rerun = stage.reruns_timeouts and not stops_early(options) and code == 1 and "failed" not in outcomes.values()
+    may_rerun = stage.uses_real_time and not stops_early(options) and code == 1 and "failed" not in outcomes.values()
     if may_rerun and 0 < len(timed_out) <= RERUN_COUNT_MAX:
         print(f"\n=== Stage: {stage.name}; running the tests that timed out again, one at a time", flush=True)
         rerun = timed_out
@@ -113,24 +122,45 @@ def run_stage(stage: Stage, targets: Sequence[str], options: Sequence[str]) -> R
     return Report(stage.name, code, time.monotonic() - started, outcomes, rerun)
 
 
-def run_check(name: str, command: Sequence[str]) -> Report:
-    print(f"\n=== Stage: {name}", flush=True)
-    started = time.monotonic()
-    return Report(name, int(subprocess.call(command) != 0), time.monotonic() - started)
+def run_in_turn(plan: Plan, options: Sequence[str]) -> list[Report]:
+    reports = []
+    for stage, targets in plan:
+        reports.append(run_stage(stage, targets, options))
+        if not reports[-1].has_passed and stops_early(options):
+            break
+    return reports
+
+
+def run_stages(plan: Plan, options: Sequence[str]) -> list[Report]:
+    """Runs the deterministic stage in the background, where it uses the processor while the other stages wait for servers and timers."""
+    if len(plan) < 2 or plan[0][0].uses_real_time or stops_early(options) or "--pdb" in options:
+        return run_in_turn(plan, options)
+    (stage, targets), *others = plan
+    path = RESULTS / f"{stage.name}.log"
+    print(f"The {stage.name} stage runs in the background. Its output is in {path}, and is printed last.", flush=True)
+    with path.open("a") as log, path.open("rb") as output, ThreadPoolExecutor(1) as pool:
+        background = pool.submit(run_stage, stage, targets, options, log)
+        reports = run_in_turn(others, options)
+        while True:
+            has_ended = wait([background], timeout=1).done
+            sys.stdout.buffer.write(output.read())
+            sys.stdout.flush()
+            if has_ended:
+                return [background.result(), *reports]
 
 
 def minutes(seconds: float) -> str:
     return "{}:{:02}".format(*divmod(round(seconds), 60))
 
 
-def print_summary(reports: Sequence[Report]) -> None:
+def print_summary(reports: Sequence[Report], seconds: float) -> None:
     print(f"\n=== Summary\n{'STAGE':<16}{'TESTS':>6}{'TIME':>8}  RESULT")
     for report in reports:
         print(
             f"{report.name:<16}{len(report.outcomes) or '':>6}{minutes(report.seconds):>8}  {'passed' if report.has_passed else 'FAILED'}"
         )
     counts = Counter(outcome for report in reports for outcome in report.outcomes.values())
-    print(f"{'total':<16}{counts.total():>6}{minutes(sum(report.seconds for report in reports)):>8}")
+    print(f"{'total':<16}{counts.total():>6}{minutes(seconds):>8}")
     for report in reports:
         for test, outcome in report.outcomes.items():
             if test in report.rerun:
@@ -196,15 +226,10 @@ def main(arguments: Sequence[str]) -> int:
     os.environ.setdefault("PYTHONHASHSEED", "0")
     shutil.rmtree(RESULTS, ignore_errors=True)
     RESULTS.mkdir(parents=True)
-    reports = []
-    for stage in STAGES:
-        if targets := targets_of(stage, paths, chosen.area, with_full=chosen.all):
-            reports.append(run_stage(stage, targets, options))
-            if not reports[-1].has_passed and stops_early(options):
-                break
-    if chosen.all and not others and not chosen.area:
-        reports += [run_check(name, command) for name, command in CHECKS.items()]
-    print_summary(reports)
+    started = time.monotonic()
+    plan = [(stage, targets) for stage in STAGES if (targets := targets_of(stage, paths, chosen.area, with_full=chosen.all))]
+    reports = run_stages(plan, options)
+    print_summary(reports, time.monotonic() - started)
     if not all(report.has_passed for report in reports):
         return 1
     return 0 if any(report.exit_code == 0 for report in reports) else NO_TESTS

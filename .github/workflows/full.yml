@@ -15,7 +15,11 @@ permissions:
 jobs:
   full:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        script: ${{ fromJSON(inputs.area && '[".ci/full"]' || '[".ci/full", ".ci/versions", "scripts/simulate"]') }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -24,16 +28,16 @@ jobs:
         with:
           micromamba-binary-path: ${{ runner.temp }}/bin/micromamba
       # The container is privileged because the tests mount small file systems and start a Docker engine of their own.
-      - name: Run .ci/full on Debian 12
+      - name: Run ${{ matrix.script }} on Debian 12
         env:
           AREA: ${{ inputs.area }}
         run: |
           sudo chown -R root:root .
           docker run --rm --init --privileged --volume /var/lib/docker \
             --volume "$RUNNER_TEMP/bin/micromamba:/usr/local/bin/micromamba:ro" \
-            --volume "$PWD:/quorate" --workdir /quorate debian:12 .ci/full ${AREA:+"$AREA"}
+            --volume "$PWD:/quorate" --workdir /quorate debian:12 ${{ matrix.script }} ${AREA:+"$AREA"}
       - uses: actions/upload-artifact@v4
         if: ${{ !cancelled() }}
         with:
-          name: test-results
+          name: test-results-${{ strategy.job-index }}
           path: build/test-results

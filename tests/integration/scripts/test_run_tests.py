@@ -80,6 +80,14 @@ def test_a_path_selects_its_stage_unless_it_is_ignored(run, tmp_path):
     assert summary.endswith("1 passed, 0 failed, 0 skipped\n")
 
 
+def test_a_failure_of_the_stage_in_the_background_fails_the_run(run, tmp_path):
+    code, summary = run({"deterministic/a/test_a.py": "def test_fails(): assert 1 == 2", "smoke/a/test_a.py": PASSES}, "--area", "a")
+
+    assert 1 == code
+    assert summary.endswith("1 passed, 1 failed, 0 skipped\n")
+    assert "assert 1 == 2" in (tmp_path / "build/test-results/deterministic.log").read_text()
+
+
 def test_a_selection_without_tests_does_not_pass(run):
     files = {"smoke/locks/test_a.py": PASSES}
 
