@@ -30,6 +30,9 @@ def connect(
     Use the result in `async with`, or await it and call `close` when you are done. This function does not need an event loop, so a module
     can declare `client = connect(...)` at import time. Such a client connects on first use.
 
+    After `close` or a fork, reopen the client with `await client` or `async with client`. If its event loop ends, the client reconnects in
+    the next one, but its earlier locks stay held until they expire.
+
     Args:
         endpoints: The client addresses of one or more nodes, as `"host:port,host:port"` or as an iterable. The client discovers the other
             nodes.

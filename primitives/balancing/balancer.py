@@ -153,6 +153,8 @@ class Balancer:
 
     Multiple threads and event loops can share a balancer.
 
+    With a hashing policy or `subset`, each `add` or `remove` rebuilds a table, so use `replace` for many changes.
+
     Args:
         instances: The initial instances, as addresses or `Instance` objects.
         name: The name of the service, for logs and metrics.

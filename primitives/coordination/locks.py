@@ -278,6 +278,12 @@ class Lock(BaseLock):
 
     Use it in an `async with` statement, which returns a `Grant`, or as a decorator of an async function.
 
+    A client's locks with the same `ttl` share a lease, which serves up to 10,000 holders and waiters. Beyond eight different TTLs, a new
+    one is rounded down by less than 25%.
+
+    A re-entered lock is held until all of its blocks have ended, but an inner grant from `acquire` is lost if its owner is released first.
+    A `delay` must be set by all users of the lock, and the next waiter waits for it regardless of its `timeout`.
+
     Args:
         name: The name of the lock. In a decorator, placeholders such as `{account}` or `{order.id}` refer to the function's arguments.
         on: A `Client` or a `Backend`.

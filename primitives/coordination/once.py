@@ -75,6 +75,9 @@ class OncePerPeriod:
     A call returns `Skipped` if the job has succeeded in the current period or is still running. The function runs under the `Lock` with
     the same name, and is cancelled if that lock is lost.
 
+    The job's record covers the last 16 periods. Periods of unusual lengths are counted from 5 January 1970. A job that calls `sys.exit(0)`
+    has succeeded, unless a signal handler that was installed before the job made the call.
+
     Args:
         name: The name of the job. All calls share it, whatever their arguments.
         period: A duration such as "15min", "1d" or "1w", a number of seconds, a `timedelta`, or "month".

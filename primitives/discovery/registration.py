@@ -52,6 +52,9 @@ class Registration(RenamedMembers):
 
     If the registration expires during an outage, it is restored automatically.
 
+    A health check times out after 3 s, and should be an `async def` if it waits for I/O. A killed process keeps its address healthy until
+    its `ttl` expires, even if a server that is not ready yet has restarted there.
+
     Args:
         name: The name of the service. It must be a lower-case DNS label.
         address: The host and port at which clients reach the instance.

@@ -49,6 +49,10 @@ class ServiceClient:
     A failed call is retried on another instance if the call is idempotent or was certainly not sent. While the cluster is unreachable,
     calls go to the last known instances.
 
+    Every HTTP status from 500 up counts towards an instance's ejection, unless the other instances have less than a fifth of the weight.
+    For HTTP, a timeout covers the time until the response headers arrive. With grpc.aio, use `call` and keep one stub per address;
+    `UNAVAILABLE` is retried only with `idempotent=True`.
+
     Args:
         name: The name of the service.
         on: The source of the instances: a `Client`, an `InMemoryBackend`, a `Gossip`, or a fixed list of instances or addresses.

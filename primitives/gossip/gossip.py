@@ -51,6 +51,9 @@ class Gossip:
 
     The member is active while its `async with` block runs, and announces its departure when the block exits.
 
+    Entering the block waits up to 1 s for the group's data, and leaving it waits up to 2 s for another member to confirm all writes. If two
+    processes use one name, both get a `NameTaken` event.
+
     Args:
         name: The unique name of this member. A restarted process takes over its previous name.
         listen: The address to listen on, for both UDP and TCP. Port 0 chooses a free port.

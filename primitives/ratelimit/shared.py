@@ -98,6 +98,17 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
     - "quota": requests are counted in the replicated log, and a busy process draws a part of its recent usage in advance.
     - "strict": each admitted request is recorded in the replicated log.
 
+    A key is a string, an integer or a UUID, and 42 is the same key as "42". Waiters in different processes may be admitted in any order. A
+    cluster that is only busy triggers no fallback: a request waits up to 30 s for its decision, and is then rejected.
+
+    In the modes "strict" and "quota", `retry_after` is only a hint. A request counts for up to 1.05 periods, or 1.1 periods plus 2 s if its
+    process has exited. In the mode "owner", changing the rate admits a new burst. In the mode "local", each process has a burst of at least
+    1, and keeps its share for 10 s if it is killed.
+
+    A limiter tracks up to 1,000,000 keys or records and 100,000 pending requests, and a leader tracks 10,000 limits in the mode "owner". At
+    these bounds, or if the cluster refuses writes, requests that need more room are rejected. With `fallback=False`, they can raise
+    `Overloaded` or `LimitReached` instead.
+
     Args:
         name: The name of the limit.
         rate: The rate, as a `Rate` or a string such as "100/min".

@@ -122,6 +122,9 @@ class Guard(BlockPolicy):
     Use a guard as a decorator. A guard without retries or a fallback can also be used in an `async with` statement. Threads and event loops
     can share a guard.
 
+    A timeout is not a failure of the service if the call was still waiting for the rate limit or the bulkhead. In a stream, a timeout never
+    cancels the consumer: the generator raises `TimeoutError`. A stream that the consumer closes early counts as a success.
+
     Args:
         name: The name of the guard, for errors, logs and metrics.
         timeout: The timeout in seconds for all attempts together.

@@ -274,6 +274,8 @@ def retry(
     Exceptions from other libraries are retried even though they do not say whether the call took effect. Therefore, decorate only functions
     that are safe to run twice.
 
+    A `Refused` error is retried after its `retry_after` time, unless that exceeds 5 s.
+
     Args:
         function: The function to decorate, when the decorator is used without parentheses.
         on: The exceptions to retry, as a class, a tuple of classes, or a function that takes the exception and returns a bool.

@@ -56,6 +56,8 @@ class InProcessCluster:
     Inside its `with` block, every client and coordinator of this process uses this cluster instead of its own endpoints or data directory.
     Entering and leaving the block resets the existing clients, rate limiters and circuit breakers.
 
+    Queue workers that a fixture of a wider scope has started move to each test's cluster. Its other waits fail with `BadRequest`.
+
     Args:
         groups: The names of additional replication groups. The groups of the clients that already exist are hosted in any case.
 
@@ -142,6 +144,9 @@ class InProcessCluster:
         No lease is renewed during the step, so a step that exceeds the TTL of a held lock loses the lock.
 
         Durable sagas divide the step: time stops at each of their timers, deadlines and retries, and `wait_for_sagas` is called there.
+
+        Idempotency keys and ended runs age by at most two minutes in one step. After 100 attempts, a failing saga step is retried only when
+        time stops for another reason. A `ManualClock` does not advance, and uvloop is refused because its timers cannot.
 
         Args:
             seconds: The time to skip, in seconds or as a `timedelta`.

@@ -18,6 +18,9 @@ class LeaseOperations(Operations):
     def lease(self, *, ttl: float, id: int = 0, timeout: float | None = None) -> LeaseRequest:
         """Requests a lease that the client keeps alive in the background.
 
+        The leader logs checkpoints of the remaining time, so an abandoned lease expires despite frequent elections. However, every election
+        restarts a TTL under 2 s, and may restart any TTL during an unfinished upgrade.
+
         Args:
             ttl: The time to live in seconds, from 0.1 seconds to one year.
             id: The lease ID, which must be at least 2**53. With 0, the cluster assigns an ID.

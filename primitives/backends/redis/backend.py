@@ -95,6 +95,17 @@ class RedisBackend(Backend):
 
     After a Redis failover, two processes may hold the same lock, and fencing tokens may repeat.
 
+    If the server is silent for 2 s, an attempt with `timeout=0` raises `Unavailable`, and a release continues in the background. A release
+    that finds the lock deleted raises `LockLost`, unless the request had to be retried. `Election.observe` polls once a second. A read-only
+    replica or a server that is out of memory causes `Refused`. In Redis Cluster, requests are retried for up to 30 s during a migration or
+    failover.
+
+    Without access to channels, notifications use a list (`+rpush +pexpire +blpop`). If that is denied too, or on Redis Cluster, waiters
+    poll. If the users of a lock have different permissions, a waiter can be delayed by a third of its `ttl`.
+
+    redis-py resolves host names in the event loop's default executor. If other work occupies all of its threads, the backend cannot
+    reconnect, and its holders get `LockLost`.
+
     Args:
         redis: A `redis.asyncio.Redis`, the result of a Sentinel's `master_for`, or a `redis.asyncio.RedisCluster`.
 

@@ -45,6 +45,13 @@ class ZooKeeperBackend(Backend):
     loop end when that loop ends, when `close` is called, or when the backend's `async with` block exits. The backend does not support
     read-write locks or lock delay.
 
+    If the server is silent for 2 s, an attempt with `timeout=0` raises `Unavailable`, and a release continues in the background. A release
+    that finds the lock deleted raises `LockLost`, unless the request had to be retried. `Election.observe` polls once a second.
+
+    Locks with the same `ttl` share a session (one connection and four threads), and are lost together. Beyond eight sessions, a new `ttl`
+    is rounded down. The znodes `/quorate/lock/NAME` and `/quorate/lock/NAME.gaps` are persistent. You can delete them while the lock is
+    unused, but must not modify them.
+
     Args:
         hosts: The servers of the ensemble, in the form "zk1:2181,zk2:2181".
         **options: Arguments for kazoo's `KazooClient`, such as `use_ssl`, `auth_data` and `default_acl`.

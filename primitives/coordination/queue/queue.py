@@ -50,6 +50,9 @@ class Queue:
     Add jobs with `put`, and process them in any number of processes. `ttl`, `max_attempts` and the backoff arguments apply only to the
     jobs that are taken through this object.
 
+    A retry goes behind the waiting jobs. Dead letters do not count towards `maxsize`. A queue keeps about 10,000 of them, and further ones
+    count as delayed jobs until there is room.
+
     Args:
         name: The name of the queue.
         on: A `Client` or an `InMemoryBackend`.
@@ -138,6 +141,9 @@ class Queue:
 
     async def get(self, *, timeout: float | None = None) -> Job:
         """Takes the next job. The job belongs to this process until the job's `async with` block exits or the job is requeued.
+
+        If the first waiting process crashes, those behind it wait for its `ttl`, unless their timeout is 0. A positive timeout includes the
+        round trips to the cluster, so make it several times as long as a write.
 
         Args:
             timeout: The maximum time in seconds to wait for a job. 0 does not wait for a job to arrive, and None waits forever.

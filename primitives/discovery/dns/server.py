@@ -62,6 +62,9 @@ CONNECTIONS_MAX = 1_000
 class DnsServer:
     """A DNS server that resolves service names to their healthy instances. It listens on UDP and TCP while its `async with` block runs.
 
+    An unregistered name gets NXDOMAIN, and a service without healthy instances gets an empty answer. Instances that are registered by host
+    name appear only in SRV records. While the cluster is unreachable, answers are marked as stale, and later become SERVFAIL.
+
     Args:
         domain: The domain to serve, such as "internal".
         listen: The IP address and port to listen on. Port 0 chooses a free port.

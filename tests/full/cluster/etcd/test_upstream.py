@@ -83,7 +83,7 @@ def test_each_listed_test_exists_and_is_listed_once() -> None:
 
 
 def test_the_guide_documents_each_difference_and_has_the_true_counts() -> None:
-    guide = " ".join((ROOT / "docs/guides/etcd.md").read_text().split())
+    guide = " ".join(word for name in ("guides/etcd", "reference/edge-cases") for word in (ROOT / f"docs/{name}.md").read_text().split())
     counts = {"Pass": len(APPLICABLE) - len(FAILURES), "Depend on a difference below": len(FAILURES)}
     counts |= {f"Not run: {reason}": len(tests) for reason, tests in NOT_RUN.items()}
 
