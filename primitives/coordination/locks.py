@@ -53,9 +53,9 @@ class Grant:
         self.name = wanted.name
         """The name of the lock."""
         self.hold = hold
-        """The backend's `LockHandle`. Use `hold.is_valid` to check the lock without raising an exception."""
+        """The backend's `LockHandle` for the request in `wanted`. `hold.is_valid` checks the lock without raising an exception."""
         self.wanted = wanted
-        """The `LockRequest` with which the lock was acquired."""
+        """The `LockRequest` with which the lock was acquired, including its TTL and timeout. `hold` has the lock's current state."""
         self.is_released = False
         """True once `release` has been called and no block that has re-entered the lock is open."""
         self._on_released: list[Callable[[], None]] = []

@@ -305,7 +305,8 @@ class KeyOperations(Operations):
         """Runs `then` if all comparisons are true, and `otherwise` if any is false. The transaction is atomic and creates at most one
         revision.
 
-        Build the comparisons and operations with the functions in `quorate.txn`.
+        Build the comparisons and operations with the functions in `quorate.txn`. The method `txn` builds the same request with chained
+        calls. For a transaction across groups or databases, use `quorate.transactions.Coordinator`.
 
         Args:
             comparisons: The conditions to evaluate.
@@ -329,6 +330,8 @@ class KeyOperations(Operations):
 
     def txn(self, *, timeout: float | None = None) -> KeyValueTransaction:
         """Returns a builder for a transaction, used as `await client.txn().when(...).then(...).otherwise(...).commit()`.
+
+        The commit calls `transaction`, which takes the same comparisons and operations as lists.
 
         Args:
             timeout: The timeout of the commit, in seconds. Defaults to the client's timeout.

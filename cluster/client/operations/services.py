@@ -23,7 +23,7 @@ class ServiceOperations(Operations):
         read_only: bool = False,
         urgent: bool = False,
     ) -> object:
-        """Calls an RPC method of a service on the leader of this group.
+        """Calls an RPC method of a service on the leader of this group. To call a specific node, use `ask`.
 
         Args:
             method: The name of the method.
@@ -66,7 +66,7 @@ class ServiceOperations(Operations):
             self._leader.connection.notify(method, params)
 
     async def ask(self, node: str, method: str, *params: object, timeout: float | None = None, keep_connection: bool = False) -> object:
-        """Calls an RPC method of a service on a specific node. The call is not retried.
+        """Calls an RPC method of a service on a specific node. The call is not retried. To call the leader, use `call`.
 
         Args:
             node: The name or client address of the node.
