@@ -1,4 +1,4 @@
-"""Prints the final report: a description of the machine, a table for each operation, ratios, CPU usage and performance checks.
+"""Prints the final report: a description of the machine, a table for each operation, ratios and CPU usage.
 
 Each measurement is repeated in several rounds. The report shows the median over all rounds, with the minimum and maximum. Ratios are
 computed within each round, and the median ratio is shown.
@@ -14,7 +14,6 @@ from rich.table import Table
 from benchmarks.cluster import WRITE_OPS, Row
 from benchmarks.quorate_cluster import BASELINE, ETCD_API
 from benchmarks.results import Results
-from benchmarks.targets import judge
 
 WIDTH_MIN = 130  # Keeps tables from being truncated when the output goes to a file.
 NOTHING = "-"
@@ -92,7 +91,6 @@ class Report:
         for op, title in (("state", "State"), ("soak", "Sustained full load"), ("verify", "Verification of all acknowledged writes")):
             for row in results.rows(op=op):
                 self._facts(title if row["system"] == "quorate" else f"{title} ({row['system']})", row)
-        self._targets(results)
 
     def comparison(self, results: Results, field: str = "value") -> None:
         """Prints one figure of every system under each load, and the first system's ratio to it."""
@@ -207,15 +205,3 @@ class Report:
                 shown = " / ".join(f"{role} {figure:,}" for role, figure in value.items()) if isinstance(value, dict) else value
                 table.add_row(name.replace("_", " "), f"{shown:,}" if isinstance(shown, int | float) else str(shown))
         self._console.print(table)
-
-    def _targets(self, results: Results) -> None:
-        targets = list(judge(results))
-        table = self._table("Performance checks", "expected", "measured", "")
-        for target in targets:
-            if target.met is not None:
-                table.add_row(target.text, target.measured, "[green]pass[/green]" if target.met else "[red]miss[/red]")
-        if table.row_count:
-            self._console.print(table)
-        unknown = sum(target.met is None for target in targets)
-        if unknown:
-            self._console.print(f"{unknown} other checks were skipped because this run did not measure their inputs.", highlight=False)

@@ -1,7 +1,5 @@
 """Queries over the result rows of a run."""
 
-from statistics import median
-
 from benchmarks.cluster import Row
 
 
@@ -30,10 +28,6 @@ class Results:
         """Returns one field of each row. The field must be a mapping from roles, such as leader or client, to numbers."""
         return [figures for row in rows if isinstance(figures := row.get(field), dict)]
 
-    def median(self, field: str, **fields: object) -> float | None:
-        values = self.values(field, self.rows(**fields))
-        return median(values) if values else None
-
     def ratios(self, field: str, op: str, peer: str, in_flight: int) -> list[float]:
         """Returns the ratio of Quorate's result to another system's result, for each repetition of the measurement. `peer` names the other
         system, and `field` names the result.
@@ -48,8 +42,3 @@ class Results:
             {row["round"]: float(str(row[field])) for row in self.rows(op=op, system=system, in_flight=in_flight)} for system in systems
         )
         return [above[round_] / below[round_] for round_ in above if below.get(round_)]
-
-    def ratio(self, field: str, op: str, peer: str, in_flight: int) -> float | None:
-        """Returns the median of the values that the function `ratios` returns, or None if there are none."""
-        ratios = self.ratios(field, op, peer, in_flight)
-        return median(ratios) if ratios else None

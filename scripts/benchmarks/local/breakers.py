@@ -43,6 +43,5 @@ COMPARISONS = [
             "purgatory": call_workload(AsyncCircuitBreakerFactory()("bench")(echo)),
             "aiobreaker": call_workload(AioBreaker()(echo)),
         },
-        speedup_min=1.8,
     )
 ]

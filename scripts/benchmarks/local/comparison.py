@@ -25,8 +25,6 @@ class Comparison:
 
     title: str
     workloads: dict[str, Workload]
-    speedup_min: float = 0
-    """The expected minimum speedup over the fastest other library, or 0 if there is no expectation."""
 
 
 async def cpu_s(work: Workload, count: int) -> float:
@@ -48,5 +46,5 @@ async def run_comparison(comparison: Comparison, rounds: int) -> list[dict[str, 
     rows: list[dict[str, object]] = []
     for number, title, name in turns(rounds, [comparison.title], counts):
         per_s = counts[name] / await cpu_s(comparison.workloads[name], counts[name])
-        rows.append({"op": title, "system": name, "round": number, "per_cpu_s": round(per_s), "target": comparison.speedup_min})
+        rows.append({"op": title, "system": name, "round": number, "per_cpu_s": round(per_s)})
     return rows

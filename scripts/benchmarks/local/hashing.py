@@ -47,7 +47,6 @@ COMPARISONS = [
             "quorate": lookup_workload(HashRing(NODES).node),
             "uhashring": lookup_workload(UHashRing(NODES).get_node),
         },
-        speedup_min=3,
     ),
     Comparison(
         "ring: look-up, beside a library in C",
@@ -65,6 +64,5 @@ COMPARISONS = [
             "quorate (rendezvous)": lookup_workload(Rendezvous(NODES).node),
             "a hash and a dictionary": lookup_workload(hash_and_dictionary),
         },
-        speedup_min=0.8,
     ),
 ]

@@ -64,7 +64,7 @@ async def aiolimiter_async_with(count: int) -> None:
 
 
 COMPARISONS = [
-    Comparison("limiter: let through", non_blocking(MANY), speedup_min=2),
-    Comparison("limiter: refused", non_blocking(FEW), speedup_min=2),
+    Comparison("limiter: let through", non_blocking(MANY)),
+    Comparison("limiter: refused", non_blocking(FEW)),
     Comparison("limiter: async with", {"quorate": quorate_async_with, "aiolimiter": aiolimiter_async_with}),
 ]

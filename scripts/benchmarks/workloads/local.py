@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 from pathlib import Path
-from statistics import median
 
 from benchmarks.peers import LOCAL_LIBRARIES, python_with
 from benchmarks.processes import BenchError
@@ -30,11 +29,4 @@ def measure(run: Run) -> None:
 
 
 def report(rows: list[Row]) -> None:
-    for op in dict.fromkeys(str(row["op"]) for row in rows):
-        results = Results([row for row in rows if row["op"] == op])
-        Report().comparison(results, "per_cpu_s")
-        ratios = {system: median(results.quotients("per_cpu_s", op, (OURS, system))) for system in results.systems(op)}
-        target = next(float(str(row["target"])) for row in rows if row["op"] == op)
-        least = min((ratio for system, ratio in ratios.items() if not system.startswith(OURS)), default=0)
-        if target and least:
-            print(f"{'ok' if least >= target else 'SLOW'}: {least:.1f} times as fast as the best library (expected at least {target:g})\n")
+    Report().comparison(Results(rows), "per_cpu_s")

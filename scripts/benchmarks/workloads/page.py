@@ -1,5 +1,6 @@
 """Repeats docs/reference/benchmarks.md by running the commands of its sections in order. A failed command does not stop the others.
 
+The commands of docs/internals/performance.md follow.
 `--baseline DIR` replaces `../baseline`. A command that needs any other checkout is skipped.
 """
 
@@ -16,12 +17,15 @@ from benchmarks.checkouts import ROOT
 from benchmarks.processes import BenchError
 from benchmarks.run import Run
 
+PAGES = "docs/reference/benchmarks.md", "docs/internals/performance.md"
+
 
 def commands() -> Iterator[tuple[str, str]]:
-    """Yields each command of the page with the title of its section."""
-    for section in re.split(r"\n##+ ", (ROOT / "docs/reference/benchmarks.md").read_text("utf-8"))[1:]:
-        for line in "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL)).splitlines():
-            yield section.partition("\n")[0], line
+    """Yields each command of the pages with the title of its section."""
+    for page in PAGES:
+        for section in re.split(r"\n##+ ", (ROOT / page).read_text("utf-8"))[1:]:
+            for line in "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL)).splitlines():
+                yield section.partition("\n")[0], line
 
 
 def measure(run: Run) -> None:

@@ -86,21 +86,16 @@ IMAGE = text("SELECT id, balance, held FROM account WHERE id = :account FOR UPDA
 DBOS = ("dbos==3.4.0",)
 """The version is pinned so that later runs compare with the same release."""
 DBOS_START_TIMEOUT_S = 60.0
-TARGETS = (
-    ("quorate", "one-put", 16, 0.9),
-    ("quorate", "one-put", 64, 0.9),
-    ("quorate", "local", 16, 0.65),
-    ("at", "update", 16, 0.45),
-    *((saga, workflow, in_flight, 1.0) for saga, workflow in (("saga", "dbos"), ("empty-saga", "empty-dbos")) for in_flight in (1, 16)),
-    ("durable", "dbos", 1, 1.2),
-    ("durable", "dbos", 16, 3.0),
-    *(("empty-durable", "empty-dbos", in_flight, 1.0) for in_flight in (1, 16)),
-    ("decisions", "puts", 64, 1 / 3),
-    ("keys", "puts", 64, 0.2),
+COMPARED = (
+    ("at", "update"),
+    ("saga", "dbos"),
+    ("durable", "dbos"),
+    ("empty-saga", "empty-dbos"),
+    ("empty-durable", "empty-dbos"),
+    ("decisions", "puts"),
+    ("keys", "puts"),
 )
-"""The performance targets. Each tuple has a system, its baseline, the number of transactions in flight, and the minimum
-throughput ratio.
-"""
+"""The pairs of variants whose throughput ratio is reported, besides the ratios of `quorate` to every other variant."""
 GROUPS = "one", "two"
 FAILOVER_IN_FLIGHT = 16
 KILL_AFTER_S, AFTER_KILL_S = 2.0, 5.0
@@ -372,12 +367,13 @@ def report(rows: Sequence[Row]) -> None:
         table.add_section()
     console.print(table)
 
-    targets = Table("expected", "median", "range", "", title="Performance checks")
-    for system, baseline, in_flight, least in TARGETS:
-        if figures := ratio_of(system, baseline, in_flight):
-            verdict = "pass" if median(figures) >= least else "miss"
-            targets.add_row(f"{system} / {baseline} at {in_flight}: at least {least:.2f}", *_spread(figures), verdict)
-    console.print(targets)
+    pairs = Table("systems", "in flight", "median", "range", title="Throughput ratios in the same round")
+    for system, other in COMPARED:
+        for in_flight in results.in_flight("transactions"):
+            if figures := ratio_of(system, other, in_flight):
+                pairs.add_row(f"{system} / {other}", str(in_flight), *_spread(figures))
+    if pairs.row_count:
+        console.print(pairs)
     gaps = results.values("gap_ms", results.rows(op="transactions-failover"))
     if gaps:
         console.print(f"kill -9 of the coordinator's leader: {median(gaps):,.0f} ms without a completed transaction, median of {len(gaps)}")

@@ -66,7 +66,7 @@ def test_the_go_client_measures_the_etcd_port_and_etcd_in_one_run(tmp_path: Path
     ]
     assert all(row["ops_per_s"] > 0 for row in rows)
     assert "Writes: Quorate's etcd port / etcd" in done.stdout
-    assert "reads at 64 through the etcd port" in done.stdout
+    assert "Linearizable reads: Quorate's etcd port / etcd" in done.stdout
 
 
 def test_every_default_transaction_workload_runs(tmp_path: Path) -> None:

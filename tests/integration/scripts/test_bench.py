@@ -21,7 +21,7 @@ cluster = importlib.import_module("benchmarks.cluster")
 processes = importlib.import_module("benchmarks.processes")
 options = importlib.import_module("benchmarks.options")
 results = importlib.import_module("benchmarks.results")
-targets = importlib.import_module("benchmarks.targets")
+report = importlib.import_module("benchmarks.report")
 comparison = importlib.import_module("benchmarks.local.comparison")
 running = importlib.import_module("benchmarks.workloads.local")
 page, requests = (importlib.import_module(f"benchmarks.workloads.{name}") for name in ("page", "requests"))
@@ -75,27 +75,22 @@ def test_raft_always_runs_as_the_baseline() -> None:
     assert [] == options.parse(["--only-peers", "--against", "etcd"]).engines
 
 
-def test_an_engine_is_judged_by_its_fraction_of_rafts_rate_within_each_round() -> None:
-    cells = [("quorate", 0, 100.0), ("quorate-zab", 0, 90.0), ("quorate", 1, 1000.0), ("quorate-zab", 1, 720.0), ("quorate-zab", 2, 1.0)]
-    found = results.Results(
-        [
-            {"system": system, "op": "write", "in_flight": 64, "round": round_, "ops_per_s": rate, "p99_ms": 1.0}
-            for system, round_, rate in cells
-        ]
-    )
-    verdict_of = [target for target in targets.judge(found) if "of Raft" in target.text]
+@pytest.mark.parametrize(
+    ("op", "system", "other", "title"),
+    [
+        ("write", "quorate-zab", "quorate", "engine / Raft"),
+        ("read", "etcd-api", "etcd", "etcd port / etcd"),
+        ("transactions", "durable", "dbos", "durable / dbos"),
+    ],
+)
+def test_two_systems_are_compared_within_each_round(op, system, other, title, capsys) -> None:
+    cells = [(other, 0, 100.0), (system, 0, 90.0), (other, 1, 1000.0), (system, 1, 720.0), (system, 2, 1.0)]
+    shared = {"op": op, "in_flight": 64} | dict.fromkeys(("p50_ms", "p99_ms", "max_ms", "cpu_us_per_op"), 1.0)
+    show = importlib.import_module("benchmarks.workloads.transactions").report if op == "transactions" else report.Report().print
 
-    assert [0.9, 0.72] == found.quotients("ops_per_s", "write", ("quorate-zab", "quorate"), 64)
-    assert [("writes at 64: zab at least 80% of Raft", "0.81 x", True)] == [(one.text, one.measured, one.met) for one in verdict_of]
+    show([shared | {"system": name, "round": round_, "ops_per_s": rate} for name, round_, rate in cells])
 
-
-def test_the_etcd_port_is_judged_by_its_fraction_of_etcds_rate() -> None:
-    cells = [("etcd", "write", 100.0), ("etcd-api", "write", 60.0), ("etcd", "read", 100.0), ("etcd-api", "read", 40.0)]
-    rows = [{"system": system, "op": op, "in_flight": 64, "round": 0, "ops_per_s": rate, "p99_ms": 1.0} for system, op, rate in cells]
-
-    verdict_of = [(target.measured, target.met) for target in targets.judge(results.Results(rows)) if "etcd port" in target.text]
-
-    assert [("0.60 x", True), ("0.40 x", False)] == verdict_of
+    assert re.search(rf"{title}.*0\.81.*0\.72.*0\.90", capsys.readouterr().out, re.DOTALL)
 
 
 def test_the_chart_draws_the_median_of_each_system_to_one_scale() -> None:
@@ -163,17 +158,17 @@ def test_a_load_that_wrote_nothing_before_the_kill_measures_nothing() -> None:
         cluster.longest_gap_ms([10.1, 11.0], killed_at=10.0, ended_at=20.0)
 
 
-async def test_a_contest_measures_each_library_in_each_round_and_reports_whether_the_target_is_reached(
+async def test_a_contest_measures_each_library_in_each_round_and_reports_the_ratio(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def work(count: int) -> None:
         sum(range(10 * count))
 
-    rows = await comparison.run_comparison(comparison.Comparison("sums", {"quorate": work, "theirs": work}, speedup_min=1_000), rounds=2)
+    rows = await comparison.run_comparison(comparison.Comparison("sums", {"quorate": work, "theirs": work}), rounds=2)
     running.report(rows)
 
     assert [(0, "quorate"), (0, "theirs"), (1, "theirs"), (1, "quorate")] == [(row["round"], row["system"]) for row in rows]
-    assert re.search(r"SLOW: [\d.]+ times as fast as the best library \(expected at least 1000\)", capsys.readouterr().out)
+    assert re.search(r"theirs +[\d,]+ \(.*\) +\d+\.\d\d ", capsys.readouterr().out)
 
 
 def test_dbos_is_measured_only_on_request(capsys: pytest.CaptureFixture[str]) -> None:
