@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 PAGE = "docs/reference/commands.md"
 BEGIN, END = "<!-- written by tests/deterministic/documentation/test_commands.py -->\n", "<!-- end -->\n"
 ONCE = ("endpoints", "data", "compose", "timeout", "json")
+REPEATED_LENGTH_MAX = 80
+"""A longer description of an option appears once. A shorter one is easier to read again than to look up."""
+EXAMPLES = re.compile(r"\n\nExamples?:\n(?:\n(?:- |  ).*)+")
 add_plugins()
 ROOT_COMMAND = typer.main.get_command(app)
 SHARED = {(option.name, option.help) for option in ROOT_COMMAND.commands["put"].params if option.name in ONCE}
@@ -51,26 +54,41 @@ def usage(path: str, command: "Command") -> str:
     return " ".join(words)
 
 
-def row(option: "Parameter") -> str:
+def row(option: "Parameter", path: str, described: dict[tuple[str, str], str]) -> str:
+    """One option. `described` maps each option that the page has described so far to its command."""
     names = ", ".join(f"`{name}`" for name in option.opts)
     text = " ".join(option.help.split())
     if option.default and option.default is not True and "default" not in text.lower():
         text += f" Default: {option.default}"
+    if len(text) > REPEATED_LENGTH_MAX and (first := described.setdefault((names, text), path)) != path:
+        text = f"As for `{first}`."
     cells = (f"{names} {option.metavar or ''}".rstrip(), text)
     return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |\n"
 
 
-def section(path: str, command: "Command") -> str:
-    """One command: what it does, its examples, the options that are its own."""
+def description(path: str, command: "Command") -> str:
+    """The help with only its first example, unless that repeats the heading. A group omits the examples of its subcommands."""
+    subcommands = tuple(f"{path} {name}" for name in getattr(command, "commands", ()))
+
+    def first_example(match: re.Match[str]) -> str:
+        examples = [each for each in match[0].split("\n- ")[1:] if not any(subcommand in each for subcommand in subcommands)]
+        return f"\n\nExample: {examples[0]}" if examples and examples[0] != f"`{path}`" else ""
+
+    return EXAMPLES.sub(first_example, (command.help or "").strip())
+
+
+def section(path: str, command: "Command", described: dict[tuple[str, str], str]) -> str:
+    """One command: what it does, an example, and the options that are its own."""
     options = [option for option in command.params if option.param_type_name == "option" and not option.hidden]
-    own = [option for option in options if option.name != "help" and (option.name, option.help) not in SHARED]
-    text = f"### `{usage(path, command)}`\n\n{(command.help or '').strip()}\n"
-    return text + ("\n| Option | Description |\n|---|---|\n" + "".join(map(row, own)) if own else "")
+    own = [row(option, path, described) for option in options if option.name != "help" and (option.name, option.help) not in SHARED]
+    text = f"### `{usage(path, command)}`\n\n{description(path, command)}\n"
+    return text + ("\n| Option | Description |\n|---|---|\n" + "".join(own) if own else "")
 
 
 def reference() -> str:
     """The list of all commands."""
-    return "\n".join(section(path, command) for path, command in commands(ROOT_COMMAND, "quorate") if path != "quorate")
+    described: dict[tuple[str, str], str] = {}
+    return "\n".join(section(path, command, described) for path, command in commands(ROOT_COMMAND, "quorate") if path != "quorate")
 
 
 def test_the_command_reference_matches_the_help() -> None:
@@ -107,7 +125,8 @@ def shell_lines() -> Iterator[str]:
                     continue
                 if line.startswith("$ quorate ") or (block.language != "console" and re.match(r" *(\w+=\S+ )*quorate ", line)):
                     yield line
-    for example in re.findall(r"^- `(.*?)`", page(PAGE), re.MULTILINE):
+    helps = "\n".join(command.help or "" for path, command in commands(ROOT_COMMAND, "quorate") if path != "quorate")
+    for example in re.findall(r"^- `(.*?)`", helps, re.MULTILINE):
         if "quorate" in example:
             yield re.sub(r"\$\(.*?\)", "1", example)
 

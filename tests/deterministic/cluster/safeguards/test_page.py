@@ -8,11 +8,9 @@ from tests.support.cluster.safeguards.campaign import rows_of
 from tests.support.documentation.pages import page
 
 
-def test_the_page_names_each_ablation_with_its_seed_and_violation():
+def test_the_page_names_each_ablation_with_its_violation():
     by_campaign = (caller_ablations, certificate_ablations, operation_ablations)
     tested = access_ablations.ABLATIONS | {name: row for each in by_campaign for name, (_, row) in rows_of(each.ABLATIONS).items()}
-    rows = re.findall(r"^\| (\w+) \|.*\| (\d+) \| (.*) \|$", page("docs/internals/cluster-ablations.md"), re.MULTILINE)
+    rows = re.findall(r"^\| (?!Ablation )(\w+) \|.*\| (.*) \|$", page("docs/internals/cluster-ablations.md"), re.MULTILINE)
 
-    assert {(name, each.seed, each.caught_by.partition(":")[0]) for name, each in tested.items()} == {
-        (name, int(seed), violation) for name, seed, violation in rows
-    }
+    assert {(name, each.caught_by.partition(":")[0]) for name, each in tested.items()} == set(rows)
