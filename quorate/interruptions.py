@@ -90,7 +90,10 @@ class InterruptionWatch:
         while self._watched:
             self._watched.popitem()[0].release()
 
-    __del__ = _release  # A handler's exception can prevent the call of `__exit__`.
+    def __del__(self) -> None:
+        # A handler's exception can prevent the call of `__exit__`, and even that of `__init__`.
+        if hasattr(self, "_watched"):
+            self._release()
 
 
 class _WatchedHandler:

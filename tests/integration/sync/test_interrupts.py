@@ -16,6 +16,7 @@ from unittest.mock import patch
 import pytest
 
 from quorate import BadRequest, JobLost, LockLost
+from quorate.interruptions import STOP_SIGNALS, InterruptionWatch
 from quorate.sync import Barrier, Client, Election, InMemoryBackend, Lock, Queue, Semaphore, ServiceClient
 from quorate.sync.bridge.calls import run_on_loop
 from quorate.sync.bridge.runtime import current_runtime
@@ -65,6 +66,14 @@ def test_a_timeout_error_from_a_signal_handler_always_reaches_the_caller(request
 
     for point in interrupting(call, TimeoutError):
         assert [] == results, point
+
+
+def test_a_watch_whose_construction_is_interrupted_is_freed_without_an_error() -> None:
+    ignored = set()
+    with patch("sys.unraisablehook", lambda report: ignored.add(report.exc_type)):
+        list(interrupting(lambda: InterruptionWatch(STOP_SIGNALS)))
+
+    assert ignored <= {KeyboardInterrupt}
 
 
 BLOCKS = {
