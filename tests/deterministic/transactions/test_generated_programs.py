@@ -11,6 +11,7 @@ from quorate.transactions.records import Branch
 from quorate.transactions.sql.open_transaction import OpenTransaction
 from tests.support.transactions.programs.generator import generate
 from tests.support.transactions.programs.history import Rule
+from tests.support.transactions.programs.simulated.processes import open_consumers
 from tests.support.transactions.programs.simulated.runner import simulated_campaign
 from tests.support.transactions.programs.syntax import Api, Kind, Place, is_valid
 
@@ -22,6 +23,13 @@ SEARCHED_SEEDS = range(5000)
 def test_the_effects_of_each_program_agree_with_its_outcome() -> None:
     with simulated_campaign() as campaign:
         campaign.require_no_violation([*GATE_SEEDS, *REGRESSION_SEEDS])
+
+
+@pytest.mark.full
+def test_the_consumers_of_crashed_programs_end_with_the_simulation() -> None:
+    with simulated_campaign() as campaign:
+        campaign.require_no_violation([29, 396, 1247, 1336, 1367, 1935])
+    assert [] == open_consumers()
 
 
 def test_the_programs_of_the_gate_are_valid_and_use_every_kind_of_statement() -> None:

@@ -2,6 +2,7 @@
 
 import gc
 import warnings
+from asyncio import CancelledError
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context
@@ -69,11 +70,26 @@ def _collect_garbage() -> None:
     gc.collect()  # The first pass has run cleanup code, which has made more coroutines.
     # SQLAlchemy's suspended greenlets keep some of them alive, and Python would warn about those at exit.
     for each in gc.get_objects():
+        if type(each) is CoroutineType and each.__qualname__ == "AsyncRun.execute":
+            _unwind(each)
+    for each in open_consumers():
+        _unwind(each.asend(None))
+    for each in gc.get_objects():
         if type(each) is CoroutineType and getcoroutinestate(each) == CORO_CREATED:
             each.close()
-        elif type(each) is AsyncGeneratorType and each.ag_code is Topics._consume.__code__:
-            with suppress(StopIteration, RuntimeError):
-                each.aclose().send(None)
+
+
+def open_consumers() -> list[AsyncGeneratorType]:
+    return [
+        each for each in gc.get_objects() if type(each) is AsyncGeneratorType and each.ag_code is Topics._consume.__code__ and each.ag_frame
+    ]
+
+
+def _unwind(suspended) -> None:
+    """Ends a coroutine whose cleanup code awaits. `close` would leave it suspended there, and the rest would run at interpreter exit."""
+    with suppress(Exception, CancelledError, GeneratorExit):
+        while True:
+            suspended.throw(CancelledError())
 
 
 def _start(stack: ExitStack, seed: int, settings: RunSettings) -> SimulatedCluster:
