@@ -62,6 +62,8 @@ def _number(fault: Mapping[str, object], name: str) -> float:
 def show(view: "ClusterView", addressed: Callable[[str], str] = str) -> None:
     cells = [_node_row(name, node) for name, node in view.nodes.items()]
     output.table(NODE_COLUMNS, cells)
+    for fault in view.member_faults:
+        output.line(addressed(f"{fault} is active; run `quorate chaos heal` to end it."))
     output.line()
     if not view.has_proxy:
         output.line("There is no fault proxy to query. Add --proxy HOST:PORT to --endpoints, or create a local cluster with `up --proxy`.")
@@ -145,6 +147,7 @@ def as_json(view: "ClusterView") -> dict[str, Json]:
         "proxy": view.has_proxy,
         "proxy_answers": view.has_proxy and not view.proxy_error,
         "nodes": nodes,
+        "member_faults": list(view.member_faults),
         "links": links,
         "transactions": dict(view.transactions),
     }

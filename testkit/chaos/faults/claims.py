@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quorate.cluster.local import LocalCluster
+from quorate.errors import Unavailable
 from quorate.testkit.chaos.faults.injection import Injection
 
 
@@ -32,6 +33,12 @@ def add(cluster: LocalCluster, injection: Injection) -> list[Claim]:
             folder.mkdir(exist_ok=True)  # A node that has never been started has no folder.
             (folder / f"{injection.id}.{injection.fault.verb}.fault").touch()
     return earlier
+
+
+def require(cluster: LocalCluster, id: str) -> None:
+    """Raises Unavailable if healing has released the claims of a fault that is still starting."""
+    if not _files(cluster, id):
+        raise Unavailable(f"the fault {id} was abandoned, because the cluster was healed while the fault was starting")
 
 
 def release(cluster: LocalCluster, id: str = "*") -> None:

@@ -5,30 +5,37 @@ can delete it if this process is killed.
 """
 
 import shutil
-import subprocess
+import signal
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import tomli_w
 
-from quorate.cluster.local import LocalCluster
+from quorate.clock import monotonic, sleep_blocking
+from quorate.cluster.local import LocalCluster, NotReady
 from quorate.cluster.local.directory import give_etcd_port, new_node, node_settings
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.local.process import node_command, spawn
 from quorate.cluster.targets.logs import readable, tail
+from quorate.errors import Unavailable
+from quorate.testkit.chaos.faults import claims
 
 CLONE_S_MAX = 20.0
 """How long a clone that no peer refuses may run."""
+POLL_S = 0.05
+"""How often the fault of a running clone checks whether the cluster has been healed."""
 
 
 @contextmanager
-def killed(cluster: LocalCluster, name: str) -> Iterator[Path]:
+def killed(cluster: LocalCluster, name: str, id: str) -> Iterator[Path]:
     """Kills a node and yields its data directory. The end of another fault cannot start the node until the block ends."""
     while True:
+        claims.require(cluster, id)
         cluster.kill(name)
         with cluster.directory.changing() as record:
+            claims.require(cluster, id)
             if not record.nodes[name].running:
                 yield cluster.data_path(name)
                 return
@@ -38,10 +45,16 @@ def killed(cluster: LocalCluster, name: str) -> Iterator[Path]:
 def _copy_of(cluster: LocalCluster, name: str, id: str) -> Iterator[Path]:
     """Kills a node, copies its directory and starts it again, so that its peers know the copy to be outdated."""
     with TemporaryDirectory(prefix=f"{id}.copy.", dir=cluster.directory.node_path(name)) as folder:
-        with killed(cluster, name) as data:
+        with killed(cluster, name, id) as data:
             copy = shutil.copytree(data, Path(folder, "data"))
         cluster.start(name)
-        cluster.wait_ready(name)
+        try:
+            cluster.wait_ready(name)
+        except NotReady:
+            if cluster.exit_code(name) not in (0, -signal.SIGKILL, -signal.SIGTERM):
+                raise
+            raise Unavailable(f"the fault {id} was abandoned, because another fault or program stopped {name} during its restart") from None
+        claims.require(cluster, id)
         yield copy
 
 
@@ -52,7 +65,7 @@ def delete_copies(cluster: LocalCluster, name: str, id: str) -> None:
 
 def roll_back_disk(cluster: LocalCluster, name: str, id: str) -> None:
     """Leaves the node stopped, with an older copy of its data directory."""
-    with _copy_of(cluster, name, id) as copy, killed(cluster, name) as data:
+    with _copy_of(cluster, name, id) as copy, killed(cluster, name, id) as data:
         cluster.wipe(name)
         copy.rename(data)
 
@@ -69,7 +82,11 @@ def run_clone(cluster: LocalCluster, name: str, id: str) -> str:
         config, log = copy.with_name("clone.toml"), copy.with_name("clone.log")
         config.write_text(tomli_w.dumps(node_settings(record, name, copy)), "utf-8")
         with spawn(node_command(config, attached=True), log=log, directory=copy.parent, attached=True, environment={}) as process:
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(CLONE_S_MAX)
-            process.kill()
+            deadline = monotonic() + CLONE_S_MAX
+            try:
+                while process.poll() is None and monotonic() < deadline:
+                    claims.require(cluster, id)
+                    sleep_blocking(POLL_S)
+            finally:
+                process.kill()
         return " ".join(readable(name, line) for line in tail(log, 1))

@@ -67,6 +67,8 @@ class ClusterView:
     has_proxy: bool = False
     proxy_error: str = ""
     """The error that prevented reading the state of the links."""
+    member_faults: list[str] = field(default_factory=list)
+    """The active faults that remove a node or damage its data, such as `roll-back-disk n2`."""
 
 
 class FaultInjector:
@@ -267,7 +269,7 @@ class FaultInjector:
                 except (BadRequest, Unavailable):
                     devices = None
             nodes[name] = NodeView((await finish_in_thread(self._cluster.process, name)).state, statuses[name], devices)
-        view = ClusterView(nodes, has_proxy=self._proxy is not None)
+        view = ClusterView(nodes, has_proxy=self._proxy is not None, member_faults=self._members.active_faults() if self._members else [])
         if self._proxy is not None:
             try:
                 view.links = await self._proxy.links()

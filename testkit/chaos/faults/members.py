@@ -99,6 +99,9 @@ class MemberInjector(Injector):
             async with self._client() as client:
                 injection.notes.append((await check_replicas(client, DEFAULT_GROUP)).detail)
 
+    def active_faults(self) -> list[str]:
+        return sorted(f"{verb} {node}" for verb, node in claims.active(self._cluster))
+
     def release_claims(self) -> None:
         claims.release(self._cluster)
 
@@ -142,15 +145,15 @@ class MemberInjector(Injector):
         cluster, rng = self._cluster, Random(injection.seed)
         match injection.fault:
             case WipeDisk():
-                with killed(cluster, name):
+                with killed(cluster, name, injection.id):
                     cluster.wipe(name)
                 injection.add("disks lost", 1)
             case FlipBit():
-                with killed(cluster, name) as data:
+                with killed(cluster, name, injection.id) as data:
                     injection.notes.append(f"{name}: flipped a bit in {flip_bit(data, rng)}")
                 injection.add("bits flipped", 1)
             case ShortenLog():
-                with killed(cluster, name) as data:
+                with killed(cluster, name, injection.id) as data:
                     injection.notes.append(f"{name}: truncated {shorten_log(data, rng)}")
                 injection.add("logs shortened", 1)
             case RollBackDisk():

@@ -140,6 +140,14 @@ def test_the_status_is_a_table_of_nodes_and_one_of_links(capsys: pytest.CaptureF
     assert out[8].startswith("old-1: currently applies to no link")
 
 
+def test_the_status_lists_the_faults_that_damage_data(capsys: pytest.CaptureFixture[str]) -> None:
+    view = ClusterView(seen().nodes, member_faults=["roll-back-disk n2"])
+    show(view)
+
+    assert "roll-back-disk n2 is active" in capsys.readouterr().out
+    assert ["roll-back-disk n2"] == as_json(view)["member_faults"]
+
+
 def test_the_status_is_available_as_json() -> None:
     replies = json.loads(json.dumps(as_json(seen())))
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import sys
 import threading
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from quorate import Client
 from quorate.cluster.local import LocalCluster
 from quorate.errors import Unavailable
+from quorate.testkit.chaos.faults import copies
 from quorate.testkit.chaos.faults.injector import FaultInjector
 from quorate.testkit.chaos.faults.kinds import NotAFault
 from quorate.testkit.chaos.faults.vocabulary import parse
@@ -118,3 +120,47 @@ async def test_only_one_of_two_simultaneous_faults_begins_if_they_would_destroy_
     [refusal] = [result for result in results if isinstance(result, Exception)]
     assert isinstance(refusal, NotAFault), refusal
     assert (await injector.heal()).healed
+
+
+async def test_healing_stops_a_rollback_that_is_starting(cluster, injector, monkeypatch) -> None:
+    restarted, healed = threading.Event(), threading.Event()
+
+    def wait_for_healing(name):
+        monkeypatch.undo()
+        restarted.set()
+        healed.wait(120)
+
+    monkeypatch.setattr(cluster, "wait_ready", wait_for_healing)
+    starting = asyncio.create_task(injector.begin(parse("roll-back-disk n2")))
+    await until(restarted.is_set)
+    async with FaultInjector(cluster) as other:
+        before, _, after = await other.status(), await other.heal(), await other.status()
+    pid = cluster.pid("n2")
+    healed.set()
+
+    with pytest.raises(Unavailable, match="the cluster was healed"):
+        await starting
+    assert (["roll-back-disk n2"], [], pid) == (before.member_faults, after.member_faults, cluster.pid("n2"))
+
+
+async def test_healing_stops_a_clone_that_no_peer_refuses(cluster, injector, monkeypatch) -> None:
+    monkeypatch.setattr(copies, "node_command", lambda *_, **__: [sys.executable, "-c", "input()"])
+    starting = asyncio.create_task(injector.begin(parse("clone n2")))
+    [log] = await until(lambda: [*cluster.directory.node_path("n2").glob("*.copy.*/clone.log")], "the clone runs")
+    async with FaultInjector(cluster) as other:
+        await other.heal()
+
+    with pytest.raises(Unavailable, match="the cluster was healed"):
+        await starting
+    assert not log.parent.exists()
+
+
+async def test_a_kill_during_the_restart_of_a_copied_node_is_not_reported_as_a_crash(cluster, injector, monkeypatch) -> None:
+    def kill_and_wait(name):
+        monkeypatch.undo()
+        cluster.kill(name)
+        cluster.wait_ready(name)
+
+    monkeypatch.setattr(cluster, "wait_ready", kill_and_wait)
+    with pytest.raises(Unavailable, match="another fault or program stopped n2"):
+        await injector.begin(parse("clone n2"))
