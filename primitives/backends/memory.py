@@ -266,6 +266,14 @@ class InMemoryBackend(KeyBackend, RenamedMembers):
         :meta private:
         """
 
+    async def close(self) -> None:
+        """Ends the backend's leases and background tasks, for tests that check for leaked tasks. Locks that are still held are lost.
+
+        Calling this method is optional. The backend keeps its other data, and can be used again.
+        """
+        await self.sessions.close()
+        await self._memory.background.close()
+
     def expire_leases(self) -> None:
         """Simulates a network partition that outlasts every TTL. All holders lose their locks, which other contenders can then acquire."""
         for lease in list(self._memory.leases):

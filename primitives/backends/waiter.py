@@ -27,6 +27,7 @@ SETTLED_MS = 1_000
 
 A lock that is released sooner avoids the cost of both the write and the watch.
 """
+CLOSED = "was still held when its client or backend was closed"
 FORCE_RELEASED = "was force-released by an operator"
 
 DESCRIPTION_START = b'{"who": '
@@ -117,7 +118,8 @@ class Waiter(ABC):
     def failure_error(self) -> QuorateError:
         if self._is_session_lost:
             return LockLost(
-                f"{self.wanted}: this process was disconnected for {self.wanted.ttl:g} s and lost its position in the wait queue"
+                f"{self.wanted}: this process was disconnected for {self.wanted.ttl:g} s or closed its client, "
+                "and lost its position in the wait queue"
             )
         return busy_error(self.wanted, self._first, self._ahead_count)
 

@@ -97,6 +97,8 @@ class InMemoryBackend(Backend):
     def __init__(self, *, clock: Timing | None = None) -> None:
         super().__init__(lambda: memory.InMemoryBackend(clock=clock))
 
+    close = blocking(memory.InMemoryBackend.close)
+
     @documented_like(memory.InMemoryBackend.expire_leases)
     def expire_leases(self) -> None:
         run_on_loop(cast(memory.InMemoryBackend, self._inner).expire_leases)

@@ -12,7 +12,7 @@ from quorate.errors import BadRequest, Forbidden, QuorateError
 from quorate.primitives.backends.interface import LockHandle
 from quorate.primitives.backends.keys.entry import QueueEntry
 from quorate.primitives.backends.keys.wait_queue import describe
-from quorate.primitives.backends.waiter import FORCE_RELEASED, SETTLED_MS, Waiter
+from quorate.primitives.backends.waiter import CLOSED, FORCE_RELEASED, SETTLED_MS, Waiter
 
 
 class KeyHandle(LockHandle):
@@ -46,7 +46,7 @@ class KeyHandle(LockHandle):
         return self.left_ms > 0
 
     def on_session_lost(self) -> None:
-        self.lose(f"was not renewed for {self.entry.wanted.ttl:g} s")
+        self.lose(CLOSED if self.entry.session.is_closed else f"was not renewed for {self.entry.wanted.ttl:g} s")
 
     def end(self) -> None:
         """Stops holding the lock locally. The caller is responsible for deleting the key."""

@@ -64,6 +64,8 @@ class LeaseSession:
     def __init__(self, store: KeyStore, lease: StoreLease) -> None:
         self.lease = lease
         self.dependents: dict[Dependent, None] = {}
+        self.is_closed = False
+        """True if this process has given up the lease while it was still valid."""
         self.turns = TurnSubscription(store, lease.id)
         self._store = store
         self._loop = asyncio.get_running_loop()  # The loop is cached, because get_running_loop makes a system call.
@@ -100,6 +102,7 @@ class LeaseSession:
     async def revoke(self) -> None:
         """Revokes the lease, unless it could only have the keys of another copy of this process."""
         if self.is_usable or self._has_keys:
+            self.is_closed = True
             with suppress(QuorateError):  # If the request fails, the lease expires.
                 await self.lease.revoke()
 

@@ -21,7 +21,7 @@ from quorate.errors import Forbidden, Refused, Unavailable
 from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
 from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
-from quorate.primitives.backends.waiter import FORCE_RELEASED, SETTLED_MS, Waiter, reject_cluster_only_features
+from quorate.primitives.backends.waiter import CLOSED, FORCE_RELEASED, SETTLED_MS, Waiter, reject_cluster_only_features
 from quorate.primitives.backends.zookeeper.queue import NodeRemoved, Position, QueueView, folder_of, list_nodes, number_of, read_contender
 from quorate.primitives.backends.zookeeper.session import Call, Node, ZooKeeperSession, ZooKeeperSessionPool
 from quorate.primitives.errors import LockLost
@@ -357,7 +357,7 @@ class ZooKeeperHandle(LockHandle):
 
     def on_session_lost(self) -> None:
         self._watching.cancel()
-        self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s")
+        self.lose(CLOSED if self._session.is_closed else f"was not renewed for {self._waiter.wanted.ttl:g} s")
 
     async def _watch_node(self) -> None:
         """Watches the holder's node for a force-release. The node disappears only if the session ends or an operator deletes it."""

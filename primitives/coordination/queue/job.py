@@ -195,5 +195,6 @@ class Job(RenamedMembers):
 
     def _loss(self) -> JobLost:
         return JobLost(
-            f"queue {self._queue.name}: this process was disconnected for {self._queue.ttl:g} s; another worker may have taken the job"
+            f"queue {self._queue.name}: this process was disconnected for {self._queue.ttl:g} s or closed its client; "
+            "another worker may have taken the job"
         )

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate import Lock
+from quorate import Lock, LockLost
 from quorate.cluster.kv_api.results import RangeResult
 from quorate.primitives.backends.keys import backend, recipe
 from quorate.testkit.node_simulator.cluster import quiet_cluster
@@ -89,3 +89,16 @@ def test_a_client_that_closes_leaves_nothing_that_others_wait_for() -> None:
         other, process = cluster.client("other")
 
         cluster.run(process.spawn(Lock("x", on=other, timeout=1).acquire()))
+
+
+def test_the_loss_of_a_lock_names_the_closing_of_its_client() -> None:
+    with quiet_cluster(1) as cluster:
+        client, process = cluster.client("first")
+
+        async def hold_and_close() -> int:
+            grant = await Lock("x", on=client, ttl=60).acquire()
+            await client.close()
+            return grant.token
+
+        with pytest.raises(LockLost, match="its client or backend was closed"):
+            cluster.run(process.spawn(hold_and_close()))

@@ -162,3 +162,11 @@ async def test_refusals_are_reported_as_such(world: ZooKeeperWorld, name: str) -
         await (await world.backend(auth_data=[("unknown", "scheme")])).acquire(lock(name))
     with pytest.raises(TypeError, match="unexpected keyword"):
         await (await world.backend(misspelled=True)).acquire(lock(name))
+
+
+async def test_the_loss_of_a_lock_names_the_closing_of_its_backend(world: ZooKeeperWorld, name: str) -> None:
+    backend = await world.backend()
+    hold = await backend.acquire(lock(name))
+    await backend.close()
+
+    assert "backend was closed" in hold.loss_reason
