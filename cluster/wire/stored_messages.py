@@ -117,15 +117,17 @@ class StoredMessage(Enum):
     )
     OPERATION_NOT_AN_ARRAY = (
         "an operation is an array that begins with its number",
-        "an operation must be an array that starts with an operation code",
+        "the operations of a transaction must be a flat list of operations from `quorate.txn`, such as [txn.put(key, value)]; "
+        "`then` and `otherwise` of the builder take them as separate arguments",
     )
     INVALID_OPERATION = (
         "an operation is a put, delete, delete_range, or a get or range without a revision",
-        "an operation must be a put, delete or delete_range, or a get or range without a revision",
+        "an operation must come from put, delete, delete_range, get, range or nested in `quorate.txn`; conditions belong in `when`",
     )
     INVALID_COMPARISON = (
         "a comparison is (target, key, relation, operand)",
-        "a comparison must have the form (target, key, relation, operand)",
+        "a comparison must be a condition from `quorate.txn`, such as txn.value(key).equals(value); the operators == and != do not "
+        "build one, and `when` takes conditions as separate arguments",
     )
     INVALID_OPERAND = (
         "a value is compared with bytes, everything else with an integer",

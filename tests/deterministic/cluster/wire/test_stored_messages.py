@@ -6,6 +6,7 @@ from string import Formatter
 import pytest
 from msgpack import packb, unpackb
 
+from quorate import BadRequest, InMemoryBackend, txn
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import codes
 from quorate.cluster.kv_api.decoding import error_of
@@ -105,3 +106,12 @@ def test_from_version_4_a_session_stores_a_code_and_every_attempt_still_gets_the
     assert (version == 3, version == 4) == (text.encode() in snapshot, text.code.encode() in snapshot)
     assert first == retried
     assert text == (first[1:].decode() if inner is Accounts else unpackb(first[1:])[1])
+
+
+@pytest.mark.parametrize(
+    ("when", "then", "advice"),
+    [([txn.value("a") == "b"], [], "== and !="), ([], [[txn.get("a")]], "a flat list"), ([], [txn.absent("a")], "belong in `when`")],
+)
+async def test_the_error_of_a_malformed_transaction_says_how_to_build_it(when: list, then: list, advice: str) -> None:
+    with pytest.raises(BadRequest, match=advice):
+        await InMemoryBackend().store.transaction(when, then)
