@@ -86,7 +86,8 @@ def _parameters(function: Callable) -> str:
 
 def public_members(cls: type) -> set[str]:
     """Returns the names of a class's public methods, properties, documented attributes, operators and protocol methods."""
-    docs = {name: inspect.getdoc(getattr(cls, name, None)) or "" for name in dir(cls) if not _is_stand_in(cls, name)}
+    names = {*dir(cls), *vars(cls)}  # `dir` omits the properties of an enumeration.
+    docs = {name: inspect.getdoc(getattr(cls, name, None)) or "" for name in names if not _is_stand_in(cls, name)}
     old_names: set[str] = set()
     for base in reversed(cls.__mro__):
         docs.update(_documented_attributes(base))

@@ -3,12 +3,15 @@
 The folder `releases` holds the public interface of each release. tests/support/compatibility.py explains how to record another one.
 """
 
+from functools import cache
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
 from quorate import BadRequest, txn
 from tests.support.compatibility import Promise, breaking_changes, describe_installed, from_text
+from tests.support.sync_parity import public_members
 
 RELEASES = sorted(Path(__file__).with_name("releases").glob("*.txt"))
 ACCEPTED = {
@@ -62,6 +65,23 @@ def test_the_public_interface_of_a_release_is_kept(release: Path, current: list[
 
     assert {"class", "coroutine", "command", "option", "setting"} <= {promise.kind for promise in recorded}
     assert ACCEPTED.get(release.stem, []) == breaking_changes(recorded, current)
+
+
+def test_a_new_member_of_an_exported_class_is_documented_or_starts_with_an_underscore(current: list[Promise]) -> None:
+    """Otherwise the record of the next release would turn an internal member into a promise."""
+    released = {promise.name.rpartition(".")[::2] for release in RELEASES for promise in from_text(release.read_text("utf-8"))}
+    classes = {promise.name: resolve_name(promise.name) for promise in current if promise.kind == "class"}
+    added = {promise.name.rpartition(".")[::2] for promise in current} - released
+
+    @cache
+    def admitted(owner: str) -> set[str]:
+        """A member that a release has promised for a class with the same base is not new."""
+        kind = classes[owner]
+        bases = {base for base in kind.__mro__ if base.__module__.startswith("quorate")}
+        related = {name for name, other in classes.items() if bases.intersection(other.__mro__)}
+        return public_members(kind) | {name for other, name in released if other in related}
+
+    assert [] == sorted(f"{owner}.{name}" for owner, name in added if owner in classes and name[0] != "_" and name not in admitted(owner))
 
 
 def test_txn_bounds_gives_a_range_or_the_range_of_a_prefix() -> None:
