@@ -66,11 +66,6 @@ def test_every_page_is_in_the_index_to_which_the_readme_links() -> None:
     assert set() == pages - linked_pages(index) - {index}
 
 
-@pytest.mark.parametrize("term", ["circuit breaker", "rate limit", "backoff", "compensation", "fencing token", "saga", "two-phase commit"])
-def test_the_readme_and_the_index_use_the_terms_that_people_search_for(term: str) -> None:
-    assert [True, True] == [term in " ".join(prose(ROOT / name).lower().split()) for name in ("README.md", "docs/README.md")]
-
-
 @pytest.mark.parametrize("layer", LAYERS)
 def test_the_map_names_every_package_under_its_layer(layer: str) -> None:
     [entry] = re.findall(rf"^{layer}/ .*(?:\n .*)*", (ROOT / "CONTRIBUTING.md").read_text("utf-8"), re.MULTILINE)

@@ -92,7 +92,11 @@ def test_a_rate_or_a_latency_that_all_engines_share_is_drawn() -> None:
             for engine in made.engines:
                 made.put(key, engine, of([5.0]))
 
-    drawings(render(made))
+    def shape_counts(of_results: Results) -> list[list[int]]:
+        return [[len(each.findall(f".//{{*}}{shape}")) for shape in ("rect", "circle")] for each in drawings(render(of_results))]
+
+    assert shape_counts(results(("raft", "zab"))) == shape_counts(made)
+    assert any(map(any, shape_counts(made)))
 
 
 def test_the_table_aligns_its_numbers_and_shows_the_tail_of_random_figures() -> None:
