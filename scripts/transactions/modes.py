@@ -21,6 +21,7 @@ from sqlalchemy.exc import IntegrityError
 
 from quorate import connect
 from quorate.testkit.closed_loop import Driver
+from quorate.testkit.comparison.transactions.observations import duration_ms
 from quorate.testkit.comparison.transactions.transfers import (
     AtTransfers,
     SagaTransfers,
@@ -154,17 +155,16 @@ class InGroups(Payments):
         await self._keys[index].put("balance", str(balance))
 
 
-async def observe(payments: Payments, service: Service, arriving: int = CENTS) -> tuple[float, float]:
+async def observe(payments: Payments, service: Service) -> tuple[float, float]:
     """Makes one payment and returns two durations in milliseconds.
 
     The first is the longest wait of a concurrent customer. The second is the total time during which readers saw a wrong sum of the
     balances.
     """
-    visits, readings = Driver(), Driver()
-    wrong: list[bool] = []
+    visits = Driver()
 
-    async def read() -> None:
-        wrong.append(await payments.total() != 2 * BALANCE)
+    async def is_wrong() -> bool:
+        return await payments.total() != 2 * BALANCE
 
     async def visit_again_and_again() -> None:
         while not visits.stopping.is_set():
@@ -172,11 +172,9 @@ async def observe(payments: Payments, service: Service, arriving: int = CENTS) -
             await asyncio.sleep(payments.pause_s)
 
     await payments.reset()
-    async with visits.running([visit_again_and_again()]), readings.running([readings.repeat(iter(read, None))]):
-        with suppress(IntegrityError, Refused):
-            await payments.pay(service, arriving)
-    wrong_s = sum(ended - begun for (begun, ended), is_wrong in zip(readings.spans(), wrong) if is_wrong)
-    return max(visits.latencies_ms()), 1000 * wrong_s
+    async with visits.running([visit_again_and_again()]):
+        wrong_ms = await duration_ms(payments.pay(service, CENTS), is_wrong)
+    return max(visits.latencies_ms()), wrong_ms
 
 
 async def modes(setup: BankAndShop, seconds: float) -> None:
@@ -218,7 +216,8 @@ async def modes(setup: BankAndShop, seconds: float) -> None:
         for name, payments in all_payments.items():
             await observe(payments, service)  # This warms up the connections.
             waited_ms, wrong_ms = await observe(payments, service)
-            await observe(payments, service, TOO_FEW)
+            with suppress(IntegrityError, Refused):
+                await payments.pay(service, TOO_FEW)
             total = await payments.total()
             cut_off_ms, _ = await observe(payments, service_while_cut_off())
             rows.append((name, f"{waited_ms:,.0f} ms", f"{wrong_ms:,.0f} ms", f"{total:,}", f"{cut_off_ms:,.0f} ms"))

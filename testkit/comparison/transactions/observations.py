@@ -61,7 +61,7 @@ class AccountObserver:
 
         async with self._engines[0].connect() as connection:
             await connection.execute(LOCK)
-            return await _duration_ms(transfer, is_locked)
+            return await duration_ms(transfer, is_locked)
 
     async def seen_ms(self, transfer: Awaitable[object]) -> float:
         """Returns how long readers see an incorrect total balance during a transfer."""
@@ -75,7 +75,7 @@ class AccountObserver:
             return before == after and before + at_shop != 2 * OPENING_CENTS
 
         async with self._engines[0].connect() as bank, self._engines[1].connect() as shop:
-            return await _duration_ms(transfer, is_wrong)
+            return await duration_ms(transfer, is_wrong)
 
     async def total(self) -> int:
         """Returns the difference in cents between the actual total and the expected total."""
@@ -133,7 +133,7 @@ async def _start(config: list[object]) -> asyncio.subprocess.Process:
     return process
 
 
-async def _duration_ms(transfer: Awaitable[object], holds: Callable[[], Awaitable[bool]]) -> float:
+async def duration_ms(transfer: Awaitable[object], holds: Callable[[], Awaitable[bool]]) -> float:
     """Returns the total time in milliseconds for which a polled condition (`holds`) is true. Polling ends when all effects of the transfer
     are visible.
     """
@@ -142,6 +142,8 @@ async def _duration_ms(transfer: Awaitable[object], holds: Callable[[], Awaitabl
     looked = perf_counter()
     while not quiet_from or looked - quiet_from < POLL_S:
         held, before, looked = await holds(), looked, perf_counter()
+        if work.done():
+            work.result()  # After a failed transfer, the condition may hold forever.
         if held:
             lasted += looked - before
             quiet_from = 0.0
