@@ -11,14 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from quorate import ChangeRefused, connect
+from quorate import Busy, ChangeRefused, Lock, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP, FIRST_OWN_GROUPS
-from quorate.transactions import Coordinator
+from quorate.protocols.engines import ENGINES
+from quorate.transactions import Coordinator, Outcome
+from quorate.transactions.administration import Administration
 from tests.support.documentation.tours import Tour
+from tests.support.engines import MANUAL_FAILOVER
 from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, install_older_release
 from tests.support.paths import ROOT
 from tests.support.terminal import Terminal
+from tests.support.transactions.services import new_stock, stock_of, until_ended
 from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
 
@@ -38,6 +42,61 @@ async def main():
         await asyncio.to_thread(sys.stdin.read)
         await load.progress(50)
     print(json.dumps({"failed_count": len(load.counters) - load.writers, "violations": await load.verify()}))
+
+asyncio.run(main())
+"""
+UNFINISHED_WORK = """
+import asyncio, json, sys
+from contextlib import suppress
+import quorate
+from quorate.transactions import Coordinator
+from sqlalchemy import text
+
+endpoints, *urls = sys.argv[1:]
+coordinator = Coordinator(endpoints, service="older")
+kept, undone = (coordinator.database(name, url, mode="at") for name, url in zip(("kept", "undone"), urls))
+gids, reached, upgraded, confirming = {}, asyncio.Barrier(4), asyncio.Event(), asyncio.Event()
+
+@coordinator.action
+async def book(): ...
+
+@book.cancel
+async def cancel_booking(): ...
+
+@book.confirm
+async def confirm_booking():
+    confirming.set()
+    await upgraded.wait()
+
+async def decided():
+    async with coordinator.begin(timeout=300) as tx:
+        await book()
+        gids["decided"] = tx.gid
+        await reached.wait()
+
+async def undecided(name, database):
+    with suppress(ZeroDivisionError):
+        async with coordinator.begin(timeout=300) as tx:
+            async with database.session() as session:
+                await session.execute(text("UPDATE stock SET n = n - 3"))
+            gids[name] = tx.gid
+            await reached.wait()
+            await upgraded.wait()
+            if database is undone:
+                raise ZeroDivisionError
+
+async def main():
+    async with quorate.connect(endpoints, timeout=60) as client, coordinator:
+        async with quorate.Lock("held", on=client, ttl=60) as grant:
+            work = asyncio.gather(decided(), undecided("kept", kept), undecided("undone", undone))
+            await reached.wait()
+            await confirming.wait()
+            print(quorate.__file__, json.dumps(gids), sep="\\n", flush=True)
+            await asyncio.to_thread(sys.stdin.readline)
+            upgraded.set()
+            await work
+            print(grant.token, flush=True)
+        await asyncio.Event().wait()
 
 asyncio.run(main())
 """
@@ -81,24 +140,89 @@ def hosts(cluster: LocalCluster, *groups: str) -> bool:
 
 
 @asynccontextmanager
-async def older_load(endpoints: str, older: dict[str, str]) -> AsyncIterator[None]:
-    """Runs a workload with the client of the older release during the block, and then verifies it."""
+async def older_program(source: str, older: dict[str, str], *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Runs a program with the older release. The block begins when the program has printed the path of its package."""
     environment = os.environ | older | {"PYTHONPATH": f"{older['PYTHONPATH']}{os.pathsep}{ROOT}"}
     program = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", "-c", OLDER_LOAD, endpoints, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        sys.executable, "-P", "-c", source, *arguments, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
     try:
         assert (await program.stdout.readline()).decode().startswith(older["PYTHONPATH"])
-        yield
-        program.stdin.close()
-        report = await program.stdout.read()
-    except BaseException:
+        yield program
+    finally:
         if program.returncode is None:
             program.kill()
-        raise
-    finally:
         await program.wait()
+
+
+@asynccontextmanager
+async def older_load(endpoints: str, older: dict[str, str]) -> AsyncIterator[None]:
+    """Runs a workload with the client of the older release during the block, and then verifies it."""
+    async with older_program(OLDER_LOAD, older, endpoints) as program:
+        yield
+        program.stdin.close()
+        report, _ = await program.communicate()
     assert {"failed_count": 0, "violations": []} == json.loads(report)
+
+
+async def run_a_durable_saga(cluster: LocalCluster) -> None:
+    """The run has to survive the crash of all nodes."""
+    coordinator, steps = Coordinator(cluster.endpoints, service="newer"), []
+
+    @coordinator.action
+    async def ship(receipt: str) -> None:
+        steps.append(receipt)
+
+    @coordinator.saga("order", version=1)
+    async def order(saga) -> None:
+        await ship(await saga.wait("paid"))
+
+    async with coordinator, coordinator.run_sagas():
+        run = await order.start("7")
+        await asyncio.to_thread(cluster.kill, *cluster.names)
+        cluster.start()
+        await asyncio.to_thread(cluster.wait_ready, timeout_s=PATIENCE_S)
+        await run.signal("paid", "receipt")
+        await run.result(timeout=PATIENCE_S)
+    assert {"receipt"} == set(steps)
+
+
+@pytest.mark.parametrize("engine", [name for name in ENGINES if name not in MANUAL_FAILOVER])
+async def test_unfinished_transactions_and_a_held_lock_survive_an_upgrade_under_load(tmp_path: Path, engine: str) -> None:
+    """A program of the latest release holds a lock, two undecided transactions and one in its second phase until after the finish."""
+    older, quorate = install_older_release(tmp_path / "older"), Terminal(tmp_path / "nodes")
+    urls = [await new_stock(None, tmp_path, name) for name in ("kept", "undone")]
+    with LocalCluster.create(tmp_path / "nodes", engine=engine) as cluster:
+        cluster.start(environment=older)
+        await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "the older release serves", patience_s=90, blocking=True)
+        async with (
+            connect(cluster.endpoints, timeout=PATIENCE_S) as client,
+            older_program(UNFINISHED_WORK, older, cluster.endpoints, *urls) as program,
+            Workload(cluster.endpoints, writers=4, readers=1) as load,
+        ):
+            gids = json.loads(await program.stdout.readline())
+            for group in DEFAULT_GROUP, *FIRST_OWN_GROUPS:  # n1 starts from snapshots, and the other nodes replay their logs.
+                await client.group(group).snapshot(cluster.client_address("n1"))
+            for name in cluster.names:
+                await asyncio.to_thread(cluster.stop, name)
+                cluster.start(name)
+                await asyncio.to_thread(cluster.wait_ready, *cluster.names, timeout_s=PATIENCE_S)
+                await load.progress(50)
+            assert {"finished": True} == await asyncio.to_thread(quorate.json, "upgrade", "finish")
+            await until(lambda: ["finished"] * 3 == states(quorate), "all have finished", blocking=True)
+            assert None not in [await Administration(client).show(gid) for gid in gids.values()]
+            with pytest.raises(Busy):
+                await Lock("held", on=client, timeout=0).acquire()
+
+            program.stdin.write(b"upgraded\n")
+            async with Lock("held", on=client, timeout=PATIENCE_S) as grant:
+                assert int(await program.stdout.readline()) < grant.token
+            outcomes = {name: await until_ended(client, gid) for name, gid in gids.items()}
+            assert {"decided": Outcome.COMMITTED, "kept": Outcome.COMMITTED, "undone": Outcome.ROLLED_BACK} == outcomes
+            assert [7, 10] == [await stock_of(url) for url in urls]
+            assert load.writers == len(load.counters), "a write failed"
+        assert [] == await load.verify()
+        await run_a_durable_saga(cluster)
 
 
 @pytest.mark.every_engine
