@@ -61,17 +61,11 @@ class Laboratory:
     """The prefix of all keys that the script writes."""
     recorder: Recorder = field(init=False)
     keys: str = field(init=False)
-    """The prefix of all keys in the recorded history. Each recording has its own prefix, so clients never read a value from an earlier
-    recording.
-    """
+    """The prefix of all keys in the recorded history."""
     driver: Driver = field(init=False)
     """The load driver, which records the start and end time of each call."""
 
     def __post_init__(self) -> None:
-        self.reset_recording()
-
-    def reset_recording(self) -> None:
-        """Discards the recorded history and starts a new recording."""
         self.recorder = Recorder(now_ns=BootClock().now_ns, model="kv", seed=self.seed)
         self.keys, self.driver = f"{self.prefix}{secrets.token_hex(4)}/", Driver(QuorateError, error_pause_s=0)
 
@@ -120,9 +114,6 @@ class Laboratory:
         while True:
             key = f"{self.keys}{rng.choice((0, rng.randrange(KEYS)))}"
             yield client.get(key) if rng.random() < 0.5 else client.put(key, f"{number}-{next(values)}")
-
-    def call_count(self) -> int:
-        return sum(1 for _ in self.driver.spans()) + self.driver.errors.total()
 
     def gap_ms(self, since_s: float) -> float:
         """Returns the longest interval without a response since `since_s`, which is a `time.perf_counter` value.

@@ -9,7 +9,7 @@ import json
 import random
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -21,6 +21,8 @@ from quorate import Client, QuorateError
 from quorate.transactions import Coordinator
 from quorate.transactions.log import OWN_OUTCOMES_MAX
 from soaking.ledgers import Ledgers
+from soaking.sagas import Sagas
+from soaking.sleepers import SLEEPING_GROUPS, Sleeper
 
 INTERVAL_S = 1.0
 """The mean pause between two uses of one feature."""
@@ -29,12 +31,14 @@ AUDIT_S = 120.0
 WAIT_S = 5.0
 
 Operation = Callable[[], Awaitable[object]]
+"""One use of a feature. It returns False if it had nothing to do."""
 
 
 class Audit(NamedTuple):
     problems: list[str]
     operations: dict[str, int]
     task_count: int
+    transaction_count: int
 
 
 class Primitives:
@@ -97,9 +101,11 @@ class Primitives:
 
 
 class Application:
-    def __init__(self, ledgers: Ledgers, primitives: Primitives) -> None:
-        self._ledgers = ledgers
-        self._operations = ledgers.operations | primitives.operations
+    def __init__(self, ledgers: Ledgers, sagas: Sagas, primitives: Primitives, sleepers: Sequence[Sleeper]) -> None:
+        self._ledgers, self._sagas, self._sleepers = ledgers, sagas, sleepers
+        self._required = ledgers.operations | sagas.operations | primitives.operations
+        """The operations that must succeed in every round. Faults can keep a group awake for a whole round."""
+        self._operations = self._required | {f"wake_{sleeper.name}": sleeper.wake for sleeper in sleepers}
         self._started = asyncio.Event()
         self._running: set[str] = set()
         self._succeeded = Counter[str]()
@@ -121,36 +127,43 @@ class Application:
         while await self._started.wait():
             self._running.add(name)
             try:
-                await self._operations[name]()
-                self._succeeded[name] += 1
+                if await self._operations[name]() is not False:
+                    self._succeeded[name] += 1
             except QuorateError as error:
                 print(f"{name} raised {error!r}", file=sys.stderr)
             self._running.remove(name)
             await asyncio.sleep(random.uniform(0, 2 * INTERVAL_S))
 
+    async def _problems(self) -> list[str]:
+        return [problem for part in (self._ledgers, self._sagas, *self._sleepers) for problem in await part.problems()]
+
     async def _audit(self) -> Audit:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + AUDIT_S
-        while problems := [f"The operation {name} hangs." for name in self._running] or await self._ledgers.problems():
+        while problems := [f"The operation {name} hangs." for name in self._running] or await self._problems():
             if loop.time() > deadline_s:
                 break
             await asyncio.sleep(INTERVAL_S)
-        await self._ledgers.clear()
-        problems += [f"The operation {name} never succeeded." for name in self._operations if not self._succeeded[name]]
+        transaction_count = self._ledgers.transaction_count
+        for part in self._ledgers, *self._sleepers:
+            await part.clear()
+        problems += [f"The operation {name} never succeeded." for name in self._required if not self._succeeded[name]]
         succeeded, self._succeeded = self._succeeded, Counter()
-        return Audit(problems[:20], succeeded, len(asyncio.all_tasks()))
+        return Audit(problems[:20], succeeded, len(asyncio.all_tasks()), transaction_count)
 
 
-async def main(endpoints: str, *urls: str) -> None:
+async def main(endpoints: str, http_addresses: str, *urls: str) -> None:
     async with quorate.connect(endpoints) as client:
         coordinator = Coordinator(endpoints, service="soak")
         ledgers = Ledgers(client, coordinator, urls)
+        sagas = Sagas(coordinator, ledgers)
+        sleepers = [Sleeper(client, name, http_addresses.split(",")) for name in SLEEPING_GROUPS]
         await ledgers.create()
         async with coordinator:
             for _ in range(OWN_OUTCOMES_MAX):  # The load would take hours to fill this cache, which looks like a leak.
                 async with coordinator.begin():
                     pass
-            await Application(ledgers, Primitives(client, endpoints)).serve()
+            await Application(ledgers, sagas, Primitives(client, endpoints), sleepers).serve()
 
 
 if __name__ == "__main__":

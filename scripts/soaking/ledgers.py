@@ -71,7 +71,7 @@ class Ledgers:
         local = self._databases["local"]
         self._sessions = [async_sessionmaker(database.engine) for database in local]
         self._outbox = local[0].outbox(lambda topic, message: coordinator.send(topic, message.body, id=message.id))
-        self._actions = defaultdict[str, list[Callable[[int], Awaitable[None]]]](list)
+        self.actions = defaultdict[str, list[Callable[[int], Awaitable[None]]]](list)
         for xa, database in zip(self._databases["xa"], local, strict=True):
             saga, tcc = database.action(enter), database.action(reserve)
             assert isinstance(saga, TccAction) and isinstance(tcc, TccAction)
@@ -79,21 +79,30 @@ class Ledgers:
             tcc.confirm(confirm)
             tcc.cancel(release)
             for mode, action in ("3pc", xa.action(enter)), ("saga", saga), ("tcc", tcc):
-                self._actions[mode].append(action)
+                self.actions[mode].append(action)
         self._numbers = count(1)
         self._outcomes: dict[int, Outcome] = {}
         self._in_doubt: dict[int, str] = {}
         self.operations: dict[str, Callable[[], Awaitable[object]]] = {"outbox": self._use_outbox}
-        self.operations |= {mode: partial(self._transact, mode) for mode in ("xa", "at", "groups", "message", *self._actions)}
+        self.operations |= {mode: partial(self._transact, mode) for mode in ("xa", "at", "groups", "message", *self.actions)}
 
     async def create(self) -> None:
         for sessions in self._sessions:
             async with sessions.begin() as session:
                 await session.execute(text("CREATE TABLE ledger (id bigserial PRIMARY KEY, number bigint NOT NULL)"))
 
-    async def _transact(self, mode: str) -> None:
+    def expect(self, outcome: Outcome) -> int:
+        """Returns the number of a new transaction, and records the outcome that the audit expects of it."""
         number = next(self._numbers)
-        self._outcomes[number] = Outcome.ROLLED_BACK
+        self._outcomes[number] = outcome
+        return number
+
+    @property
+    def transaction_count(self) -> int:
+        return len(self._outcomes)
+
+    async def _transact(self, mode: str) -> None:
+        number = self.expect(Outcome.ROLLED_BACK)
         try:
             async with self._coordinator.begin(timeout=10, phases=3 if mode == "3pc" else 2) as transaction:
                 await self._write(mode, number)
@@ -109,8 +118,8 @@ class Ledgers:
         self._outcomes[number] = Outcome.COMMITTED
 
     async def _write(self, mode: str, number: int) -> None:
-        if mode in self._actions:
-            for action in self._actions[mode]:
+        if mode in self.actions:
+            for action in self.actions[mode]:
                 await action(number)
         elif mode == "groups":
             for keys in self._keys:
@@ -125,8 +134,7 @@ class Ledgers:
                     await enter(session, number)
 
     async def _use_outbox(self) -> None:
-        number = next(self._numbers)
-        self._outcomes[number] = Outcome.ROLLED_BACK
+        number = self.expect(Outcome.ROLLED_BACK)
         with suppress(Abandoned):
             async with self._sessions[0].begin() as session:
                 await enter(session, number)

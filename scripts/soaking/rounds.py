@@ -1,4 +1,4 @@
-"""The faults and the load of one round.
+"""The faults and the load of one round of the preset `mixed`.
 
 The recorded workloads run at the same time, each with its own history. The application works exactly while they do, because the replicas
 can be compared only when the cluster is quiet.
@@ -20,18 +20,17 @@ from quorate.cluster.local import LocalCluster
 from quorate.testkit.chaos import scenario_files
 from quorate.testkit.chaos.checks.checking import run_checkers
 from quorate.testkit.chaos.faults.vocabulary import parse
-from quorate.testkit.chaos.run import STATES_MAX
 from quorate.testkit.chaos.scenario import Load, Scenario, Step
 from quorate.testkit.chaos.workloads import KEYS, named
 from quorate.testkit.chaos.workloads.load import KeysWorkload
 from quorate.testkit.chaos.workloads.workload import Workload
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
+from quorate.testkit.checkers.verdict import Validity, Verdict
 from soaking.application import AUDIT_S, Audit
+from soaking.keys import BUDGET, LOAD, keys_workload
 
-BUDGET = Budget(120, STATES_MAX)
 LOADS = {
-    KEYS: Load(clients=9, rate=120),
+    KEYS: LOAD,
     "etcd": Load(clients=6, rate=50),
     "locks": Load(clients=4, rate=10, keys=2),
     "semaphores": Load(clients=5, rate=10, keys=1),
@@ -94,15 +93,13 @@ class ApplicationProcess:
         try:
             return Audit(*json.loads(await asyncio.wait_for(self._replies.readline(), 2 * AUDIT_S)))
         except (TimeoutError, ValueError):
-            return Audit([f"The application has crashed or hangs; see {self._log}."], {}, 0)
+            return Audit([f"The application has crashed or hangs; see {self._log}."], {}, 0, 0)
 
 
-def mixed_workload(cluster: LocalCluster, application: ApplicationProcess, folder: Path, operations: Counter[str]) -> type[Workload]:
+def mixed_workload(cluster: LocalCluster, application: ApplicationProcess, folder: Path, operations: Counter[str]) -> type[KeysWorkload]:
     """Returns a workload that writes its histories to `folder`, and counts its acknowledged operations in `operations`."""
 
-    class MixedWorkload(KeysWorkload):
-        acknowledged_min = 2 * LOADS[KEYS].rate  # The default suits a much higher rate.
-
+    class MixedWorkload(keys_workload(operations)):
         async def __aenter__(self) -> KeysWorkload:
             self._others: dict[str, Workload] = {}
             self._verdicts: list[Verdict] = []
@@ -120,7 +117,6 @@ def mixed_workload(cluster: LocalCluster, application: ApplicationProcess, folde
         async def __aexit__(self, *_: object) -> None:
             async with self._entered:
                 await super().__aexit__()
-            operations[KEYS] = self.meter.acknowledged
             for name, other in self._others.items():
                 operations[name] = other.meter.acknowledged
                 verdicts = await run_checkers(folder / f"{name}.jsonl", other.models, BUDGET)

@@ -1,7 +1,7 @@
-"""Checks that the processes of a chaos run do not leak memory or file descriptors.
+"""The rules that decide whether a process leaks, in a chaos run (`growths`) and in the soak test (`keeps_growing` and `creeps`).
 
 A restarted node is a new process. It starts small and grows while its caches, pools and ring buffers fill, and that growth is not a leak.
-The check therefore makes two comparisons and uses the one that shows more growth:
+A chaos run therefore makes two comparisons and uses the one that shows more growth:
 
 - Within the lifetime of each process, excluding the first `WARM_UP_MS`, the last third is compared with the first third. This reveals
   resources that a process never releases.
@@ -11,11 +11,14 @@ The check therefore makes two comparisons and uses the one that shows more growt
 
 Usage is measured as the 90th percentile, so that a brief spike does not count as growth. The client process is reported but not checked,
 because it accumulates the data for the run record.
+
+The soak test samples an idle cluster between its rounds. Those samples vary much less, so its rules are stricter.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, pairwise
+from statistics import median
 
 from quorate.testkit.chaos.record import CLIENTS, Ms, ResourceSample
 
@@ -44,6 +47,15 @@ RULE = (
     f"comparison with the largest increase. An increase counts as growth if it exceeds both {GROWTH_MAX:.0%} and {MEMORY_MIB:g} "
     f"MiB (or {FILES} files)."
 )
+
+SOAK_MINUTES_MIN, SOAK_SAMPLES_MIN = 60, 12
+"""The shortest soak test that is judged. Caches and retention limits need the first third of it to fill."""
+SOAK_NOISE = {"memory_mib": MEMORY_MIB, "heap_mib": 4.0, "disk_mib": 2.0, "files": 2.0, "tasks": 2.0}
+"""The increase between two quarters of a soak test that is not growth. The heap is the part of the memory that is in use, and can
+differ by 3 MiB after a node has recovered its state.
+"""
+CREEP_MIB_PER_HOUR = 1.5
+"""The slowest steady growth that counts as a leak. In a run of one hour, it is only 0.25 MiB per comparison."""
 
 Pair = tuple[Sequence[ResourceSample], Sequence[ResourceSample]]
 """The earlier and the later resource samples of one comparison."""
@@ -173,6 +185,30 @@ def format_growth(found: Sequence[Growth]) -> str:
         f"{process} {memory.first:.0f} to {memory.last:.0f} MiB, {files.first:.0f} to {files.last:.0f} files"
         for process, memory, files in parts
     )
+
+
+def quarters(values: Sequence[float]) -> list[Sequence[float]]:
+    return [values[index * len(values) // 4 : (index + 1) * len(values) // 4] for index in range(4)]
+
+
+def keeps_growing(resource: str, values: Sequence[float]) -> bool:
+    """Returns True if the usage in a soak test rises by more than its noise from the third quarter to the last."""
+    return _rise(*quarters(values)[2:]) > SOAK_NOISE[resource]
+
+
+def creeps(heap_mib: Sequence[float], pids: Sequence[float], minutes: float) -> bool:
+    """Returns True if one process runs for the last four sixths of a soak test, and its heap grows from each sixth to the next.
+
+    This finds a leak that is smaller than the noise, because noise does not rise every time.
+    """
+    start = len(heap_mib) // 3
+    rise_mib = min(_rise(*pair) for pair in pairwise(quarters(heap_mib[start:])))
+    return pids[start] == pids[-1] and rise_mib > CREEP_MIB_PER_HOUR * minutes / 60 / 6
+
+
+def _rise(earlier: Sequence[float], later: Sequence[float]) -> float:
+    """Returns how much both the median and the minimum have risen. A sawtooth therefore passes, and a peak cannot hide growth."""
+    return min(median(later) - median(earlier), min(later) - min(earlier))
 
 
 def _p90(values: Iterable[float]) -> float:

@@ -6,14 +6,17 @@ from collections import Counter
 
 import pytest
 
+from quorate import embedded
 from quorate.transactions import Outcome
 from tests.support.paths import ROOT
 
 sys.path.insert(0, str(ROOT / "scripts"))
-ledgers, resources, rounds = (importlib.import_module(f"soaking.{name}") for name in ("ledgers", "resources", "rounds"))
+ledgers, resources, rounds, sleepers = (
+    importlib.import_module(f"soaking.{name}") for name in ("ledgers", "resources", "rounds", "sleepers")
+)
 
 
-@pytest.mark.parametrize("resource", ["memory_mib", "disk_mib", "files", "tasks"])
+@pytest.mark.parametrize("resource", ["memory_mib", "heap_mib", "disk_mib", "files", "tasks"])
 @pytest.mark.parametrize(
     ("usage_at", "is_leak"),
     [
@@ -25,9 +28,44 @@ ledgers, resources, rounds = (importlib.import_module(f"soaking.{name}") for nam
     ids=["steady growth", "growth below a peak", "growth that ends", "sawtooth"],
 )
 def test_only_growth_that_continues_is_a_leak(resource, usage_at, is_leak):
-    samples = [resources.Sample(minute, {"n1": {"pid": 1, resource: usage_at(minute)}}) for minute in range(121)]
+    scale = 4 if resource == "memory_mib" else 1
+    samples = [resources.Sample(minute, {"n1": {"pid": 1, resource: scale * usage_at(minute)}}) for minute in range(121)]
 
     assert is_leak == resources.report(samples)
+
+
+@pytest.mark.parametrize(
+    ("usage_at", "is_leak"),
+    [
+        (lambda minute: {"heap_mib": round(100 + 2 * minute / 60, 1)}, True),
+        (lambda minute: {"heap_mib": 100 + 6 * minute / 60, "retained_mib": 3 * minute / 60}, True),
+        (lambda minute: {"heap_mib": 100 + 3 * minute / 60, "retained_mib": 3 * minute / 60}, False),
+        (lambda minute: {"heap_mib": 100 + (minute > 30) + (minute > 45)}, False),
+        (lambda minute: {"heap_mib": 100 + 2 * minute / 60, "pid": minute // 5}, False),
+    ],
+    ids=["2 MiB per hour", "more than is retained", "retained outcomes", "two resized tables", "different processes"],
+)
+def test_one_hour_shows_a_slow_leak(usage_at, is_leak):
+    samples = [resources.Sample(1.5 * number, {"n1": {"pid": 1} | usage_at(1.5 * number)}) for number in range(1, 41)]
+
+    assert is_leak == resources.report(samples)
+
+
+async def test_the_audit_finds_a_group_that_stays_awake_and_a_write_that_it_lost(tmp_path, monkeypatch):
+    async def metric(address, series):
+        return [address in asleep]
+
+    monkeypatch.setattr(sleepers, "metric", metric)
+    async with embedded(tmp_path) as client:
+        sleeper, asleep = sleepers.Sleeper(client, "default", "abc"), "a"
+        assert not await sleeper.wake()
+        asleep = "ab"
+        assert await sleeper.wake()
+        assert "does not fall asleep" in (await sleeper.problems())[0]
+        asleep = "abc"
+        assert [] == await sleeper.problems()
+        await client.delete_prefix(sleepers.PREFIX)
+        assert "has lost the write" in (await sleeper.problems())[0]
 
 
 @pytest.mark.parametrize(

@@ -11,16 +11,18 @@ from pathlib import Path
 
 import pytest
 
+from quorate import sync
 from quorate.cluster.local import LocalCluster
 from quorate.testkit.chaos import scenario_files
 from quorate.testkit.chaos.record import RunVerdict
 from quorate.testkit.chaos.schedule import schedule
-from tests.full.testkit.chaos.scripts import FOLDER, play
+from tests.full.testkit.chaos.scripts import FOLDER, RUN_S, play
 from tests.support.cluster.processes import running_cluster
 from tests.support.runs import CONCLUSIVE_S, require_passed
+from tests.support.waiting import wait_until
 
-PROGRAMS = sorted(path.stem for path in FOLDER.glob("*.py") if path.stem not in ("gossip_replicas", "laboratory", "matrix"))
-"""`laboratory` is what they share; `gossip_replicas` is half of `cap`; `matrix` does whole runs."""
+PROGRAMS = sorted(path.stem for path in FOLDER.glob("*.py") if path.stem not in ("gossip_replicas", "laboratory", "matrix", "soak"))
+"""`laboratory` is what they share; `gossip_replicas` is half of `cap`; `matrix` and `soak` do whole runs."""
 
 
 @pytest.fixture
@@ -65,7 +67,6 @@ def test_gossip_answers_on_both_sides_of_a_partition_and_then_converges(running:
         ("jitter", ("--seconds", "0.5"), "PHASE", 4),
         ("reordering", ("--seconds", "1"), "PHASE", 3),
         ("leader_kill", ("--rounds", "1"), "ROUND", 1),
-        ("soak", ("--minutes", "0.001", "--seed", "2"), "ROUND", 1),
     ],
 )
 def test_faults_are_counted_and_the_client_history_is_linearizable(
@@ -78,16 +79,32 @@ def test_faults_are_counted_and_the_client_history_is_linearizable(
     assert "\nVALID: " in done.stdout
 
 
-def test_a_soak_run_names_a_dead_node_without_rejecting_the_history(running: Path) -> None:
-    words = [sys.executable, str(FOLDER / "soak.py"), "--data", str(running), "--seed", "2"]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as soaking:
-        assert soaking.stdout is not None
-        assert ["Target", "\n", "ROUND "] == [soaking.stdout.readline()[:6] for _ in range(3)]
-        LocalCluster.open(running, attached=False).signal("n2", signal.SIGABRT)
-        output = soaking.stdout.read()
+def test_a_soak_run_passes_on_a_running_cluster_and_leaves_only_its_owners_keys(running: Path, tmp_path: Path) -> None:
+    with sync.connect(LocalCluster.open(running, attached=False).endpoints, timeout=60) as client:
+        revision = client.put("mine", "1").revision
+        client.put("mine", "2")
+        done = play("soak", "--data", str(running), "--minutes", "0.001", "--seed", "2", "--out", str(tmp_path / "soak"))
 
-    assert 2 == soaking.returncode, output
-    assert "\nUNKNOWN: n2 stopped unexpectedly: its process ended. Last log lines:\n" in output
+        assert 0 == done.returncode, done.stdout + done.stderr
+        assert "Rounds: 1 passed" in done.stdout
+        assert ["2"] == [item.text for item in client.range().items]
+        assert ["1"] == [item.text for item in client.range(revision=revision).items]
+
+
+def test_a_soak_run_ends_when_a_node_dies_and_names_it(running: Path, tmp_path: Path) -> None:
+    words = [sys.executable, str(FOLDER / "soak.py"), "--data", str(running), "--seed", "2", "--out", str(tmp_path / "soak")]
+    cluster = LocalCluster.open(running, attached=False)
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as soaking:
+        try:
+            with sync.connect(cluster.endpoints, timeout=60) as client:
+                wait_until(lambda: client.range().items, "the load has begun")
+            cluster.signal("n2", signal.SIGABRT)
+            output, _ = soaking.communicate(timeout=RUN_S)
+        finally:
+            soaking.kill()
+
+    assert 1 == soaking.returncode, output
+    assert "n2 stopped unexpectedly" in output
 
 
 def test_two_primaries_lose_what_one_of_them_acknowledged_and_the_checker_sees_it() -> None:
