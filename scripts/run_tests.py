@@ -207,7 +207,7 @@ def main(arguments: Sequence[str]) -> int:
         action="store_true",
         help="run the full suite, which adds tests/full, long randomized tests, and the other engines and database drivers",
     )
-    parser.add_argument("--exhaustive", action="store_true", help="with --all: run the randomized tests with every seed and every engine")
+    parser.add_argument("--exhaustive", action="store_true", help="with --all: run every seed, engine and combination of parameters")
     parser.add_argument("--area", action="append", default=[], help="run only this folder of each stage; may be repeated")
     chosen, others = parser.parse_known_args(arguments)
     paths, options = split_paths(others)

@@ -11,7 +11,7 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.support.results"]
+pytest_plugins = ["tests.support.results", "tests.support.selection"]
 
 SKIPS_FORBIDDEN = os.environ.get("REQUIRE_SERVERS", "") not in ("", "0")
 """Set in CI, so that a machine without a server cannot pass by skipping the tests that need it."""
@@ -41,15 +41,6 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--engine", help="the engine of the nodes in tests with real processes, or `all`; the default is raft")
-    parser.addoption("--all", action="store_true", help="also run the tests marked `full`, and those marked `every_engine` on two engines")
-    parser.addoption("--exhaustive", action="store_true", help="with --all: run the randomized tests with every seed and every engine")
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    for option, marker in (("--all", "full"), ("--exhaustive", "exhaustive")):
-        if not config.getoption(option):
-            config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(marker)])
-            items[:] = [item for item in items if not item.get_closest_marker(marker)]
 
 
 @pytest.hookimpl(wrapper=True)

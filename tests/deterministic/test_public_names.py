@@ -55,6 +55,7 @@ def test_every_type_in_a_public_signature_has_a_public_name(name: str) -> None:
                     assert found is getattr(quorate, found.__name__, None), f"{found.__module__}.{found.__name__} in {signature}"
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("package", LAZY_PACKAGES)
 def test_every_public_name_resolves_to_what_type_checkers_see(package: str) -> None:
     module = import_module(package)

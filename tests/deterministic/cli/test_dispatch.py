@@ -105,6 +105,7 @@ def declaration_of(name: str):
     return typer.main.get_group(app).commands[name], next(info.callback for info in app.registered_commands if info.name == name)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("name", PLAIN_COMMANDS)
 def test_whatever_the_plain_parser_accepts_means_the_same_to_typer(name: str) -> None:
     command, function = declaration_of(name)

@@ -106,6 +106,7 @@ def scenarios(*modes: str) -> list[object]:
     ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("scenario", scenarios("local", "quota", "strict"))
 def test_costs_do_not_grow_in_memory(scenario: Scenario) -> None:
     assert_no_growth(*(measure_in_memory(scenario, count) for count in CROWDS))
@@ -117,6 +118,7 @@ def test_costs_do_not_grow_on_a_cluster(scenario: Scenario) -> None:
     assert_no_growth(*(measure_on_cluster(scenario, count) for count in CROWDS))
 
 
+@pytest.mark.full
 async def test_the_work_for_a_change_and_a_call_does_not_grow_with_the_instances() -> None:
     async def call(instance: Instance) -> None:
         pass

@@ -41,6 +41,7 @@ def test_a_seed_detects_the_ablation(engine: str, row: Row) -> None:
     assert violation.invariant in row.invariants, violation
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("engine", TABLES)
 @pytest.mark.parametrize("kind", first_in_gate([SAFETY, LIVENESS]))
 def test_the_same_seeds_pass_with_every_safeguard_in_place(engine: str, kind: str) -> None:

@@ -82,6 +82,7 @@ def violations(kind: type[IdleCheckingRaft], seeds: range) -> list[str]:
     return [str(result.violation) for result in results if result.violation is not None]
 
 
+@pytest.mark.full
 def test_no_tick_has_an_effect_before_the_announced_idle_time_ends() -> None:
     before = IdleCheckingRaft.idle_count
 

@@ -28,6 +28,7 @@ def lines(path: Path) -> Iterator[tuple[Case, str]]:
 SEEDS = [(path.stem, case, bug) for path in sorted(FOLDER.glob("*.txt")) for case, bug in lines(path)]
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(("engine", "case", "bug"), SEEDS, ids=[f"{engine}-{case.seed}" for engine, case, _ in SEEDS])
 def test_a_seed_that_found_a_bug_now_passes(engine: str, case: Case, bug: str) -> None:
     result = SystemUnderTest(load(engine)).run(case)

@@ -36,6 +36,7 @@ def booted(engine: str, *, closes: bool = True) -> Harness:
     return harness
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("nodes", first_in_gate((3, 2, 5)))
 @pytest.mark.parametrize(
     "slowness", [pytest.param(each, marks=() if each in IN_THE_GATE else pytest.mark.full) for each in SLOWNESSES], ids=repr

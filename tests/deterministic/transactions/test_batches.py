@@ -59,6 +59,7 @@ async def entries_to_begin(cluster: SimulatedCluster, log: CoordinatorLog, count
     return leader(cluster).applier.index - before
 
 
+@pytest.mark.full
 def test_small_commands_of_one_iteration_share_log_entries(cluster: SimulatedCluster) -> None:
     async def work(log: CoordinatorLog) -> list[int]:
         small = [await entries_to_begin(cluster, log, count) for count in (1, 20, BATCH_COUNT_MAX + 2)]

@@ -158,6 +158,7 @@ ABLATIONS = {
 """The violation that each ablation causes, a scenario that shows it, and the arguments of `struck` if it needs a fault."""
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("ablation", first_in_gate(ABLATIONS, 2))
 def test_a_scenario_violates_the_model_only_if(ablation, monkeypatch: pytest.MonkeyPatch) -> None:
     rule, scenario, *fault = ABLATIONS[ablation]

@@ -456,6 +456,7 @@ def violations_of(row: Row) -> set[Violation]:
         return bank.violations(row.outcome)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("row", MATRIX, ids=lambda row: row.scenario.__name__)
 def test_a_transfer_is_atomic_and_finished_despite_the_fault(row: Row) -> None:
     assert set() == violations_of(row)

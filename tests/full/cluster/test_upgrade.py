@@ -225,6 +225,7 @@ async def test_unfinished_transactions_and_a_held_lock_survive_an_upgrade_under_
         await run_a_durable_saga(cluster)
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.every_engine
 async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tmp_path: Path, engine: str, older: dict[str, str]) -> None:
     """Each node leads after its restart, and starts from snapshots that the other release wrote."""

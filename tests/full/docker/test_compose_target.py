@@ -64,6 +64,7 @@ def started(compose, line, awaited):
             process.kill()
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.parametrize("algorithm", [name for name in ENGINES if name not in UNSAFE])
 def test_the_three_steps_of_the_readme_work(project, algorithm, tmp_path):
     lines = [

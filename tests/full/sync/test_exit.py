@@ -172,6 +172,7 @@ def test_importing_and_constructing_start_no_thread_and_open_no_file(start: Star
     assert ("1 True", (0, "")) == (program.hear(), program.end())
 
 
+@pytest.mark.timeout(900)
 def test_a_hundred_thousand_calls_leave_no_task_thread_or_object_behind(start: Start) -> None:
     program = start(
         "sync.embedded(os.path.abspath('data'))",

@@ -19,6 +19,7 @@ def test_simulated_programs_agree_with_their_outcomes(first: int) -> None:
         campaign.require_no_violation(range(first, first + SIMULATED_COUNT))
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.parametrize("first", campaign_seeds(range(0, 3 * REAL_COUNT, REAL_COUNT), first_count=1))
 @pytest.mark.parametrize("api", Api)
 @pytest.mark.parametrize("kind", KINDS)

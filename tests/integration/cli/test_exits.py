@@ -188,6 +188,7 @@ def _command(*words: str, **more: object) -> "subprocess.CompletedProcess[bytes]
     return subprocess.run([sys.executable, "-m", "quorate.cli.main", *words], stderr=subprocess.PIPE, check=False, **more)  # type: ignore[call-overload, no-any-return]
 
 
+@pytest.mark.full
 def test_a_full_output_device_is_not_reported_as_a_bug(tmp_path: Path) -> None:
     with open("/dev/full", "w") as full:
         ran = _command("chaos", "scenarios", stdout=full)

@@ -56,6 +56,7 @@ async def test_a_command_that_ends_by_itself_is_not_signalled(tmp_path: Path) ->
     assert CommandResult(3, is_lost=False) == ended
 
 
+@pytest.mark.full
 def test_a_command_runs_on_a_python_without_ctypes(tmp_path: Path) -> None:
     program = f"""
 import asyncio, pathlib, sys

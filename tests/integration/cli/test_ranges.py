@@ -51,6 +51,7 @@ def test_all_keys_are_listed_however_many(typed: Command, served: Served) -> Non
     assert names[::-1] == typed("range", "--reverse", "--keys").out.splitlines()
 
 
+@pytest.mark.full
 def test_a_limit_above_one_reply_is_kept_exactly(typed: Command, served: Served) -> None:
     names = fill(served, 2 * RANGE_ITEMS_MAX + 3)
 

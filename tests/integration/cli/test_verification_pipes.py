@@ -20,6 +20,7 @@ def test_the_verdict_reaches_the_exit_code_though_the_disk_is_full() -> None:
     assert (1, b"error: cannot write to standard output: No space left on device\n") == (ran.returncode, ran.stderr)
 
 
+@pytest.mark.full
 def test_a_closed_standard_output_is_not_an_error() -> None:
     command = shlex.join([sys.executable, "-m", "quorate.cli.main", "verify", VALID])
 

@@ -16,6 +16,8 @@ def run(folder, environment, *arguments):
     return subprocess.run(command, env=os.environ | environment, cwd=folder, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
+@pytest.mark.exhaustive(keep=2)
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("first_seed", "count"), [(0, 8), *(pytest.param(seed, 200, marks=pytest.mark.full) for seed in range(8, 1_000, 200))]
 )

@@ -14,6 +14,7 @@ from tests.support.documentation.tours import Tour
 from tests.support.seeds import first_in_gate
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", first_in_gate(EMBEDDED))
 def test_a_program_without_a_server_prints_what_the_page_shows(name: str, tmp_path: Path) -> None:
     play(Tour(tmp_path), page(name))

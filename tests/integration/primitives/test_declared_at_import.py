@@ -20,6 +20,7 @@ async def take_turns(lock: Lock) -> list[int]:
     return await asyncio.gather(*(turn() for _ in range(3)))
 
 
+@pytest.mark.full
 def test_a_declared_client_connects_on_first_use_and_reopens_in_another_loop(tmp_path):
     config = alone(tmp_path)
     client = connect(config.client_address)
@@ -43,6 +44,7 @@ def test_a_declared_client_connects_on_first_use_and_reopens_in_another_loop(tmp
     assert tokens == sorted(set(tokens))
 
 
+@pytest.mark.full
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_a_client_that_is_never_closed_serves_one_loop_after_another(tmp_path):
     client = connect((config := alone(tmp_path)).client_address)

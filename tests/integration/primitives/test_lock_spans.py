@@ -73,6 +73,7 @@ lock.acquire().release()
 """
 
 
+@pytest.mark.full
 def test_opentelemetry_is_not_imported_and_a_provider_can_be_set_later_or_after_a_fork() -> None:
     [setup] = blocks(page("docs/operations/tracing.md"), "python")
 

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from quorate.testkit.engine_simulator.measuring.agreement import (
     ALGORITHMS,
 )
@@ -11,6 +13,7 @@ from tests.support.paths import ROOT
 SCRIPT = ROOT / "scripts" / "primitives" / "elections.py"
 
 
+@pytest.mark.full
 def test_the_script_shows_elections_with_and_without_a_log() -> None:
     done = subprocess.run([sys.executable, str(SCRIPT)], capture_output=True, text=True, timeout=60, check=False)
 

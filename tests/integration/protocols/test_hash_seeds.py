@@ -17,6 +17,7 @@ for seed in (3, 21, 43):
 """
 
 
+@pytest.mark.full
 def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
     """Processes with different string hashing print the same events, fingerprints and texts."""
     reported = set()

@@ -28,6 +28,7 @@ page, requests = (importlib.import_module(f"benchmarks.workloads.{name}") for na
 rounds = importlib.import_module("benchmarks.rounds")
 
 
+@pytest.mark.full
 def test_an_invalid_option_lists_the_accepted_values() -> None:
     done = bench("--against", "etcd,consul")
 
@@ -35,6 +36,7 @@ def test_an_invalid_option_lists_the_accepted_values() -> None:
     assert "must be one of etcd, zookeeper, redis, got 'consul'" in done.stderr
 
 
+@pytest.mark.full
 def test_an_unknown_engine_lists_the_known_ones() -> None:
     done = bench("--engines", "zab,chain")
 

@@ -49,6 +49,7 @@ def stages_in(summary):
     return [line.split()[0] for line in summary.splitlines() if line.endswith(("  passed", "  FAILED"))]
 
 
+@pytest.mark.full
 def test_the_gate_runs_three_stages_and_records_each_test(run, tmp_path):
     code, summary = run({f"{stage}/test_a.py": PASSES for stage in ("deterministic", "integration", "smoke", "full")})
 
@@ -88,6 +89,7 @@ def test_a_failure_of_the_stage_in_the_background_fails_the_run(run, tmp_path):
     assert "assert 1 == 2" in (tmp_path / "build/test-results/deterministic.log").read_text()
 
 
+@pytest.mark.full
 def test_a_selection_without_tests_does_not_pass(run):
     files = {"smoke/locks/test_a.py": PASSES}
 
@@ -104,6 +106,7 @@ def test_a_timeout_of_real_processes_is_rerun_once_and_named(run):
     assert "TIMED OUT, then passed when run alone: tests/smoke/test_a.py::test_once" in summary
 
 
+@pytest.mark.full
 def test_a_second_timeout_fails(run):
     code, summary = run({"smoke/test_a.py": "def test_hangs(): raise TimeoutError"}, "tests/smoke")
 
@@ -125,6 +128,7 @@ def test_an_ineligible_failure_is_not_rerun(run, stage, error, option):
     assert summary.endswith("0 passed, 1 failed, 0 skipped\n")
 
 
+@pytest.mark.full
 def test_ci_counts_a_skip_as_a_failure(run):
     code, summary = run({"smoke/test_a.py": "import pytest\ndef test_skips(): pytest.skip()"}, "tests/smoke", REQUIRE_SERVERS="1")
 
@@ -132,6 +136,7 @@ def test_ci_counts_a_skip_as_a_failure(run):
     assert "FAILED: tests/smoke/test_a.py::test_skips" in summary
 
 
+@pytest.mark.full
 def test_a_deterministic_test_may_not_use_processes_sockets_or_real_time(run):
     tests = """
         import asyncio, socket, subprocess, time
@@ -151,3 +156,22 @@ def test_a_deterministic_test_may_not_use_processes_sockets_or_real_time(run):
     assert {"test_process", "test_socket", "test_sleep", "test_timer"} == {
         line.rpartition("::")[2] for line in summary.splitlines() if line.startswith("FAILED:")
     }
+
+
+@pytest.mark.full(keep=1)
+@pytest.mark.parametrize(("options", "cases"), [("--all", "a-x a-y b-y"), ("", "a-x b-y"), ("--all --exhaustive", "a-x a-y b-x b-y")])
+def test_a_marker_keeps_the_most_varied_cases(run, tmp_path, options, cases):
+    test = """
+        import pytest
+
+        @pytest.mark.full(keep=2)
+        @pytest.mark.exhaustive(keep=3)
+        @pytest.mark.parametrize("second", ["x", "y"])
+        @pytest.mark.parametrize("first", ["a", "b"])
+        def test_grid(first, second): pass
+    """
+
+    run({"smoke/test_a.py": test}, "tests/smoke", *options.split())
+
+    rows = csv.DictReader((tmp_path / "build/test-results/smoke.csv").read_text().splitlines())
+    assert cases.split() == sorted(row["test"].partition("[")[2].rstrip("]") for row in rows)

@@ -1,5 +1,7 @@
 """A server that forks in C, such as uWSGI, runs none of Python's fork hooks."""
 
+import pytest
+
 from tests.support.sync.programs import name, start
 
 __all__ = ["name", "start"]
@@ -34,6 +36,7 @@ def test_a_child_has_its_own_loop_and_none_of_the_parents_locks(start) -> None:
     assert "[True, 1, False] False" == program.hear()
 
 
+@pytest.mark.full
 def test_timers_run_in_the_master_of_uwsgi_only_while_something_is_held(start) -> None:
     program = start(
         "sync.InMemoryBackend()",

@@ -99,6 +99,7 @@ def test_patching_after_the_first_call_is_explained(tmp_path: Path) -> None:
     assert "call gevent.monkey.patch_all() before the first Quorate call" in run(program, tmp_path).stderr
 
 
+@pytest.mark.full
 def test_a_shutdown_signal_does_not_use_up_an_attempt_of_a_job_in_a_greenlet(tmp_path: Path) -> None:
     program = """
 import contextlib, signal, sys, gevent

@@ -82,6 +82,7 @@ BLOCKS = {
 }
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("error", [KeyboardInterrupt, TimeLimitExceeded])
 @pytest.mark.parametrize("kind", BLOCKS)
 def test_an_interrupted_with_statement_leaves_its_lock_free(kind: str, error: type[BaseException]) -> None:

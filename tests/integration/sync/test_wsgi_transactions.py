@@ -115,6 +115,7 @@ def url(shop: Shop) -> Iterator[str]:
         yield url
 
 
+@pytest.mark.full
 def test_the_work_of_a_flask_service_commits_and_rolls_back_with_its_caller(shop, http, url):
     with shop.caller.begin():
         assert "ordered" == http.post(f"{url}/1?next=/2").text

@@ -46,6 +46,7 @@ async def aiohttp_service(coordinator: Coordinator) -> AsyncIterator[str]:
         yield str(server.make_url("/"))
 
 
+@pytest.mark.full
 async def test_baggage_arrives_from_every_client(cluster: Client, coordinator: sync.Coordinator) -> None:
     def call_in_thread() -> list[object]:
         with coordinator.requests() as first, httpx.Client(event_hooks=coordinator.httpx) as second, coordinator.begin():

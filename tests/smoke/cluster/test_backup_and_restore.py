@@ -33,6 +33,7 @@ async def back_up(cluster: LocalCluster, file: Path, node: str, killed: str, pat
             await take(client, write, node=node, taken_unix_ms=0, timeout=patience_s)
 
 
+@pytest.mark.full
 async def test_a_backup_is_finished_without_the_leader_and_fails_without_its_node(cluster: LocalCluster, tmp_path: Path) -> None:
     whole, half = tmp_path / "whole", tmp_path / "half"
     leader = await asyncio.to_thread(cluster.wait_leader)

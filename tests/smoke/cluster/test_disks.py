@@ -84,6 +84,7 @@ async def test_a_node_with_a_flipped_bit_in_its_log_reports_it_and_is_rebuilt(cl
     assert 200 == cluster.status("n2", timeout_s=PATIENCE_S).groups["default"].keys
 
 
+@pytest.mark.full
 @pytest.mark.failover
 async def test_a_leader_whose_fsync_fails_steps_down_and_never_acknowledges(tmp_path: Path, engine: str) -> None:
     with running_cluster(tmp_path, engine=engine, settings=FAULTY) as cluster:

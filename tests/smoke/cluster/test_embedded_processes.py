@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from quorate import embedded
 from tests.support.paths import ROOT
 
@@ -55,6 +57,7 @@ async def read(data: Path, key: str) -> str | None:
         return item and item.text
 
 
+@pytest.mark.full
 async def test_a_killed_program_keeps_every_write_that_was_acknowledged(tmp_path: Path) -> None:
     with start(WRITER, tmp_path) as program:
         assert program.stdout is not None
@@ -68,6 +71,7 @@ async def test_a_killed_program_keeps_every_write_that_was_acknowledged(tmp_path
     assert int(last) + 1 <= kept.total <= int(last) + 2
 
 
+@pytest.mark.full
 def test_a_program_that_never_closes_its_node_exits_quietly_and_loses_nothing(tmp_path: Path) -> None:
     reported = start(NEVER_CLOSES, tmp_path).communicate()
 
@@ -75,6 +79,7 @@ def test_a_program_that_never_closes_its_node_exits_quietly_and_loses_nothing(tm
     assert "kept" == asyncio.run(read(tmp_path / "data", "k"))
 
 
+@pytest.mark.full
 async def test_a_second_process_is_refused_with_the_owner_of_the_directory(tmp_path: Path) -> None:
     async with embedded(tmp_path / "data"):
         _, reported = await asyncio.to_thread(start(WRITER, tmp_path).communicate)

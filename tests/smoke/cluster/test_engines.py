@@ -11,6 +11,7 @@ from tests.support.cluster.small_logs import state
 from tests.support.waiting import PATIENCE_S, until
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("engine", [name for name in ENGINES if name != "raft"])
 async def test_a_write_is_read_back_and_reaches_every_node(tmp_path: Path, engine: str) -> None:
     with running_cluster(tmp_path, engine=engine) as cluster:

@@ -15,6 +15,7 @@ NEVER_S = 3_600
 """A request timeout that outlasts the test, so that a slow machine cannot make a write uncertain."""
 
 
+@pytest.mark.full
 @pytest.mark.every_engine
 @pytest.mark.failover
 async def test_a_leader_that_is_stopped_hands_over_and_no_client_with_a_session_notices(cluster: LocalCluster) -> None:

@@ -19,6 +19,7 @@ def thread_arenas(pid: int) -> list[str]:
     return [line for line, start, end in ranges if end % ARENA_BYTES == 0 and end - start > ARENA_BYTES // 2]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("setting", [None, ("MALLOC_ARENA_MAX", "8"), ("GLIBC_TUNABLES", "glibc.malloc.arena_max=8")], ids=str)
 async def test_the_threads_of_a_node_share_one_malloc_arena_by_default(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting) -> None:
     for name in "MALLOC_ARENA_MAX", "GLIBC_TUNABLES":

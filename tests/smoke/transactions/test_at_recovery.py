@@ -28,6 +28,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shop", ["postgresql"], indirect=True)  # it takes seconds until a process counts as dead
 async def test_a_recovery_worker_undoes_the_local_commit_of_a_killed_process(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)

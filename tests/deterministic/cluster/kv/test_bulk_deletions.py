@@ -40,6 +40,7 @@ def visible(machine, revision):
     return store.revision, store.byte_count - dead_bytes, list(store.index), list(map(store.records.get, KEYS)), leased, changes
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(2, 60))])
 def test_random_commands_are_atomic_at_every_step_and_bulk_deletions_change_no_result(monkeypatch, seed):
     lower_limits(monkeypatch.setattr, SCANNED_KEYS_MAX=10_000, SCANNED_CHANGES_MAX=10_000)

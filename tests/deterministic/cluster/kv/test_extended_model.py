@@ -69,6 +69,7 @@ def with_values(operation: Step) -> Step:
     return *operation[:2], *(list(map(with_values, branch)) for branch in operation[2:])
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_transactions_and_selections_agree_with_the_model_also_after_a_restore(seed: int) -> None:
     run = Run(seed)

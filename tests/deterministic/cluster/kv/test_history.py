@@ -1,5 +1,6 @@
 """The history returns complete revisions in order, starting from any retained revision."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -28,6 +29,7 @@ def filled(sizes: list[int]) -> tuple[History, list[Event]]:
     return history, all_events
 
 
+@pytest.mark.full
 @settings(max_examples=60)
 @given(st.lists(st.sampled_from([1, 1, 2, 300, 1_500]), max_size=30), st.integers(0, 31), st.integers(0, 31))
 def test_reading_after_a_revision_returns_exactly_the_later_events(sizes: list[int], since: int, compacted: int) -> None:

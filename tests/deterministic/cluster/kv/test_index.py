@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -22,6 +23,7 @@ def flat(frozen: list[list[bytes]]) -> list[bytes]:
 small = st.binary(max_size=2)
 
 
+@pytest.mark.full
 @settings(max_examples=200)
 @given(st.lists(small, unique=True), small, small)
 def test_a_range_is_half_open_and_an_empty_end_is_unbounded(keys: list[bytes], start: bytes, end: bytes) -> None:

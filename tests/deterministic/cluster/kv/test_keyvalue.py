@@ -225,6 +225,7 @@ def test_a_malformed_query_is_refused(world: World, query: Operation) -> None:
     assert isinstance(decoding.error_of(world.machine.query(encode(query))), BadRequest)
 
 
+@pytest.mark.full
 @settings(max_examples=300)
 @given(st.binary(max_size=40))
 def test_arbitrary_bytes_produce_a_result(data: bytes) -> None:
@@ -241,6 +242,7 @@ anything = st.recursive(
 )
 
 
+@pytest.mark.full
 @settings(max_examples=500)
 @given(st.integers(1, 20), st.lists(anything, max_size=5))
 def test_arbitrary_arguments_produce_a_result_and_refusals_change_nothing(number: int, arguments: list[object]) -> None:

@@ -236,6 +236,7 @@ def test_restored_leases_keep_their_keys_and_restart_their_ttls(world: World) ->
     assert other.machine.leases.get(id) is None
 
 
+@pytest.mark.full
 def test_leases_with_many_keys_expire_in_several_rounds(world: World) -> None:
     """When the network of an owner of many large leases fails, requests wait for a few thousand deletions at most."""
     half = EXPIRED_KEYS_PER_CALL // 2

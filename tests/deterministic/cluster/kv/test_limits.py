@@ -125,6 +125,7 @@ def test_keys_on_one_lease_are_bounded(world: World) -> None:
     assert ended.deleted == limits.LEASE_KEYS_MAX
 
 
+@pytest.mark.full
 def test_history_is_bounded_and_reports_compaction(world: World) -> None:
     data = encode(commands.put(b"k", b"v"))
     for index in range(1, limits.HISTORY_EVENTS_MAX + 3_000):

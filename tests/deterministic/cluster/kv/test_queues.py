@@ -19,6 +19,7 @@ def change(rng: Random, lease: int) -> commands.Operation:
     return commands.put(key, rng.choice(("", "a", "b", "c")), lease=lease if rng.random() < 0.8 else 0)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", first_in_gate(range(5), 2))
 def test_the_queue_ends_are_the_oldest_and_newest_keys_with_a_lease_and_a_value(seed: int) -> None:
     rng, world = Random(seed), World()

@@ -159,6 +159,7 @@ class WithoutMemory(Rules):
         return False
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_transactions_over_several_stores_are_strictly_serializable(seed: int) -> None:
     cluster = Cluster(seed, Rules())

@@ -121,6 +121,7 @@ def test_a_slow_client_is_notified_when_its_history_is_compacted(world: World) -
     assert len(world.hub) == 0
 
 
+@pytest.mark.full
 def test_eviction_under_a_slow_client_is_an_error_not_a_gap(world: World) -> None:
     client, _ = world.watch(room=1)
     world.puts(1)
@@ -308,6 +309,7 @@ def test_a_state_rollback_ends_the_watches_that_saw_later_revisions(world: World
     assert [(4, b"k")] == again.seen
 
 
+@pytest.mark.full
 def test_watchers_are_bounded(world: World) -> None:
     client = Client(world.hub)
     for id in range(WATCHERS_MAX):

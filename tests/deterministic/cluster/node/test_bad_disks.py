@@ -109,6 +109,7 @@ def test_a_stalled_follower_receives_nothing_and_causes_no_election(engine: str)
         assert leader.name == cluster.leader()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", RAFT_IN_THE_GATE)
 @pytest.mark.parametrize("roles", first_in_gate(["leader follower follower", "follower leader follower"]))
 def test_a_stalled_node_stays_until_the_others_reach_each_other(engine: str, roles: str) -> None:
@@ -126,6 +127,7 @@ def test_a_stalled_node_stays_until_the_others_reach_each_other(engine: str, rol
         assert cluster.run_until(lambda: not host.node.health()[0] and cluster.leader() in (second.name, third.name), 20 * SECOND)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", RAFT_IN_THE_GATE)
 @pytest.mark.parametrize("is_up", first_in_gate([True, False]))
 def test_a_hung_leader_withdraws_if_a_follower_that_it_cannot_reach_is_up(engine: str, is_up: bool) -> None:
@@ -164,6 +166,7 @@ def slow_down_all_disks(engine: str) -> None:
         assert not cluster.run_until(lambda: cluster.leader() != leader.name, SECOND), "outage"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", RAFT_IN_THE_GATE)
 def test_disks_that_are_all_slow_cause_an_outage_only_if_peers_do_not_report(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     slow_down_all_disks(engine)
@@ -222,6 +225,7 @@ def test_a_snapshot_that_turns_out_damaged_while_it_is_sent_is_replaced(engine: 
     send_a_damaged_snapshot(engine)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", RAFT_IN_THE_GATE)
 def test_without_the_repair_a_damaged_snapshot_keeps_a_follower_behind(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Scrubber, "_on_damaged", lambda *_: None)

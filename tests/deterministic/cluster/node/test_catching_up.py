@@ -89,6 +89,7 @@ def arrivals(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, float]]:
     return found
 
 
+@pytest.mark.full
 def test_a_distant_follower_receives_several_chunks_in_each_round_trip(arrivals: list) -> None:
     with absence() as away:
         away.write(4)
@@ -114,6 +115,7 @@ def test_a_distant_replica_is_rebuilt_with_several_chunks_in_each_round_trip() -
         assert (away.cluster.loop.now_ns - began_ns) / (150 * MILLISECOND) < task.result().size / CHUNK_BYTES / 3
 
 
+@pytest.mark.full
 def test_heartbeats_pass_between_the_chunks_on_a_slow_link(arrivals: list) -> None:
     with absence() as away:
         away.write(2)
@@ -171,6 +173,7 @@ def test_the_log_that_is_kept_for_a_follower_neither_exceeds_the_quota_nor_stops
         assert "log no longer kept for a follower" in away.cluster.trace.events
 
 
+@pytest.mark.full
 @every_engine
 def test_a_turn_encodes_only_a_part_of_the_logs_that_a_follower_has_missed(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes, turn = [], TurnScheduler._turn

@@ -40,6 +40,7 @@ def test_the_alarm_follows_each_jump_of_a_clock_and_ends_when_the_peer_is_gone(c
     assert [0, 0] == counts(cluster)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("is_ablated", [False, True])
 @pytest.mark.parametrize("fault", ["delay", "pause"])
 def test_a_late_answer_raises_the_alarm_only_if_delays_are_assumed_to_be_symmetric(

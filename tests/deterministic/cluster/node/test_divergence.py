@@ -104,6 +104,7 @@ def world() -> Iterator[World]:
         yield made
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("role", ["leader", pytest.param("follower", marks=pytest.mark.full)])
 @pytest.mark.parametrize("engine", CONSENSUS)
 def test_a_corrupted_replica_stays_out_of_service_until_it_is_rebuilt(engine: str, role: str) -> None:
@@ -125,6 +126,7 @@ def test_a_corrupted_replica_stays_out_of_service_until_it_is_rebuilt(engine: st
         assert (b"value", b"write", "equal") == (world.served(victim), world.served(victim, b"later"), world.check().result)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("engine", CONSENSUS)
 def test_ablation_without_the_comparison_a_corrupted_value_is_served(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Comparison, "minority", [])

@@ -43,6 +43,7 @@ async def deleting(cluster, *last):
     return results
 
 
+@pytest.mark.full
 def test_another_client_passes_the_expensive_commands_but_their_own_connection_keeps_its_order(cluster):
     async def scenario():
         results = await deleting(cluster, cluster.heavy.put(f"{PREFIXES[-1]}kept", ""))
@@ -107,6 +108,7 @@ def test_expensive_commands_wait_while_their_results_would_not_fit(cluster):
     assert (len(PREFIXES) - 1) * COUNT + 1 == do(cluster, scenario())
 
 
+@pytest.mark.full
 def test_large_values_enter_the_log_a_few_at_a_time(cluster, monkeypatch):
     monkeypatch.setattr(pacing, "LONG_EFFORT", 5_000)
     monkeypatch.setattr(pacing, "PENDING_BYTES_MAX", 100_000)
@@ -121,6 +123,7 @@ def test_large_values_enter_the_log_a_few_at_a_time(cluster, monkeypatch):
     assert max(sizes) < 200_000
 
 
+@pytest.mark.full
 def test_a_steady_backlog_of_other_proposals_does_not_starve_expensive_commands(cluster, monkeypatch):
     monkeypatch.setattr(pacing, "PENDING_BYTES_MAX", -1)
 

@@ -51,6 +51,7 @@ def frames(cluster: SimulatedCluster) -> dict[NodeId, int]:
     return {name: host.node.opened.network.frame_count for name, host in cluster.hosts.items() if host.node is not None}
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("groups", [0, 1, 30])
 def test_any_number_of_awake_groups_cost_one_frame_each_way_per_node_pair(groups: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.cluster.peers.clocks.INTERVAL_S", 3_600)  # These frames belong to no group.
@@ -68,6 +69,7 @@ def test_any_number_of_awake_groups_cost_one_frame_each_way_per_node_pair(groups
     assert abs(4 * BEATS * len(leaders) - sent) <= 4 * len(leaders), (sent, leaders)
 
 
+@pytest.mark.full
 def test_many_awake_groups_send_a_third_of_the_heartbeats_and_need_few_turns() -> None:
     def counts() -> tuple[int, int]:
         nodes = [host.node for host in cluster.hosts.values() if host.node is not None]
@@ -109,6 +111,7 @@ def test_many_reads_share_one_round_and_lease_reads_need_none() -> None:
     assert leased <= 1, "at most a heartbeat fell into this time"
 
 
+@pytest.mark.full
 def test_many_groups_fail_over_as_fast_as_one() -> None:
     """All elections run concurrently: their votes share log writes, and no group waits for another's."""
     took = {}
@@ -126,6 +129,7 @@ def test_many_groups_fail_over_as_fast_as_one() -> None:
     assert took[40] < took[1] + 300_000_000, took  # an election timeout: as if all but a few had won at their first attempt
 
 
+@pytest.mark.full
 def test_groups_whose_snapshots_are_due_together_take_only_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     create, begun, running = SnapshotStore.create, [], []
     with quiet_cluster(4, RunSettings(groups=3 * AUTOMATIC_COUNT_MAX)) as cluster:

@@ -7,6 +7,7 @@ from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("engine", CONSENSUS)
 def test_a_new_leader_expires_leases_without_client_writes(engine: str) -> None:
     with quiet_cluster(1, RunSettings(engine=engine)) as cluster:

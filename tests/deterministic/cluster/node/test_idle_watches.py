@@ -54,6 +54,7 @@ def _watch_count(node) -> float:
     return sum(sample.value for service in node.services for sample in service.samples() if sample.name == "quorate_watches")
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize(("count", "size"), [pytest.param(70, 1, id="many changes"), pytest.param(9, 90_000, id="large changes")])
 def test_an_idle_watch_survives_the_loss_of_its_node_right_after_a_burst(nodes: int, count: int, size: int) -> None:

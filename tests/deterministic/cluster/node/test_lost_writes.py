@@ -148,6 +148,7 @@ def return_last(cluster):
     cluster.heal()
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(("story", "engine"), STORIES)
 def test_no_write_is_lost_and_the_cluster_recovers_without_an_operator(story, engine):
     with running(engine=engine) as cluster:
@@ -184,6 +185,7 @@ def test_a_node_keeps_its_old_files_and_its_alarm_until_it_is_rebuilt():
         assert (None, False) == (cluster.leader(), n2.node.is_serving)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_rollback_that_is_noticed_after_the_node_has_voted_leaves_an_alarm(restarts):
     with running() as cluster:
@@ -243,6 +245,7 @@ def test_the_alarm_about_a_clone_expires(monkeypatch):
         assert AlarmKind.NODE_CLONED not in alarms(n1) | alarms(n3)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("has_run_in_both", [False, True])
 def test_one_disk_from_a_copy_of_the_cluster_does_not_disqualify_the_other_nodes(has_run_in_both):
     with running() as cluster:

@@ -36,6 +36,7 @@ def test_one_node_with_low_disk_space_transfers_its_leaderships_and_writes_conti
         assert do(cluster, client.put("key", "value")).revision
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("low", [("n1", "n2"), ("n1", "n2", "n3")])
 def test_a_majority_with_low_disk_space_refuses_new_data_until_space_is_freed(low: tuple[str, ...]) -> None:
     with quiet_cluster(1, RunSettings(reserve_mib=256)) as cluster:
@@ -74,6 +75,7 @@ def test_deletions_free_disk_space_while_writes_are_refused() -> None:
         assert next(cluster.replicas()).snapshots.newest.size < 1_000
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
 @pytest.mark.parametrize("low_count", first_in_gate([1, 3]))
 def test_a_node_with_low_disk_space_deletes_a_larger_superseded_snapshot(engine: str, low_count: int) -> None:

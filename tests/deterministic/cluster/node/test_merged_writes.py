@@ -86,6 +86,7 @@ def test_puts_are_merged_only_after_the_upgrade_is_finished(merged_counts):
         assert [2] == list(merged_counts.values())
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(
     ("leading", "then", "error"),
     [

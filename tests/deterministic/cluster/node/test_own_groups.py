@@ -38,6 +38,7 @@ def test_a_group_created_after_a_membership_change_starts_with_the_current_membe
         assert b"1" == do(cluster, client.group(GROUP).propose(b"word", timeout=20))
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("steps", range(14))
 def test_a_power_failure_during_group_creation_leaves_exactly_one_group(install_words, steps: int) -> None:
     """Each node's disk stops a given number of steps after the first node learns that the group is created."""
@@ -60,6 +61,7 @@ def test_a_power_failure_during_group_creation_leaves_exactly_one_group(install_
         assert 3 == len(names(cluster, GROUP)), "hosted at once, without waiting for the default group's leader"
 
 
+@pytest.mark.full
 def test_a_service_group_follows_the_membership_of_the_default_group(install_words) -> None:
     install_words()
     with quiet_cluster(1, RunSettings(joining=1)) as cluster:
@@ -96,6 +98,7 @@ def test_an_unknown_command_is_refused_and_changes_no_node() -> None:
         assert before == cluster.states()
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("written", [version_mark(COMMANDS_VERSION + 1, 0), plain(encode((99, b"key")))])
 def test_an_entry_from_a_newer_release_stops_the_nodes_that_apply_it_and_changes_no_state(written: bytes) -> None:
     """The last node has no quorum left to commit the entry, so it never applies it."""

@@ -74,6 +74,7 @@ def coordinator(client: Client) -> Coordinator:
     return Coordinator(client, make_id=lambda size: rng.randbytes(size).hex())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", [CONSENSUS[0], *(pytest.param(each, marks=pytest.mark.full) for each in CONSENSUS[1:])])
 def test_concurrent_writes_stop_at_the_quota_and_resume_after_a_delete(engine: str) -> None:
     with limited(2, 2, 2, engine=engine) as (cluster, client):
@@ -121,6 +122,7 @@ def test_the_smallest_quota_of_the_voters_holds_even_while_that_node_is_down() -
         assert cluster.run_until(lambda: not quota_of(cluster).is_exceeded, 5 * SECOND)
 
 
+@pytest.mark.full
 def test_the_default_follows_the_memory_and_a_larger_store_still_opens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quota, "DEFAULT_BYTES_MIN", MIB)
     with limited(0) as (cluster, client):
@@ -159,6 +161,7 @@ def small_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quota, "SEGMENT_SHARE", 1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("groups", [0, 3])
 def test_the_log_in_memory_stays_in_proportion_to_the_quota(small_log: None, groups: int) -> None:
     with limited(2, 2, groups=groups) as (cluster, client):
@@ -195,6 +198,7 @@ def test_a_machine_that_reports_no_size_counts_with_its_snapshot(small_log: None
         assert cluster.run_until(lambda: not quota_of(cluster).is_exceeded, 20 * SECOND)
 
 
+@pytest.mark.full
 def test_locks_and_queue_workers_continue_in_a_bounded_reserve() -> None:
     async def work(client: Client) -> None:
         queue = Queue("jobs", on=client)

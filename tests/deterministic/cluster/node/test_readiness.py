@@ -64,6 +64,7 @@ def assert_ready_only_when_caught_up(cluster: SimulatedCluster, host: Host) -> N
     assert {} == {group: index for group, index in committed.items() if applied(host).get(group, -1) < index}
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("engine", CONSENSUS)
 def test_a_new_cluster_is_ready_only_once_its_built_in_groups_have_leaders(engine: str) -> None:
     with SimulatedCluster(1, RunSettings(engine=engine)) as cluster:
@@ -73,6 +74,7 @@ def test_a_new_cluster_is_ready_only_once_its_built_in_groups_have_leaders(engin
         assert cluster.leader("_topics") and cluster.leader("_transactions")
 
 
+@pytest.mark.full(keep=1)
 @EVERY_ENGINE
 @pytest.mark.parametrize("by", ["log", "snapshot"])
 @pytest.mark.parametrize("group", ["default", pytest.param("g1", marks=pytest.mark.full)])
@@ -157,6 +159,7 @@ def test_a_node_that_was_replaced_only_in_the_default_group_is_ready_at_once(eng
         assert cluster.run_until(lambda: is_ready(follower), 4 * SECOND), follower.node and follower.node.ready()
 
 
+@pytest.mark.full
 @EVERY_ENGINE
 @pytest.mark.parametrize("fault", ["cut off", "unheard", "paused"])
 def test_a_follower_that_loses_contact_is_not_ready_until_it_has_caught_up_again(engine: str, fault: str) -> None:
@@ -189,6 +192,7 @@ def test_a_follower_that_stops_applying_stops_being_ready_although_it_hears_its_
         assert "default: catching up with the leader" in follower.node.ready()[1]
 
 
+@pytest.mark.full
 @EVERY_ENGINE
 def test_readiness_does_not_flap_under_steady_writes(engine: str) -> None:
     async def write() -> None:

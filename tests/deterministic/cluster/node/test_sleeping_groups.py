@@ -53,6 +53,7 @@ def running(engine, seed=1, *, sleeps=True, **settings):
         yield cluster, client, call
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("engine", CONSENSUS)
 def test_an_unused_group_has_no_turns_and_wakes_for_a_write_without_an_election(engine):
     with running(engine, groups=1) as (cluster, client, call):
@@ -67,6 +68,7 @@ def test_an_unused_group_has_no_turns_and_wakes_for_a_write_without_an_election(
         assert (before, True) == (terms(cluster), cluster.has_converged())
 
 
+@pytest.mark.full(keep=1)
 @every_engine
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_sessions_renewals_watches_reads_and_readiness_probes_wake_nothing(engine, nodes):
@@ -136,6 +138,7 @@ def fail_over(cluster, fault):
     return cluster.loop.now_ns - began_ns
 
 
+@pytest.mark.full(keep=1)
 @every_engine
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_sleeping_group_replaces_its_leader_and_sleeps_again(engine, fault):
@@ -165,6 +168,7 @@ def test_failover_is_as_fast_as_without_sleep(engine, fault):
     assert mean_ns(True) <= 1.1 * mean_ns(False)
 
 
+@pytest.mark.full(keep=1)
 @every_engine
 @pytest.mark.parametrize("fault", ["kill", "pause", "isolate"])
 def test_a_group_sleeps_without_a_follower_which_catches_up_when_it_returns(engine, fault):
@@ -192,6 +196,7 @@ def test_pauses_of_any_node_for_two_thirds_of_a_timeout_cause_no_election(engine
         assert before == terms(cluster)
 
 
+@pytest.mark.full
 @every_engine
 def test_a_group_behind_slow_links_keeps_its_leader_between_rare_writes(engine):
     with running(engine) as (cluster, client, call):

@@ -13,6 +13,7 @@ from tests.deterministic.cluster.node.steps import do, is_quiet
 from tests.support.seeds import first_in_gate
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("disks", first_in_gate((1.2, 5)))
 @pytest.mark.parametrize("engine", CONSENSUS)
 def test_a_transfer_succeeds_although_all_disks_are_slow(engine: str, disks: float) -> None:

@@ -1,5 +1,7 @@
 """The number of tolerable failures while all machines of a cluster are replaced."""
 
+import pytest
+
 from quorate.cluster.client.status import decode_status
 from quorate.cluster.node.monitoring.metrics import spare_voters
 from quorate.cluster.overview.diagnosis import describe_state
@@ -10,6 +12,7 @@ from quorate.testkit.node_simulator.settings import RunSettings
 from tests.deterministic.cluster.node.steps import LIMIT, do
 
 
+@pytest.mark.full
 def test_status_and_metric_reach_0_before_the_last_of_three_old_nodes_is_switched_off() -> None:
     with quiet_cluster(1, RunSettings(joining=3)) as cluster:
         client = do(cluster, cluster.client("c1")[0].start())

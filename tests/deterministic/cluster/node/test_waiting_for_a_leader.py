@@ -24,6 +24,7 @@ def running(**settings):
         yield cluster, leader, leader.config.timing.election_timeout_ms * MILLISECOND
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_searching_client_is_answered_when_there_is_a_leader(engine, monkeypatch):
     polls = []
@@ -53,6 +54,7 @@ def test_a_held_status_request_is_answered_although_no_leader_is_elected():
         assert [leader.name] * 3 == [do(cluster, ask()) for _ in range(3)]
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("engine", CONSENSUS)
 def test_the_election_timeout_follows_the_clock_when_the_loop_is_slow(engine, monkeypatch):
     with running(engine=engine) as (cluster, leader, timeout_ns):

@@ -46,6 +46,7 @@ def assert_nothing_is_in_flight(cluster, client):
     assert 0 == client._sessions.current.in_flight
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("engine", CONSENSUS)
 def test_concurrent_writes_share_frames_and_log_entries_and_get_revisions_in_order(engine, monkeypatch):
     with writing(engine=engine) as (cluster, client):
@@ -65,6 +66,7 @@ def test_concurrent_writes_share_frames_and_log_entries_and_get_revisions_in_ord
         assert 1 == len(set(cluster.states().values()))
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(
     ("reported", "options"),
     [({"protocol": 8}, {}), ({"upgrade_finished": False}, {}), ({}, {"previous": True}), ({}, {"value": bytes(LONG_PUT_BYTES_MAX)})],

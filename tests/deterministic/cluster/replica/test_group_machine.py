@@ -110,6 +110,7 @@ def test_a_client_cannot_mark_the_log_or_create_a_group() -> None:
             GroupMachine(Words()).check(envelope)
 
 
+@pytest.mark.full
 def test_a_command_that_passes_validation_never_stops_a_replica() -> None:
     """Such a command in the log would stop all nodes."""
     machine = GroupMachine(KeyValueMachine())

@@ -189,6 +189,7 @@ def no_threads_or_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.cluster.replica.applying.SLICE_S", float("inf"))
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", first_in_gate(range(1, 6), 2))
 async def test_acknowledged_writes_are_applied_once_on_every_replica_and_are_visible_to_reads(tmp_path: Path, seed: int) -> None:
     together = await Cluster(tmp_path, seed).begin()

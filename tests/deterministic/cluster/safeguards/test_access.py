@@ -30,6 +30,7 @@ def test_a_seed_fails_without_the_rule(name):
     ABLATIONS[name].expect_violation(run)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", sorted({ablation.seed for ablation in ABLATIONS.values()}))
 def test_the_same_seed_passes_with_all_rules_and_both_serves_and_refuses(seed):
     outcome = run(seed)

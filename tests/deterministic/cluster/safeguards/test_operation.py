@@ -22,6 +22,7 @@ def test_a_seed_fails_without_the_rule(name):
     ablation.expect_violation(run)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(("run", "seed"), seeds_of(ABLATIONS))
 def test_the_same_seed_passes_with_all_rules(run, seed):
     run(seed)

@@ -200,6 +200,7 @@ def first_life(path: Path, files: FaultyFiles, seen: dict[str, object]) -> None:
         directory.close_journal(journal)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", [None, 1, 2, 3])
 def test_a_crash_during_the_first_start_loses_nothing_that_peers_have_seen(tmp_path: Path, seed: int | None) -> None:
     files = FaultyFiles(RealFiles(), sync_below=False)

@@ -145,6 +145,7 @@ def test_well_formed_rows_of_wrong_values_only_ever_raise_value_error(tag: int, 
     refuses_or_returns(msgpack.packb([tag, *row]))
 
 
+@pytest.mark.full
 @settings(max_examples=500)
 @given(st.sampled_from([PLAINEST, DEEP]), st.data())
 def test_one_changed_byte_never_raises_anything_but_value_error(original: Message, data: st.DataObject) -> None:

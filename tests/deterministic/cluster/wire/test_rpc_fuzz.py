@@ -3,6 +3,7 @@
 import asyncio
 
 import msgpack
+import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
@@ -97,6 +98,7 @@ def test_the_decoder_survives_random_bytes_in_random_chunks(pieces: list[bytes])
     check(pieces)
 
 
+@pytest.mark.full
 @given(st.lists(frames | near_requests, max_size=5), st.integers(1, 50))
 @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
 def test_the_decoder_survives_almost_valid_requests(bodies: list[object], cut: int) -> None:
@@ -104,6 +106,7 @@ def test_the_decoder_survives_almost_valid_requests(bodies: list[object], cut: i
     check([data[at : at + cut] for at in range(0, len(data), cut)])
 
 
+@pytest.mark.full
 @given(near_requests, st.integers(0, 200), st.integers(0, 255))
 @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
 def test_the_decoder_survives_one_changed_byte(body: tuple[object, ...], at: int, value: int) -> None:

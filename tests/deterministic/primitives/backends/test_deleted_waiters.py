@@ -61,6 +61,7 @@ def delete_key(cluster, position):
     cluster.run_for(2 * SECOND)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shares_client", first_in_gate([True, False]))
 @pytest.mark.parametrize(
     ("acquire", "acquire_deleted", "has_older_nodes"),

@@ -22,6 +22,7 @@ def description(*, permits: int = 1, is_shared: bool = False) -> str:
     return json.dumps({"who": "", "task": "", "shared": is_shared, "asked_ms": 0, "entered_ms": 0, "permits": permits, "note": ""})
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(("permits", "reader_share"), [(1, 0), (1, 0.7), (3, 0)])
 @pytest.mark.parametrize("lags", [False, True])
 async def test_each_contender_is_notified_exactly_when_its_turn_comes_or_its_key_goes(permits, reader_share, lags, monkeypatch):

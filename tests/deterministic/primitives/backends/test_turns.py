@@ -105,6 +105,7 @@ def test_after_lost_releases_one_contender_holds_the_lock_and_is_listed_as_the_h
         assert not any(each.grant.done() for each in waiting)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("admission", [lock, semaphore])
 def test_a_waiter_leaves_a_leader_that_is_cut_off_before_its_next_renewal(admission):
     with queue_of_three(admission) as (cluster, holder, second, _):
@@ -132,6 +133,7 @@ def test_the_next_holder_sees_a_write_that_the_holder_began_and_did_not_wait_for
         assert has_rule == any(b"balance" in replica.machine.store.records for replica in cluster.replicas())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("client_count", "task_count"), [(2, 1), pytest.param(5, 1, marks=pytest.mark.full), (1, 5)])
 def test_a_lock_is_passed_on_in_order_with_one_subscription_for_each_client_and_no_watch_or_read(client_count, task_count, monkeypatch):
     subscribe, leases, tokens = TurnTracker.subscribe, [], []
@@ -157,6 +159,7 @@ def test_a_lock_is_passed_on_in_order_with_one_subscription_for_each_client_and_
     assert client_count == len(leases)
 
 
+@pytest.mark.full
 def test_the_leader_keeps_nothing_once_nobody_waits(monkeypatch):
     async def abort(client):
         client.abort()
@@ -176,6 +179,7 @@ def test_the_leader_keeps_nothing_once_nobody_waits(monkeypatch):
         assert not heads._queues
 
 
+@pytest.mark.full
 def test_a_waiter_that_gives_up_neither_admits_nor_blocks_others():
     with queue_of_three() as (cluster, holder, second, third):
         second.grant.cancel()
@@ -186,6 +190,7 @@ def test_a_waiter_that_gives_up_neither_admits_nor_blocks_others():
         assert cluster.run_until(third.grant.done, SECOND)
 
 
+@pytest.mark.full
 def test_a_timeout_error_reports_the_number_of_contenders_ahead():
     with queue_of_three() as (cluster, *_):
         late = contend(cluster, "late", lambda client: lock(client, timeout=2))
@@ -194,6 +199,7 @@ def test_a_timeout_error_reports_the_number_of_contenders_ahead():
             cluster.run(late.grant)
 
 
+@pytest.mark.full
 def test_a_waiter_whose_key_is_deleted_is_notified_and_the_next_waiter_follows_the_holder():
     with queue_of_three() as (cluster, holder, second, third):
         delete_key(cluster, 1)
@@ -215,6 +221,7 @@ def test_a_waiter_whose_key_was_deleted_while_it_had_no_subscription_is_notified
             cluster.run(second.grant)
 
 
+@pytest.mark.full
 def test_a_waiter_is_notified_although_its_subscription_arrives_after_the_retry():
     with quiet_cluster(1) as cluster:
         holder, link = contend(cluster, "holder"), [("waiter", cluster.leader())]
@@ -258,6 +265,7 @@ async def test_a_waiter_that_arrives_as_an_idle_subscription_ends_is_notified(he
     assert (await waiter).token > holder.token
 
 
+@pytest.mark.full
 def test_the_next_waiter_acquires_after_a_force_release():
     with queue_of_three() as (cluster, _, second, third):
         delete_key(cluster, 0)
@@ -265,6 +273,7 @@ def test_the_next_waiter_acquires_after_a_force_release():
         assert (True, False) == (second.grant.done(), third.grant.done())
 
 
+@pytest.mark.full
 def test_the_new_leader_notifies_waiters_after_a_leadership_transfer():
     with queue_of_three() as (cluster, holder, second, _):
         cluster.run(holder.process.spawn(holder.client.transfer_leadership()))
@@ -276,6 +285,7 @@ def test_the_new_leader_notifies_waiters_after_a_leadership_transfer():
         assert not releasing.done()
 
 
+@pytest.mark.full
 def test_a_waiter_outlasts_an_outage_that_is_longer_than_the_timeout_of_requests():
     with queue_of_three() as (cluster, holder, second, _):
         cluster.cut(cluster.links())
@@ -286,6 +296,7 @@ def test_a_waiter_outlasts_an_outage_that_is_longer_than_the_timeout_of_requests
         assert holder.grant.result().hold.token < cluster.run(second.grant).token
 
 
+@pytest.mark.full
 def test_many_waiters_survive_a_failover_without_reading_the_queue(monkeypatch):
     async def take_turn(client):
         async with semaphore(client):

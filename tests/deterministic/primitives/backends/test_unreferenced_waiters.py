@@ -4,6 +4,8 @@ import asyncio
 import gc
 import weakref
 
+import pytest
+
 from quorate import Barrier, Election, Latch, Lock, Queue, ReadWriteLock, Registration, Semaphore, ServiceClient
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
@@ -80,6 +82,7 @@ async def wake_all(on, grants):
     await barrier(on)
 
 
+@pytest.mark.full
 def test_every_kind_of_waiter_is_woken_after_a_garbage_collection():
     woken = []
 

@@ -68,6 +68,7 @@ def test_a_session_is_replaced_before_its_sequence_numbers_overflow():
     assert run(scenario)
 
 
+@pytest.mark.full(keep=1)
 @ABLATED
 @pytest.mark.parametrize(("restored_after_s", "lost"), [(0, [True, True]), (2.5, [False, True])])
 def test_the_leader_refuses_a_second_owner_of_a_lease(restored_after_s, lost, is_ablated, monkeypatch):
@@ -108,6 +109,7 @@ def test_a_lock_that_is_acquired_after_a_reconnection_survives_the_end_of_the_co
     assert (0 if is_ablated else 1) == run(scenario)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_closed", [False, True])
 def test_a_lease_from_before_a_reconnection_lasts_as_long_as_its_locks(is_closed):
     async def scenario(client, observer):

@@ -12,6 +12,7 @@ from tests.deterministic.primitives.coordination.simulated_locks import run_lock
 from tests.support.seeds import campaign_seeds
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(("seed", "permits"), [(1, 1), (3, 2), *(pytest.param(*case, marks=pytest.mark.full) for case in [(2, 1), (4, 3)])])
 def test_holders_never_exceed_the_permits(seed: int, permits: int) -> None:
     world = run_locks(seed, permits, faults=20)

@@ -144,6 +144,7 @@ async def test_a_job_id_is_deduplicated_even_after_completion(memory: InMemoryBa
     assert 0 == await queue.size()
 
 
+@pytest.mark.full
 async def test_a_job_id_is_forgotten_when_it_leaves_the_deduplication_window(memory: InMemoryBackend) -> None:
     """The other puts are simulated by advancing their counter."""
     queue = Queue("mail", on=memory)

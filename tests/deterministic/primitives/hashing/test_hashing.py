@@ -22,6 +22,7 @@ def places(nodes):
     return [nodes.node(key) for key in KEYS]
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("kind", [HashRing, Rendezvous])
 @seeded
 @given(weights=weighted, data=st.data())
@@ -47,6 +48,7 @@ def test_ketama_with_equal_weights_moves_only_the_keys_of_a_removed_node(names):
     assert [node for node in before if node != names[0]] == [new for new, old in zip(after, before) if old != names[0]]
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("kind", MAPS)
 @seeded
 @given(names=names, data=st.data())

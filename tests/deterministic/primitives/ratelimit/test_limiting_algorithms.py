@@ -50,6 +50,7 @@ def test_gcra_matches_the_published_examples() -> None:
     assert vectors == answers
 
 
+@pytest.mark.full
 def test_gcra_leaky_and_token_bucket_decide_alike() -> None:
     for seed in range(200):
         rng = Random(seed)
@@ -100,6 +101,7 @@ def run(kind: type, seed: int) -> None:
         assert sum(cost for time, cost in through[first:] if time < begin + period) <= algorithm.worst
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("kind", ALL)
 def test_the_limit_is_never_exceeded_and_the_retry_time_is_exact(kind: type) -> None:
     for seed in range(150):

@@ -66,6 +66,7 @@ def test_a_strict_limit_is_never_exceeded_whatever_fails() -> None:
     assert world.used_alone_ns
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("mode", ["owner", "quota"])
 def test_each_mode_keeps_its_guarantee_while_the_leader_dies(mode: str) -> None:
     found = limits.measure(mode, kills=True, kill_count=1)

@@ -49,6 +49,7 @@ def jobs() -> Iterator[Jobs]:
         yield Jobs(cluster)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(("limit", "cost"), [(5, 1), (41, 1), (100, 1), (1_001, 13), (1_000_000, 10_000)])
 async def test_one_process_for_each_request_gets_exactly_the_limit(limit: int, cost: int) -> None:
     memory = InMemoryBackend(clock=ManualClock())
@@ -58,6 +59,7 @@ async def test_one_process_for_each_request_gets_exactly_the_limit(limit: int, c
     assert len(memory.store.leases) <= 21 + 1, "only a chunk needs a lease, besides the backend's session"
 
 
+@pytest.mark.full
 async def test_workers_that_are_replaced_waste_at_most_a_twentieth() -> None:
     memory, rng = InMemoryBackend(clock=ManualClock()), Random(1)
     totals = [await admitted(DistributedRateLimiter("api", rate="2000/h", on=memory), rng.choice((1, 30, 300))) for _ in range(40)]
@@ -83,6 +85,7 @@ def test_the_requests_of_an_exited_process_count_for_little_more_than_a_period(j
     assert 100 == jobs.run(100, rate="100/2s", mode=mode)
 
 
+@pytest.mark.full
 async def test_a_rate_with_a_remainder_is_sustained_and_bounded() -> None:
     clock, times = ManualClock(), []
     limiter = DistributedRateLimiter("api", rate="101/s", on=InMemoryBackend(clock=clock))

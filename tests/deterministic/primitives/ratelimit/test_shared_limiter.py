@@ -25,6 +25,7 @@ def most_within(times: list[int], period_ms: int) -> int:
     return max(sum(begin <= time < begin + period_ms for time in times) for begin in times)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("mode", ["local", "quota", "strict"])
 async def test_the_combined_rate_is_close_to_the_limit_and_never_above_it(mode: str) -> None:
     clock = ManualClock()

@@ -47,6 +47,7 @@ async def test_more_uses_than_fit_on_one_lease_are_all_counted_and_all_expire() 
     assert 0 == (await memory.store.range(prefix="_quorate/limit/login\0use/")).total
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.full
 @pytest.mark.parametrize("mode", ["local", "quota", "strict"])
 async def test_120_000_users_are_admitted_and_none_is_forgotten(mode: str) -> None:
@@ -93,6 +94,7 @@ async def test_quota_that_a_process_has_no_room_for_stays_counted(monkeypatch: p
     assert 78 == sum(await allowed(limiter, *"a" * 100))
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("mode", ["owner", "quota", "strict"])
 def test_a_backlog_that_outlasts_the_timeout_is_not_an_outage(mode: str, cluster: SimulatedCluster, monkeypatch) -> None:
     monkeypatch.setattr(outages, "IN_FLIGHT_MAX", 1)
@@ -138,6 +140,7 @@ async def test_a_backlog_learns_of_an_outage_after_one_timeout(monkeypatch: pyte
     assert ["no response within 1 s"] * 6 == [str(error) for error in attempts.result()]
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("mode", ["owner", "strict"])
 def test_an_overloaded_cluster_is_not_an_outage(mode: str, cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:

@@ -30,6 +30,7 @@ def counting_lines(counts):
         sys.settrace(before)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("end", ["admitted", "cancelled", "timed out"])
 async def test_the_cost_of_a_bulkhead_wait_does_not_grow_with_the_waiters(end):
     counts = []

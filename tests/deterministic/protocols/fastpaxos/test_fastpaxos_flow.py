@@ -39,6 +39,7 @@ def test_bursts_at_two_nodes_at_once_wait_for_no_timeout() -> None:
     assert burst_ms(1_000, nodes=2) < 50
 
 
+@pytest.mark.full
 def test_a_fast_round_ends_for_values_that_lost_in_it() -> None:
     """Without later proposals, such values used to wait for the rest of the round."""
     assert burst_ms(3_000, nodes=2) < 200

@@ -202,6 +202,7 @@ def test_an_unresponsive_member_is_probed_indirectly_then_suspected_then_declare
     assert (Status.DEAD, Status.ALIVE) == (made.members["a"].status, made.members["b"].status)
 
 
+@pytest.mark.full
 def test_indirect_probes_of_an_unreachable_member_do_not_displace_other_probes() -> None:
     """Each second two others ask for a ping to `a`, which it does not answer."""
     made = node(A, *(Claim(name, 12, f"{name}:1", (), 1, Status.ALIVE, name) for name in "bcdef"))

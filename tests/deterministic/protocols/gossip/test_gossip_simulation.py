@@ -148,6 +148,7 @@ def partitioned(make: MakeNode, steps: list[Step]) -> GossipWorld:
     return world
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("shape", [*SHAPES, *CHANGING])
 def test_all_nodes_converge_after_any_partition(shape: str) -> None:
     world = partitioned(GossipNode, CHANGING.get(shape) or [Step(0, True, tuple(SHAPES[shape]))])
@@ -199,6 +200,7 @@ def test_a_node_rejoins_after_an_undetected_restart() -> None:
     assert set(TEN) - {"n00"} == {each.event.peer.name for each in world.events(PeerJoined) if each.by == "n00"}
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_heartbeats_detect_a_failure_without_false_positives(seed: int) -> None:
     world = settled(TEN, seed, options=GossipOptions(phi=8))

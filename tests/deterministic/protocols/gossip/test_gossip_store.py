@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -52,6 +53,7 @@ def cells(*stores: GossipStore) -> list[Cell]:
     return [cell for store in stores for cell in store.missing((), unlike_any)[1]]
 
 
+@pytest.mark.full
 @settings(max_examples=150)
 @given(STEPS)
 def test_synchronized_replicas_are_equal(steps: list[tuple[int, object]]) -> None:
@@ -64,6 +66,7 @@ def test_synchronized_replicas_are_equal(steps: list[tuple[int, object]]) -> Non
     assert stores[0].root == stores[1].root == stores[2].root
 
 
+@pytest.mark.full
 @settings(max_examples=150)
 @given(STEPS, st.randoms(use_true_random=False))
 def test_merging_is_order_independent_and_idempotent(steps: list[tuple[int, object]], rng: Random) -> None:

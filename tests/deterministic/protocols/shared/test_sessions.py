@@ -309,6 +309,7 @@ def test_a_client_that_never_raises_its_mark_is_refused_to_bound_memory(world: W
     assert world.command(session, RESULTS_MAX + 1, low_water=1)[0] == Status.DONE
 
 
+@pytest.mark.full
 def test_large_results_are_bounded_over_all_sessions_together(world: World) -> None:
     large = b"L" * 4_000_000
     one, two = world.open(1), world.open(2)

@@ -92,6 +92,7 @@ def test_chang_roberts_is_expensive_on_a_descending_ring_and_cheap_on_an_ascendi
     assert {"Candidate": 2 * nodes - 1, "Elected": nodes} == rising
 
 
+@pytest.mark.full
 def test_chang_roberts_takes_n_times_the_harmonic_number_on_average() -> None:
     nodes, rng = 16, Random(1)
     rings = [rng.sample(range(1, nodes + 1), nodes) for _ in range(400)]
@@ -111,6 +112,7 @@ def test_hirschberg_sinclair_sends_the_expected_messages_on_an_ascending_ring(no
     assert nodes == counts["Elected"]
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("nodes", SIZES[1:])
 def test_hirschberg_sinclair_stays_below_its_bound_on_any_ring(nodes: int) -> None:
     rng = Random(nodes)

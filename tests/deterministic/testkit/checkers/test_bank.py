@@ -232,6 +232,7 @@ def oracle(history: History) -> bool:
     return False
 
 
+@pytest.mark.full
 def test_a_serial_bank_history_is_valid() -> None:
     for seed in range(1_500):
         random = Random(seed)

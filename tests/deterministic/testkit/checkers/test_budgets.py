@@ -69,6 +69,7 @@ def test_a_violation_counts_even_if_another_key_ran_out_of_memory() -> None:
     assert 1 == verdict.facts["partitions_open"]
 
 
+@pytest.mark.full
 def test_reaching_the_memory_limit_gives_unknown_without_exceeding_the_limit() -> None:
     budget = Budget(seconds=1000, states_max=20_000)
     verdict = check_linearizable(History((*hard("g"), *hard("h"), *easy("e"))), MODEL, budget, now_ms=SteppingClock())
@@ -127,6 +128,7 @@ def ask(numbers: "count[int]") -> Callable[[Random], Asked]:
     return asked
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("revisions", [True, False])
 @pytest.mark.parametrize("unknown", [0.0, 0.05])
 def test_two_thousand_operations_of_fifty_clients_are_checked_in_bounded_steps(revisions: bool, unknown: float) -> None:

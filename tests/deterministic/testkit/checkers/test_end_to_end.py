@@ -54,12 +54,14 @@ def verdict_of(model: str, seed: int, without: str | None = None) -> Verdict:
     return check(recording.history({"seed": seed}), model, BUDGET)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("model", APPLICATIONS)
 @pytest.mark.parametrize("seed", first_in_gate(range(6), 2))
 def test_a_correct_cluster_gives_a_history_that_is_accepted(model: str, seed: int) -> None:
     assert Validity.VALID is verdict_of(model, seed).answer
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("model", "without"),
     [

@@ -104,6 +104,7 @@ def verdict_of(seed: int, application: KeyValues) -> Verdict:
     return check(recording.history({"seed": seed}), "kv")
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_the_service_on_a_correct_engine_gives_histories_that_are_accepted(seed: int) -> None:
     assert Validity.VALID is verdict_of(seed, KeyValues()).answer
@@ -142,6 +143,7 @@ class SwapsWithoutComparing(Service):
         return None if found is None else found.value
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("machine", [ServesStaleReads, SwapsWithoutComparing])
 def test_a_service_that_lacks_a_safeguard_gives_histories_that_are_refused(machine: type[Service]) -> None:
     """The engine is correct and the nodes agree, so only the client history reveals the bug."""

@@ -18,6 +18,7 @@ from tests.deterministic.testkit.checkers.oracle import explained, generate, spo
 MODEL = MODELS["kv"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("revisions", [True, False])
 def test_the_model_accepts_every_behaviour_of_the_state_machine(revisions: bool) -> None:
     for seed in range(300):
@@ -39,6 +40,7 @@ def test_the_model_explains_nested_transactions_and_comparisons_over_ranges(revi
         assert Validity.VALID is verdict.answer or "unknown outcome" in verdict.reason, (seed, verdict)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("revisions", [True, False])
 def test_the_checker_agrees_with_every_permutation(revisions: bool) -> None:
     """A revision contradicts across keys, or no order of any part explains it: both mean that no order of the whole does."""

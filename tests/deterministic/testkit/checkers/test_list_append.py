@@ -268,6 +268,7 @@ def test_findings_beyond_the_first_few_are_counted() -> None:
 # Against executors and oracles
 
 
+@pytest.mark.full
 def test_a_serial_execution_is_valid() -> None:
     for seed in range(1_500):
         random = Random(seed)
@@ -295,6 +296,7 @@ ORDERS = {"strict-serializable": "realtime", "strong-session-serializable": "pro
 SNAPSHOTS = {"strong-snapshot-isolation": "realtime", "strong-session-snapshot-isolation": "process", "snapshot-isolation": "none"}
 
 
+@pytest.mark.full
 def test_the_verdict_matches_a_search_of_all_serial_orders() -> None:
     answers: Counter[tuple[str, bool]] = Counter()
     for seed in range(1_500):

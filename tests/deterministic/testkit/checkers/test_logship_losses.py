@@ -56,6 +56,7 @@ def test_acknowledged_writes_are_lost_and_the_history_checkers_detect_it(model: 
     assert Validity.INVALID is verdict.answer, verdict
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("model", APPLICATIONS)
 @pytest.mark.parametrize("mode", MODES)
 def test_the_same_run_without_a_manual_promotion_loses_nothing(model: str, mode: str) -> None:

@@ -102,6 +102,7 @@ OBJECTS: dict[str, tuple[Callable[[Random], Asked], type[Object]]] = {
 }
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("name", OBJECTS)
 def test_the_checker_agrees_with_every_permutation(name: str) -> None:
     model = MODELS[name]

@@ -78,6 +78,7 @@ def test_every_line_is_on_the_disk_before_anything_is_sent(tmp_path: Path) -> No
     assert [Outcome.UNKNOWN] == [each.outcome for each in read(tmp_path / "history").operations]
 
 
+@pytest.mark.full
 def test_a_file_truncated_anywhere_is_read_up_to_that_point(tmp_path: Path) -> None:
     with Recorder(tmp_path / "history", now_ns=Clock()) as recorder:
         run(recorder)

@@ -60,6 +60,7 @@ def test_labels_never_overlap_and_points_are_ordered_on_their_bars(finding: Find
         assert all(bar.point < layout.frontier for bar in points)
 
 
+@pytest.mark.full
 @given(findings())
 def test_every_operation_is_drawn_or_counted(finding: Finding) -> None:
     drawn = timeline.timeline(finding, {}, "f")

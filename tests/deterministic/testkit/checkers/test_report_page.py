@@ -102,6 +102,7 @@ def test_the_page_fetches_nothing_and_allows_only_its_own_script_and_style() -> 
     assert f"default-src 'none'; style-src {templating._hash(style[1])}; script-src {templating._hash(script[1])}" == unescape(policy)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("evil", [EVIL, "\x00\x1b\u202e", "{% raw %}", "]]>", "&lt;", "漢字" * 40])
 def test_all_history_content_is_escaped(evil: str) -> None:
     operations = (

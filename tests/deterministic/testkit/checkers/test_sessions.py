@@ -173,6 +173,7 @@ def test_an_exhausted_budget_gives_unknown() -> None:
     assert Validity.UNKNOWN is check_sessions(History((put(0, "a", 1, 0),)), Budget(seconds=-1)).answer
 
 
+@pytest.mark.full
 def test_histories_of_a_correct_store_are_valid() -> None:
     for seed in range(300):
         verdict = check_sessions(observed(Random(seed), 400), Budget())
@@ -180,6 +181,7 @@ def test_histories_of_a_correct_store_are_valid() -> None:
         assert Validity.VALID is verdict.answer, (seed, verdict.findings)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(
     ("bug", "name"),
     [

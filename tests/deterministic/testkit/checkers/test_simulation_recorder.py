@@ -19,6 +19,7 @@ def history_of(seed: int, application: Registers | Lists, events: int = 3_000) -
     return recording.history({"seed": seed})
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", range(8))
 def test_no_process_has_two_calls_at_once_nor_another_after_an_unknown_one(seed: int) -> None:
     last: dict[int, int | None] = {}
@@ -29,6 +30,7 @@ def test_no_process_has_two_calls_at_once_nor_another_after_an_unknown_one(seed:
         last[operation.process] = operation.returned
 
 
+@pytest.mark.full
 def test_every_outcome_and_every_function_occurs() -> None:
     seen = Counter((operation.function, operation.outcome) for seed in range(12) for operation in history_of(seed, Registers()).operations)
 
@@ -54,6 +56,7 @@ def test_every_value_read_was_written_by_an_earlier_call() -> None:
                 assert began[operation.key, operation.result] < operation.returned, operation
 
 
+@pytest.mark.full
 def test_lists_only_grow_at_their_ends() -> None:
     for seed in range(8):
         longest: dict[object, tuple[int, ...]] = {}

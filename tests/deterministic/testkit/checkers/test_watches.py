@@ -175,6 +175,7 @@ def test_an_exhausted_budget_gives_unknown() -> None:
     assert Validity.UNKNOWN is check_watches(History((*WRITES, watch("w", 1, 3, *WHOLE, at=6))), Budget(states_max=2)).answer
 
 
+@pytest.mark.full
 def test_watch_histories_of_a_correct_store_are_valid() -> None:
     for seed in range(300):
         verdict = check_watches(observed(Random(seed), 400), Budget())
@@ -183,6 +184,7 @@ def test_watch_histories_of_a_correct_store_are_valid() -> None:
         assert verdict.facts["events"]
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(
     ("bug", "name"),
     [

@@ -153,6 +153,7 @@ def test_one_zab_election_round_counts_as_one_attempt() -> None:
     assert {1} == {crash(load("zab"), OPTIONS["zab"], frame_bytes, seed, nodes=5, closes=True).attempts for seed in range(3)}
 
 
+@pytest.mark.full
 def test_a_follower_that_lags_is_not_elected_and_delays_a_quorum_that_needs_it() -> None:
     needed, needless = (crash_with_lag(RAFT, RAFT_OPTIONS, frame_bytes, 1, nodes=nodes, lag=5_000) for nodes in (3, 5))
 
@@ -196,6 +197,7 @@ def test_the_leader_can_be_placed_at_the_centre_of_a_bridge() -> None:
     assert ["n2", "n3", "n1", "n4", "n5"] == in_the_middle(["n1", "n2", "n3", "n4", "n5"])
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(
     ("shape", "leader"),
     [
@@ -214,6 +216,7 @@ def test_the_expected_node_leads_under_each_partition(shape: str, leader: str) -
     assert 0 < found.gap_ms < (1 - found.available) * DURATION_NS / MILLISECOND + 300
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("engine", first_in_gate(sorted(OPTIONS)))
 @pytest.mark.parametrize("seed", first_in_gate([1, 2]))
 def test_every_engine_finds_the_only_node_that_sees_a_quorum(engine: str, seed: int) -> None:
@@ -224,6 +227,7 @@ def test_every_engine_finds_the_only_node_that_sees_a_quorum(engine: str, seed: 
     assert ("another", 1) == (found.leader, found.changes)
 
 
+@pytest.mark.full
 def test_a_write_is_acknowledged_when_two_of_three_disks_hold_it_and_by_log_shipping_when_one_does() -> None:
     alone = SHAPES[0]
     raft = measure_partition(RAFT, RAFT_OPTIONS, frame_bytes, 1, alone)

@@ -59,6 +59,7 @@ def test_a_crash_point_counts_only_matching_actions() -> None:
     assert [False, True] == [one.reached("send", None) for one in (CrashPoint(2), CrashPoint(1))]
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("act", STEPS)
 def test_a_node_can_crash_at_every_kind_of_action(act: str) -> None:
     """Every external action of a node is a crash point. With a crash point on each node, all kinds of action are reached."""
@@ -126,6 +127,7 @@ def test_a_crash_loop_ends() -> None:
     assert campaign.world.nodes["n1"].incarnation > 2
 
 
+@pytest.mark.full
 def test_all_nodes_may_restart_at_the_same_instant() -> None:
     """Some strikes restart all nodes at the same instant."""
     together = 0
@@ -254,6 +256,7 @@ def answered(world: World, name: str, change: AddLearner | RemoveMember) -> Outc
     return outcomes[0]
 
 
+@pytest.mark.full
 def test_a_wiped_node_cannot_vote_until_it_is_replaced() -> None:
     """Three nodes, n3 loses its disk. 1. With n2 down as well nobody can be elected and nothing commits: n3 is not heard.
     2. With n2 back, n3 is removed and added again under its name. 3. Then n3 makes a quorum with the leader, without n2."""

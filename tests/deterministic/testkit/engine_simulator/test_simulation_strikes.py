@@ -18,6 +18,7 @@ def run(seed: int, omitted: frozenset[int] = frozenset(), steps: int = 4_000) ->
     return Campaign(RAFT, seed, omitted=omitted).run(steps, liveness=False)
 
 
+@pytest.mark.full
 def test_omitting_one_strike_does_not_move_the_others() -> None:
     whole = {strike.number: (strike.at_ns, strike.fault) for strike in run(13).injected_faults}
     assert len(whole) >= 5
@@ -81,6 +82,7 @@ def test_coverage_names_fault_role_and_phase() -> None:
     assert set(PHASES) == {phase for _, _, phase in seen}
 
 
+@pytest.mark.full
 def test_a_safety_violation_recurs_when_the_run_is_truncated_at_its_step() -> None:
     class FailingNode(Node):
         def execute(self, effects: Effects) -> None:

@@ -145,6 +145,7 @@ def test_the_runs_cover_all_faults_and_recovery_paths(results: list[Result]) -> 
     assert sum(result.lives for result in results) > 2 * sum(result.settings.nodes for result in results)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", SEEDS_OF_OTHERS)
 @pytest.mark.parametrize("engine", first_in_gate([engine for engine in CONSENSUS if engine != "raft"], 2))
 def test_the_runtime_keeps_its_guarantees_on_every_engine(engine: EngineName, seed: int) -> None:
@@ -237,6 +238,7 @@ def power_cut_before_the_sync(core: MakeCore, slow_role: str) -> Validity:
         return verdict_of(recorder.history()).answer
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(("rules", "slow_role"), [(AcksBeforeSync, "follower"), (CountsItselfBeforeSync, "leader")])
 def test_an_acknowledgement_before_the_sync_is_found_in_the_history(rules: type[Rules], slow_role: str) -> None:
     assert Validity.VALID is power_cut_before_the_sync(make_core, slow_role)

@@ -59,6 +59,7 @@ def published(request: pytest.FixtureRequest) -> Callable[..., list[object]]:
     return run
 
 
+@pytest.mark.full(keep=1)
 def test_messages_are_published_whichever_object_sends_them(published: Callable[..., list[object]]) -> None:
     async def block(tx: Coordinator) -> None:
         inner = tx.begin()

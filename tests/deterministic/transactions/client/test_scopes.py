@@ -14,6 +14,7 @@ from tests.support.transactions.simulated_shop import has_warned, shop, simulate
 __all__ = ["shop"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("options, outcome", [({}, Outcome.COMMITTED), ({"timeout": 30.0}, Outcome.ROLLED_BACK)])
 @simulated
 async def test_a_nested_block_has_a_timeout_only_if_it_names_one(shop, options, outcome):
@@ -24,6 +25,7 @@ async def test_a_nested_block_has_a_timeout_only_if_it_names_one(shop, options, 
     assert outcome is tx.outcome
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("options", [{}, {"phases": 2}, {"timeout": 5}, {"label": "order 7"}, {"on_event": print}])
 @simulated
 async def test_a_nested_block_warns_of_each_option_that_cannot_apply(shop, options):
@@ -84,6 +86,7 @@ KEY_WRITES = {
 }
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("write", KEY_WRITES)
 @simulated
 async def test_dropping_a_key_write_restores_the_earlier_one(shop, write):
@@ -165,6 +168,7 @@ async def test_a_transaction_that_the_log_has_refused_is_not_in_doubt(shop):
     assert Outcome.COMMITTED is tx.outcome
 
 
+@pytest.mark.full
 @simulated
 async def test_a_timeout_that_is_nearly_used_up_is_not_an_invalid_argument(shop):
     with pytest.raises(RolledBack, match="timed out"):

@@ -67,6 +67,7 @@ def test_undecided_branches_do_not_keep_later_abandoned_ones_locked(cluster: Sim
     assert cluster.run_until(lambda: prepared_count(cluster) == 400, 3 * SECOND)
 
 
+@pytest.mark.full
 def test_abandoned_branches_share_read_barriers_and_reports(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     reads, read_for = [], Replica.read_for
     abandon(cluster, committed=100)
@@ -80,6 +81,7 @@ def test_abandoned_branches_share_read_barriers_and_reports(cluster: SimulatedCl
     assert len(reads) < 20
 
 
+@pytest.mark.full
 def test_one_pass_rolls_back_all_branches_whose_transactions_are_not_in_the_log(cluster: SimulatedCluster) -> None:
     abandon(cluster, unknown=220)
     coordinator = leader(cluster, GROUP).machine

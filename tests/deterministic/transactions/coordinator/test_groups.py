@@ -34,6 +34,7 @@ def test_transactions_are_strictly_serializable_in_long_runs(seed: int, model: s
     assert verdict.answer is Validity.VALID, verdict
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("is_decided", [False, True])
 def test_the_nodes_finish_a_transaction_whose_caller_died(is_decided: bool) -> None:
     with quiet_cluster(3, RunSettings(groups=len(GROUPS))) as cluster:

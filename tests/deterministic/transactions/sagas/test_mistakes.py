@@ -123,6 +123,7 @@ async def test_a_record_whose_class_is_missing_makes_the_run_stuck(shop, monkeyp
     assert "Receipt is not imported" in (await reached(run, "stuck")).reason
 
 
+@pytest.mark.full
 @with_runner
 async def test_the_deadline_rolls_a_stuck_run_back_and_keeps_the_cause(shop):
     run = await shop.start(in_turn(lambda _: shop.book("12A"), lambda _: asyncio.sleep(0, object())))

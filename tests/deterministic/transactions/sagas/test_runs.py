@@ -19,6 +19,7 @@ from tests.support.waiting import until
 __all__ = ["shop"]
 
 
+@pytest.mark.full
 @with_runner
 async def test_commit_waits_for_the_confirm_handlers_and_ends_cancellation_and_the_deadline(shop):
     run = await shop.start(in_turn(lambda _: shop.hold(1), lambda s: s.commit(), lambda _: shop.ship(), lambda s: s.sleep(101)))
@@ -31,6 +32,7 @@ async def test_commit_waits_for_the_confirm_handlers_and_ends_cancellation_and_t
     assert Outcome.COMMITTED is await shop.coordinator.outcome(status.gid)
 
 
+@pytest.mark.full
 @with_runner
 async def test_an_id_and_its_signals_are_kept_for_the_retention(shop):
     run = await shop.start(in_turn(lambda saga: saga.wait("paid"), lambda _: fail(Refused("sold out"))))

@@ -81,6 +81,7 @@ class TestProbing(BackendContract):
     pass
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.parametrize("order", ["oldest first", "shuffled"])
 @pytest.mark.parametrize(("want", "is_spread"), [(crowded_lock, False), (semaphore, True)])
 async def test_the_cost_of_a_timeout_does_not_grow_with_the_waiters(
@@ -99,6 +100,7 @@ async def test_the_cost_of_a_timeout_does_not_grow_with_the_waiters(
     await assert_constant_cost(measure)
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.parametrize(("permits", "seed"), [(1, 1), (1, 2), (3, 3), (8, 4)])
 async def test_many_waiters_with_cancellations_never_exceed_the_permits(world: ZooKeeperWorld, name: str, permits: int, seed: int) -> None:
     backends, rng = [await world.backend() for _ in range(4)], random.Random(seed)

@@ -119,6 +119,7 @@ def test_two_primaries_lose_what_one_of_them_acknowledged_and_the_checker_sees_i
     assert "\nINVALID: " in done.stdout
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize(("algorithm", "scenario"), [("fastpaxos", "minority-partition"), ("zab", "leader-kill-loop")])
 def test_the_matrix_runs_what_is_asked_for_and_ends_with_its_verdict(algorithm: str, scenario: str, tmp_path: Path) -> None:
     words = ["--engines", algorithm, "--scenarios", scenario, "--duration", f"{CONCLUSIVE_S}s", "--first-seed", "5"]

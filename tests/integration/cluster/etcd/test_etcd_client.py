@@ -22,6 +22,7 @@ async def values(client: EtcdClient, key: bytes) -> list[bytes]:
     return [item.value for item in (await client.call("Range", pb.RangeRequest(key=key), timeout_s=PATIENCE_S)).kvs]
 
 
+@pytest.mark.full
 async def test_messages_larger_than_the_flow_control_windows_travel_in_both_directions(etcd: Filler) -> None:
     value = bytes(range(256)) * (STREAM_WINDOW_BYTES // 200)
     with closing(etcd.client()) as client:

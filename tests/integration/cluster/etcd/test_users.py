@@ -73,6 +73,7 @@ async def test_a_token_of_quorate_works_as_a_header_and_as_a_password_but_not_wi
         assert [("", "etcd HTTP", "refused")] == [line[:3] for line in audit_lines(capsys)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("change", [(Change.SET_ROLES, []), pytest.param((Change.RETIRE_TOKEN,), marks=pytest.mark.full)])
 async def test_the_streams_of_a_user_end_when_the_user_loses_a_permission_or_the_token(tmp_path, change):
     async with secured_etcd(tmp_path) as cluster:

@@ -51,6 +51,7 @@ async def asked() -> AsyncIterator[ScriptedAdminServer]:
     await made.server.close()
 
 
+@pytest.mark.full
 async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.cluster.http.server.IDLE_S_MAX", 1.0)
     server = ScriptedAdminServer().server

@@ -79,6 +79,7 @@ def test_a_paused_node_does_not_answer_and_can_be_resumed_or_stopped(cluster: Lo
     assert 0 == cluster.exit_code("n1")
 
 
+@pytest.mark.full
 def test_ensure_running_restarts_every_failed_node(cluster: LocalCluster) -> None:
     """n1 is healthy, n2 was killed, the replica of n3 has stopped although its process lives."""
     cluster.configure("n3", {"script": {"failed": True}})

@@ -82,6 +82,7 @@ async def test_a_connection_in_the_backlog_of_the_listener_is_served() -> None:
     await server.drain()
 
 
+@pytest.mark.full
 @pytest.mark.skipif(sys.platform != "linux", reason="needs socket filters")
 async def test_a_connection_that_arrives_after_the_last_accept_is_refused_and_not_reset(monkeypatch: pytest.MonkeyPatch) -> None:
     server = AdminServer(lambda: (True, ""), lambda: (True, ""), tuple)

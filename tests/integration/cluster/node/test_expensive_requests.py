@@ -1,5 +1,7 @@
 """A short run of the generator of expensive requests. tests/full/cluster/test_expensive_requests.py has every load at its full size."""
 
+import pytest
+
 from tests.support.cluster.expensive import counted_node
 
 RUNS = [
@@ -10,6 +12,7 @@ RUNS = [
 ]
 
 
+@pytest.mark.full
 async def test_expensive_requests_cause_no_long_step_and_leave_a_light_client_served(tmp_path, pytestconfig):
     runs = RUNS if pytestconfig.getoption("--all") else RUNS[:2]
     async with counted_node(tmp_path, memory_mib=320) as node:

@@ -18,6 +18,7 @@ def longest_s(node):
     return next(sample.value for sample in node.samples() if sample.name == "quorate_loop_longest_step_seconds")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_a_long_step_is_reported_unless_it_belongs_to_the_start(tmp_path, run):
     spent_s = []
@@ -39,6 +40,7 @@ def test_a_long_step_is_reported_unless_it_belongs_to_the_start(tmp_path, run):
     run(main())
 
 
+@pytest.mark.full
 async def test_a_node_in_the_loop_of_an_application_measures_nothing(tmp_path):
     async with running(alone(tmp_path)) as n1:
         n1.node.steps.on_tick()

@@ -25,6 +25,7 @@ from tests.support.cluster.node.single_node import alone, running
 from tests.support.waiting import PATIENCE_S, doubling, until
 
 
+@pytest.mark.full
 async def test_health_and_readiness_fail_with_the_log_and_say_why(tmp_path: Path) -> None:
     async with running(alone(tmp_path, faults={"files": True})) as n1:
         assert (200, {"alive": True}) == await n1.get("/health")
@@ -101,6 +102,7 @@ sys.exit(run(alone(Path(sys.argv[1])), Environment(files=files), stop_within_s=0
 """
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_node_whose_disk_has_stalled_exits_on_a_signal(tmp_path: Path, number: signal.Signals) -> None:
     """The start waits for its first sync in the event loop's thread, so the loop cannot take the signal."""
@@ -162,6 +164,7 @@ async def takes_snapshot(client: Client) -> bool:
     return True
 
 
+@pytest.mark.full
 async def test_a_group_that_writes_little_does_not_keep_the_log_of_a_busy_one(tmp_path: Path) -> None:
     config = alone(tmp_path, groups=["slow"], log={"segment_mib": 1, "snapshot_mib": 1})
     async with running(config) as n1, connect(config.client_address, timeout=PATIENCE_S) as client:

@@ -105,6 +105,7 @@ async def test_the_port_is_served_until_the_node_stops(tmp_path):
     assert not listening.sockets
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("mode", "in_plaintext"), [("required", b"use TLS"), pytest.param("observe", b"hello", marks=pytest.mark.full)])
 async def test_the_port_has_tls_with_its_own_alpn_also_after_a_renewal(tmp_path, mode, in_plaintext):
     directory = tmp_path / "certificates"

@@ -188,6 +188,7 @@ async def test_an_unresolvable_address_does_not_terminate_the_link(nodes: dict[N
     await until(lambda: one.is_up("n2"))
 
 
+@pytest.mark.full
 async def test_a_connection_that_ends_before_the_welcome_leaves_nothing_for_the_garbage_collector(nodes: dict[NodeId, Node]) -> None:
     """A node rarely collects garbage, and dials a dead peer twice a second. Behind a proxy, each attempt used to leak 80 KB."""
     near = nodes["n1"]
@@ -268,6 +269,7 @@ def test_a_node_that_joined_later_has_no_initial_configuration_to_compare() -> N
         identity.check_bootstrap("n2", Configuration((Member("n1", 7),)).encode())
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(
     "payload", [b"", b"\xc1", b"\x91\xcd\xff\xfe", b"\x91\x0c", b"\x92\x0c\xa1x", b"\x93\x0c\x01\x01", b"\x80", b"\x92\x0c\xff\xff"]
 )
@@ -318,6 +320,7 @@ async def test_the_listed_address_is_tried_where_another_node_has_the_recorded_o
     assert two.address == one.network.links["n2"].address
 
 
+@pytest.mark.full
 async def test_a_connection_that_ends_before_anybody_awaits_its_welcome_logs_nothing() -> None:
     """This happens when the dial is cancelled just after the connection was made."""
     logged: list[str] = []

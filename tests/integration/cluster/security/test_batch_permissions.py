@@ -3,6 +3,8 @@
 import asyncio
 import json
 
+import pytest
+
 from quorate import Forbidden, Overloaded
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.kv_api import commands
@@ -19,6 +21,7 @@ async def together(*requests):
     return await asyncio.gather(*requests, return_exceptions=True)
 
 
+@pytest.mark.full
 async def test_allowed_puts_share_an_entry_and_a_forbidden_write_fails_alone(tmp_path):
     async with secured(tmp_path) as n1:
         shop, applier = await n1.user("shop", may("write", "app/")), n1.node.replica("default").applier
@@ -55,6 +58,7 @@ async def test_a_batch_cannot_use_the_session_of_another_user_or_be_sent_without
         assert None is await n1.admin.get("app/x")
 
 
+@pytest.mark.full
 async def test_each_write_of_a_batch_counts_against_the_rate_limit(tmp_path):
     async with secured(tmp_path) as n1:
         credentials = await n1.add("shop", may("write", "app/"))

@@ -71,6 +71,7 @@ async def serving(tls):
         writer.transport.abort()
 
 
+@pytest.mark.full
 async def test_an_intermediate_as_authority_serves_clients_and_http_and_refuses_other_branches_with_their_whole_chain(tmp_path):
     directory = tmp_path / "certificates"
     save(directory, "n1", [issue("n1", OURS, [*NODE, "*.nodes.example"]), OURS, ROOT], [OURS])
@@ -284,6 +285,7 @@ def create_under(tmp_path, chain, hosts=("n1.nodes.example",), users=("ada.lovel
     return tls
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("make_key", [lambda: None, ed25519.Ed25519PrivateKey.generate, lambda: rsa.generate_private_key(65_537, 2_048)])
 @pytest.mark.parametrize("extensions", [[], [x509.SubjectKeyIdentifier(b"as Go computes it")]])
 def test_an_intermediate_signs_with_any_key_and_key_identifier_and_its_chain_is_included(tmp_path, make_key, extensions):

@@ -46,6 +46,7 @@ async def test_the_owner_of_a_lease_sees_only_the_attached_keys_that_it_may_read
             assert count == len((await (await n1.line(who))(SUBSCRIBE, 1, "default", lease.id))[1])
 
 
+@pytest.mark.full
 async def test_an_operator_learns_no_key_from_refusals_or_facts(tmp_path):
     async with secured(tmp_path) as n1:
         shop, operator = await n1.user("shop", may("read", "app/")), await n1.user("operator", [Grant(Verb.OPERATE)])
@@ -63,6 +64,7 @@ async def test_an_operator_learns_no_key_from_refusals_or_facts(tmp_path):
             assert "SECRET" not in str(list(n1.node.facts())) + str(await operator.call("status"))
 
 
+@pytest.mark.full
 async def test_a_conflict_with_a_transaction_names_only_a_readable_key_but_the_state_machine_names_every_key(tmp_path):
     async with secured(tmp_path) as n1:
         shop = await n1.add("shop", [*may("read,write", "app/"), *may("write", "logins/")])

@@ -277,6 +277,7 @@ def test_concurrent_handshakes_are_limited_and_the_next_starts_when_one_ends_or_
         runner.run(let_a_crowd_in())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("make_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
 def test_slow_callers_that_all_answer_at_once_are_admitted_a_few_at_a_time_and_then_served(tmp_path, monkeypatch, make_loop):
     monkeypatch.setattr("quorate.cluster.security.tls.listening.HANDSHAKE_TIMEOUT_S", PATIENCE_S)
@@ -333,6 +334,7 @@ class CertificateDialer:
         return self._connector.connect(*rest)
 
 
+@pytest.mark.full
 async def test_a_hello_requires_the_certificate_of_that_node(tmp_path):
     async with secured(tmp_path) as n1:
         authority.create(n1.directory, nodes={"n2": [], "n3": ["127.0.0.1"]})
@@ -384,6 +386,7 @@ def test_unusable_tls_files_prevent_startup(tmp_path, files, why):
         check_start(alone(tmp_path, **settings))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("section", ["client", "peer"])
 async def test_a_new_node_beyond_the_loopback_needs_security_or_consent_and_one_with_data_is_warned(tmp_path, section):
     beyond, directory = {section: {"listen": "0.0.0.0:1"}}, tmp_path / "certificates"
@@ -425,6 +428,7 @@ def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_traceback(tmp_pat
     assert [] == logged
 
 
+@pytest.mark.full
 async def test_a_client_that_is_closed_does_not_wait_for_a_paused_node(tmp_path):
     async with secured(tmp_path) as n1:
         others = set(n1.node.ports.connections)

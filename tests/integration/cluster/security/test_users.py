@@ -42,6 +42,7 @@ async def test_a_failed_login_reports_the_reason(tmp_path):
                 await n1.client(credentials)
 
 
+@pytest.mark.full
 async def test_a_password_is_read_from_an_edited_file_and_changing_it_closes_its_connections(tmp_path):
     (file := tmp_path / "password").write_bytes(b"\xef\xbb\xbf the first password\r\n")
     async with secured(tmp_path) as n1:
@@ -124,6 +125,7 @@ async def test_a_watch_ends_when_its_permission_is_revoked_and_others_last_until
             await n1.change(Change.REMOVE_USER, "ada")
 
 
+@pytest.mark.full
 async def test_a_lease_keeps_its_owner_after_a_snapshot_and_a_restart(tmp_path):
     async with secured(tmp_path) as n1:
         users = [await n1.add("shop", APP), await n1.add("other", may("read,write", "app/a"))]
@@ -242,6 +244,7 @@ async def test_a_user_at_its_limits_gets_an_error_and_others_are_served(tmp_path
         assert None is await other.get("app/x")
 
 
+@pytest.mark.full
 async def test_a_user_at_its_rate_still_renews_its_leases_up_to_the_same_rate(tmp_path):
     async with secured(tmp_path) as n1:
         shop = await n1.add("shop", APP)
@@ -258,6 +261,7 @@ async def test_a_user_at_its_rate_still_renews_its_leases_up_to_the_same_rate(tm
         assert None is await call("locks_announce", "default", b"app/x")
 
 
+@pytest.mark.full
 async def test_observe_mode_refuses_only_user_changes_and_logs_the_rest(tmp_path):
     async with secured(tmp_path, "observe") as n1:
         plain, wrong, shop = await n1.client(Credentials()), await n1.client(n1.credentials(token="wrong")), await n1.user("shop", APP)
@@ -274,6 +278,7 @@ async def test_observe_mode_refuses_only_user_changes_and_logs_the_rest(tmp_path
         assert {"login", "propose", "query"} <= {method for user, method, _ in listed if not user}
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("audit", ["changes", "writes"])
 async def test_the_audit_log_has_changes_and_refusals_and_no_value_or_secret(tmp_path, capsys, audit):
     async with secured(tmp_path, audit=audit) as n1:
@@ -310,6 +315,7 @@ async def test_a_connection_that_has_ended_is_freed_without_the_garbage_collecto
             gc.enable()
 
 
+@pytest.mark.full
 async def test_a_refused_login_leaves_no_reference_cycles(tmp_path):
     async with secured(tmp_path) as n1:
         client = Client(n1.address, credentials=n1.credentials(token="wrong"))
@@ -321,6 +327,7 @@ async def test_a_refused_login_leaves_no_reference_cycles(tmp_path):
     assert [Forbidden] * 3 == list(map(type, errors))
 
 
+@pytest.mark.full
 async def test_refused_tls_connections_leave_no_reference_cycles(tmp_path):
     async with secured(tmp_path) as n1:
         client = Client(reserved_address(), credentials=n1.credentials(token="any"), timeout=0.3)

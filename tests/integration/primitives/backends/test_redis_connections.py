@@ -62,6 +62,7 @@ class TestScaling(ScalingContract):
         return RedisWorld(entered, own_redis)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("never_idle")
 async def test_many_waiters_acquire_in_order_over_two_connections(world: RedisWorld, name: str) -> None:
     backend = await world.backend()
@@ -121,6 +122,7 @@ async def test_an_idle_backend_closes_its_connections(world: RedisWorld, name: s
         await until(lambda: all(connection.done() for connection in world.relays[backend][0].connections))
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("never_idle")
 async def test_backends_of_one_client_share_a_connection_until_the_last_is_closed(world: RedisWorld, name: str) -> None:
     backend = await world.backend()

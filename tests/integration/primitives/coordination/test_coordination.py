@@ -59,6 +59,7 @@ class TestNodeScaling(CoordinationScalingContract):
                 await asyncio.gather(*(client.close() for client in clients))
 
 
+@pytest.mark.full
 def test_primitives_that_are_declared_without_an_event_loop_work_in_one_loop_after_another(tmp_path):
     config = alone(tmp_path)
     client = connect(config.client_address, timeout=PATIENCE_S)

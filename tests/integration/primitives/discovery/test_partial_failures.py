@@ -110,6 +110,7 @@ async def through_a_thread(**options):
     return await asyncio.to_thread(call)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("send", [through_httpx, through_aiohttp, through_a_thread])
 @pytest.mark.parametrize(("statuses", "error_count"), [((200, 500), 5), ((500, 500), 30)])
 async def test_server_errors_eject_an_instance_but_never_the_whole_service(send, statuses, error_count):

@@ -132,6 +132,7 @@ async def test_a_restarted_process_reclaims_its_name(monkeypatch: pytest.MonkeyP
             await until(lambda: one.members["two"].address == again.address != former.address)
 
 
+@pytest.mark.full
 async def test_two_nodes_with_one_name_are_both_notified() -> None:
     async with gossip("one") as one, gossip("two", one) as two:
         events = two.events()

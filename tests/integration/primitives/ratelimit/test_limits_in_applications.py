@@ -68,6 +68,7 @@ def declare(endpoint: str, billing_address: str) -> FastAPI:
     return app
 
 
+@pytest.mark.full
 async def test_an_application_runs_twice_under_a_test_client(tmp_path: Path, billing_address: str) -> None:
     def run_twice() -> list[list[int]]:
         app, answers = declare(config.client.listen, billing_address), []
@@ -89,6 +90,7 @@ def test_uses_in_memory_expire_after_their_event_loop_has_ended() -> None:
     assert asyncio.run(limiter.take()).allowed
 
 
+@pytest.mark.full
 async def test_workers_forked_after_the_import_count_as_separate_processes(tmp_path: Path) -> None:
     def run_worker() -> int:
         asyncio.run(limiter.take())  # the worker never closes its client, so it stays a member

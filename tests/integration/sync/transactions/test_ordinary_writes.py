@@ -345,6 +345,7 @@ def test_a_permission_covers_one_block_of_one_transaction(coordinator: Coordinat
     assert ["audit", "step"] == sorted(store.notes())
 
 
+@pytest.mark.full
 def test_a_try_phase_writes_only_through_its_session_but_its_handlers_are_free(
     coordinator: Coordinator, store: Store, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

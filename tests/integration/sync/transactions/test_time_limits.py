@@ -141,6 +141,7 @@ def test_a_limit_that_expires_just_as_the_block_ends_does_not_lose_the_compensat
     wait_until(lambda: calls == ["refund"], "the step is compensated")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("has_session", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_no_block_outlives_a_with_statement_that_is_interrupted_at_any_point(
     coordinator: Coordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_session: bool

@@ -3,7 +3,10 @@
 import subprocess
 import sys
 
+import pytest
 
+
+@pytest.mark.full
 def test_closing_the_loop_prints_no_warnings() -> None:
     """Unfinished tasks are destroyed while pending. The test uses a subprocess, so that it can inspect standard error."""
     program = """

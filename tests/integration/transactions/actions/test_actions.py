@@ -61,6 +61,7 @@ async def test_arguments_that_cannot_round_trip_are_refused_before_any_action_ru
     assert [] == calls
 
 
+@pytest.mark.full
 async def test_a_refusal_after_an_uncertain_attempt_is_compensated(tmp_path: Path) -> None:
     """The first attempt may have taken the seat that the second one finds taken."""
     answers = [ConnectionError("the answer was lost"), Refused("that seat is taken")]
@@ -83,6 +84,7 @@ async def test_a_refusal_after_an_uncertain_attempt_is_compensated(tmp_path: Pat
     assert ["12A"] == compensated
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("commit", [True, False])
 def test_a_confirm_or_cancel_that_hangs_is_interrupted_and_called_again(commit: bool) -> None:
     events: list[str] = []

@@ -133,6 +133,7 @@ async def test_a_nested_three_phase_block_runs_its_checks(coordinator, bank, sto
     assert ["allowed"] == store.notes()
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("use", ["message", "allowed", "branch key"])
 async def test_a_step_records_in_the_inbox_only_what_may_survive_its_compensation(coordinator, bank, use):
     @coordinator.action

@@ -204,6 +204,7 @@ def test_each_wrong_value_is_refused_or_logged(api: Any, tmp_path: Path, monkeyp
     assert [] == surprises, "\n".join(surprises)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("api", [transactions, sync], ids=["asyncio", "sync"])
 def test_each_wrong_value_for_a_durable_saga_is_refused(api: Any, tmp_path: Path) -> None:
     cases, coordinator = list(calls(SAGAS)), api.Coordinator(data=tmp_path, service="shop")

@@ -4,6 +4,7 @@ import asyncio
 from contextvars import Context
 from random import Random
 
+import pytest
 from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
@@ -15,6 +16,7 @@ from tests.support.waiting import PATIENCE_S, until
 ROWS, TELLERS, MOVES = 6, 8, 12
 
 
+@pytest.mark.full
 @in_gate_on("postgresql")
 async def test_concurrent_failing_transactions_lose_no_data_and_leave_no_records(shop: Shop) -> None:
     await shop.execute("CREATE TABLE item (id INTEGER PRIMARY KEY, n INT CHECK (n >= 0))")

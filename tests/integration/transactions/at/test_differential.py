@@ -15,6 +15,7 @@ SEEDS = range(3)
 FOUND_FAULTS = {"sqlite": (20, 1438, 1917), "postgresql": (133, 199), "mariadb": (54, 302, 380)}
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("twins", ["sqlite", "postgresql", "mariadb"], indirect=True)
 async def test_generated_transactions_commit_and_roll_back_like_plain_ones(twins: Twins, pytestconfig: pytest.Config) -> None:
     seeds = (*SEEDS, *FOUND_FAULTS[twins.kind]) if pytestconfig.getoption("--all") else SEEDS

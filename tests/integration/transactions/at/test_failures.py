@@ -32,6 +32,7 @@ async def lossy(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
         await shop.close()
 
 
+@pytest.mark.full(keep=1)
 async def test_a_commit_whose_answer_is_lost_is_known_to_have_happened(lossy: tuple[Shop, Relay]) -> None:
     shop, between = lossy
     await shop.execute(ITEM, ITEMS)

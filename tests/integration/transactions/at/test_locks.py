@@ -27,6 +27,7 @@ async def read(shop: Shop, statement: str, **values: object) -> object:
     return await asyncio.create_task(work(), context=Context())
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("shop", SERVERS, indirect=True)
 async def test_skip_locked_and_nowait_do_not_wait_for_a_database_lock_or_a_global_lock(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
@@ -55,6 +56,7 @@ async def test_a_locking_read_checks_every_table_and_returns_only_its_own_column
                 await read(shop, statement, tip=1, id=2)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shop", ["postgresql"], indirect=True)  # In InnoDB, a plain UPDATE waits here too.
 async def test_an_update_does_not_wait_for_a_transaction_that_refers_to_the_row(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS, "CREATE TABLE line (item int REFERENCES item ON DELETE CASCADE)")
@@ -70,6 +72,7 @@ async def test_an_update_does_not_wait_for_a_transaction_that_refers_to_the_row(
     assert [(7,)] == await shop.rows("SELECT n FROM item WHERE id = 1")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shop", SERVERS, indirect=True)
 async def test_upserts_of_neighbouring_new_keys_do_not_wait_for_each_other(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
@@ -83,6 +86,7 @@ async def test_upserts_of_neighbouring_new_keys_do_not_wait_for_each_other(shop:
     assert [(5,)] == await shop.rows("SELECT count(*) FROM item")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shop", SERVERS, indirect=True)
 async def test_a_joined_update_does_not_lock_the_rows_that_it_only_reads_exclusively(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS, "CREATE TABLE price (id INT PRIMARY KEY, cents INT)", "INSERT INTO price VALUES (1, 5)")
@@ -144,6 +148,7 @@ async def test_two_processes_that_undo_the_same_branch_do_not_deadlock(shop: Sho
     assert START == await shop.rows(ALL)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shop", ["sqlite", *(pytest.param(kind, marks=pytest.mark.full) for kind in KINDS[1:3])], indirect=True)
 async def test_two_names_for_one_database_share_their_global_locks(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)

@@ -9,6 +9,7 @@ from tests.support.transactions.at.shop import Shop, in_gate_on, run
 ITEM = "CREATE TABLE item (id INT PRIMARY KEY, n INT, old INT)", "INSERT INTO item VALUES (1, 10, 1), (2, 20, 2), (3, 30, 3)"
 
 
+@pytest.mark.full
 @in_gate_on("postgresql")
 async def test_the_next_statement_knows_new_columns_and_foreign_keys(shop: Shop) -> None:
     await shop.execute(*ITEM, "CREATE TABLE part (id INT PRIMARY KEY)")

@@ -16,6 +16,7 @@ async def has_rows(shop: Shop, select: str, rows: list[tuple[object, ...]]) -> b
     return rows == await shop.rows(select)
 
 
+@pytest.mark.full
 @in_gate_on("sqlite")
 async def test_messages_are_visible_only_if_the_rows_are_committed(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
@@ -60,6 +61,7 @@ async def test_rollback_is_correct_when_a_called_service_reverted_the_callers_ch
     assert START == await shop.rows(ALL)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("commit", first_in_gate([False, True]))
 @in_gate_on("postgresql")
 async def test_changes_of_a_called_service_are_undone_before_the_callers(shop: Shop, commit: bool) -> None:

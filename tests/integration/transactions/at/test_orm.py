@@ -76,12 +76,14 @@ async def in_bulk(session: AsyncSession) -> None:
     assert 7 == len((await session.scalars(delete(Line).where(Line.order_id == 1, Line.number > 1).returning(Line.number))).all())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("work", [add, add_many, change, remove, in_bulk])
 @in_gate_on("postgresql")
 async def test_a_unit_of_work_is_undone(shop: Shop, work: object) -> None:
     await check_rollback(shop, work)
 
 
+@pytest.mark.full
 @in_gate_on("sqlite")
 async def test_an_engine_at_the_address_of_a_collected_one_records_its_writes(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

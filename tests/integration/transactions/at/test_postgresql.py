@@ -43,6 +43,7 @@ async def shop(request: pytest.FixtureRequest, postgresql: Server, tmp_path: Pat
     await shop.close()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("definition", "statements"),
     [
@@ -124,6 +125,7 @@ async def test_undo_restores_every_column_type(shop: Shop) -> None:
     assert before == await shop.rows(everything)
 
 
+@pytest.mark.full
 async def test_a_row_is_read_for_update_only_once_it_is_committed(shop: Shop) -> None:
     await shop.execute(*TABLES)
     read = text("SELECT n FROM item WHERE id = :id FOR UPDATE")
@@ -138,6 +140,7 @@ async def test_a_row_is_read_for_update_only_once_it_is_committed(shop: Shop) ->
         await reading
 
 
+@pytest.mark.full
 async def test_concurrently_inserted_rows_are_neither_changed_nor_missed(shop: Shop) -> None:
     """Many transactions run concurrently, and each adds to the rows that it finds."""
     await shop.execute(*TABLES[:2])
@@ -154,6 +157,7 @@ async def test_concurrently_inserted_rows_are_neither_changed_nor_missed(shop: S
 WRITING_FUNCTION = "CREATE FUNCTION {} RETURNS {} LANGUAGE plpgsql AS $$ BEGIN UPDATE hidden SET n = n + 1; RETURN {}; END $$"
 
 
+@pytest.mark.full
 async def test_writes_are_noticed_however_their_function_is_reached(shop: Shop) -> None:
     await shop.execute(
         *TABLES,
@@ -189,6 +193,7 @@ async def test_a_key_with_a_time_zone_has_the_same_global_lock_in_every_zone(sho
             await change(shop, "UPDATE event SET n = 3")
 
 
+@pytest.mark.full
 async def test_deferred_constraints_and_the_search_path_apply_to_the_undo_too(shop: Shop) -> None:
     await shop.execute(
         "CREATE SCHEMA tenant",
@@ -229,6 +234,7 @@ async def tenants(postgresql: Server, tmp_path: Path) -> AsyncIterator[tuple[Sho
         await shop.close()
 
 
+@pytest.mark.full
 async def test_the_undo_runs_with_the_role_and_settings_of_each_statement(tenants: tuple[Shop, Shop, str]) -> None:
     shop, administrator, role = tenants
     statements = [
@@ -312,6 +318,7 @@ async def test_a_write_on_the_drivers_own_connection_is_refused(shop: Shop) -> N
     assert [(10,)] == await shop.rows("SELECT n FROM hidden")
 
 
+@pytest.mark.full
 async def test_an_upsert_that_loses_a_race_is_not_mistaken_for_a_hidden_write(shop: Shop) -> None:
     """The older index pauses the upsert after its check for conflicts and before it reaches the primary key."""
     await shop.execute(

@@ -61,6 +61,7 @@ async def undecided(shop: Shop, *, commits: bool = False) -> AsyncIterator[Calla
         await end()
 
 
+@pytest.mark.full(keep=1)
 async def test_a_write_is_refused_while_a_row_that_it_skips_is_locked(shop: Shop) -> None:
     await shop.execute(*SETUP)
     upserts = ["INSERT INTO t VALUES (2, 'b', 1) ON CONFLICT (id) DO UPDATE SET n = 1 WHERE t.n <> 1"]
@@ -76,6 +77,7 @@ async def test_a_write_is_refused_while_a_row_that_it_skips_is_locked(shop: Shop
             await change(shop, unrelated, lock_s=0)
 
 
+@pytest.mark.full
 @in_gate_on("sqlite")
 async def test_a_write_skips_the_row_once_the_holder_commits(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     await shop.execute(*SETUP)
@@ -110,6 +112,7 @@ async def test_a_row_that_a_trigger_or_an_expression_index_skips_is_not_refused(
         await change(shop, ignoring(shop, "(9, 'A', 0)"))
 
 
+@pytest.mark.full
 @in_gate_on("sqlite")
 async def test_a_write_that_skips_nothing_does_not_query_the_locks(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     await shop.execute(*SETUP)

@@ -103,6 +103,7 @@ async def test_names_may_contain_any_character(shop: Shop) -> None:
         )
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("shop", ["sqlite", "postgresql", "mariadb"], indirect=True)  # MySQL has no RETURNING.
 async def test_a_batch_returns_its_own_columns_after_a_failure_in_a_savepoint(shop: Shop) -> None:
     await shop.execute("CREATE TABLE day (day DATE PRIMARY KEY, n INT)", "INSERT INTO day VALUES ('2024-01-01', 0)")

@@ -49,6 +49,7 @@ async def test_a_rollback_undoes_the_changes(shop: Shop) -> None:
             assert (START, 0) == (await shop.rows(ALL), await shop.records()), statements
 
 
+@pytest.mark.full
 @in_gate_on("postgresql")
 async def test_a_commit_keeps_the_changes_and_removes_the_undo_records(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
@@ -121,6 +122,7 @@ async def undo_after_others(shop: Shop) -> tuple[str, list[str]]:
     return deal.gid, stopped.value.__notes__
 
 
+@pytest.mark.full
 async def test_a_row_that_others_have_changed_is_kept_and_parked_until_it_is_resolved(shop: Shop) -> None:
     async with shop.tx:
         gid, notes = await undo_after_others(shop)
@@ -157,6 +159,7 @@ async def parked(shop: Shop, gid: str) -> str:
     return await until(note, "the branch is parked")
 
 
+@pytest.mark.full
 async def test_a_row_is_locked_until_its_transaction_is_decided(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
@@ -172,6 +175,7 @@ async def test_a_row_is_locked_until_its_transaction_is_decided(shop: Shop) -> N
     assert [(2,), (2,)] == await shop.rows("SELECT n FROM item WHERE id < 3")
 
 
+@pytest.mark.full(keep=1)
 async def test_a_local_transaction_that_comes_after_its_rollback_fails(shop: Shop) -> None:
     assert START == await late(shop)
 
@@ -336,6 +340,7 @@ async def test_a_local_database_cannot_be_combined_with_an_at_session(shop: Shop
     assert START == await shop.rows(ALL)
 
 
+@pytest.mark.full
 @in_gate_on("sqlite")
 async def test_the_block_raises_only_after_an_undo_that_the_worker_began_first(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """The reply to the rollback is delayed until the coordinator has given the undo to the worker, which then delays its commit."""

@@ -134,6 +134,7 @@ async def test_a_session_that_opens_while_the_block_ends_leaves_nothing_open(sho
     assert 10 == shop.server.values["a"]
 
 
+@pytest.mark.full
 async def test_a_try_phase_that_fails_after_the_end_of_the_block_prevents_the_commit(tmp_path: Path) -> None:
     coordinator, started = Coordinator(data=tmp_path / "log"), asyncio.Event()
     stock = coordinator.database("stock", f"sqlite:///{tmp_path}/stock.db", mode="local")

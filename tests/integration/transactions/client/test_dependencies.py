@@ -53,6 +53,7 @@ async def test_the_caller_sees_success_exactly_if_the_work_is_committed(shop: We
         await check_scenarios(shop)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("mode", "middleware"), [("xa", "inside"), pytest.param("at", "none", marks=pytest.mark.full)])
 async def test_a_joined_service_votes_while_a_dependency_holds_its_session_and_votes_no_with_a_5xx(shop: WebShop, middleware: str) -> None:
     shop.joins = True

@@ -45,6 +45,7 @@ async def test_a_query_neither_affects_a_running_transaction_nor_guesses_its_out
     assert [Outcome.ROLLED_BACK, Outcome.UNKNOWN] == unlogged
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("decider", ["keys", "messages", "database"])
 async def test_the_caller_settles_a_commit_that_is_in_doubt_for_everyone(
     cluster: Client, tmp_path: Path, decider: str, monkeypatch
@@ -128,6 +129,7 @@ async def test_a_key_stays_taken_until_the_compensation_has_run(cluster: Client)
     assert Outcome.ROLLING_BACK == duplicate.value.outcome
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(
     ("decision", "note", "expected"),
     [

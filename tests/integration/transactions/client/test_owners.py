@@ -60,6 +60,7 @@ class Shop:
             return await rolled_back(self.coordinator, self.take)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(
     ("kind", "mode"),
     [

@@ -94,6 +94,7 @@ async def test_a_failing_branch_is_reported_and_a_forgotten_reassignment_is_repe
         assert (1, 1, 0) == await log.reassign("old", "new", timeout=60)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_logged_as_step", [True, pytest.param(False, marks=pytest.mark.full)])
 async def test_a_tcc_action_is_reassigned_only_within_its_database(cluster: Client, tmp_path: Path, is_logged_as_step: bool) -> None:
     def warehouse(service: str, url: str, undo: str = "UPDATE stock SET n = n + 3"):

@@ -44,6 +44,7 @@ async def prepare(url: str, branch: BranchId) -> SqlDatabase:
     return database
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(
     ("kind", "commit", "expected"),
     [

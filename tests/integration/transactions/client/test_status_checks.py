@@ -14,6 +14,7 @@ from quorate.transactions.topics.client.topics import Topics
 from tests.support.waiting import until
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("cause", ["dropped", "disconnected"])
 async def test_a_process_resubscribes_although_its_heartbeats_succeed(cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     offers: list[list[str]] = []

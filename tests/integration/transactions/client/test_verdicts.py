@@ -62,6 +62,7 @@ async def test_a_mixed_rollback_is_reported_with_its_difference_although_the_blo
     assert any("777" in record.message for record in caplog.records if record.levelname == "ERROR")
 
 
+@pytest.mark.full
 async def test_rolled_back_is_reported_only_after_a_joined_service_has_undone_its_changes(shop: Shop) -> None:
     async with shop.tx:
         with pytest.raises(Stop):

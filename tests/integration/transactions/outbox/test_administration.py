@@ -24,6 +24,7 @@ async def new_backlog(shop: Connections) -> None:
     await store.settle([], [ReturnedMessage(each, "ValueError: no such customer", is_dead=True) for each in claimed[:2]])
 
 
+@pytest.mark.full(keep=1)
 async def test_an_operator_sees_the_backlog_and_retries_dead_letters(shop: Connections) -> None:
     await new_backlog(shop)
     administration = OutboxAdministration(shop)

@@ -26,6 +26,7 @@ async def dead_letters(shop: Connections) -> list[bytes]:
         return list(await connection.scalars(text("SELECT body FROM quorate_dead_letters ORDER BY seq")))
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(("key", "attempts"), [(None, 3), ("one", 3), (None, 1), ("one", 1)])
 async def test_an_outage_with_an_unknown_error_makes_no_dead_letters(shop: Connections, key: str | None, attempts: int) -> None:
     async def answer(body: object) -> None:

@@ -68,6 +68,7 @@ async def test_each_message_is_published_once(shop: Connections, kind: str) -> N
     assert expected == plain.calls
 
 
+@pytest.mark.full
 async def test_a_call_that_outlasts_its_attempt_is_awaited_and_not_repeated(shop: Connections, closing: AsyncExitStack) -> None:
     calls, may_return = [], threading.Event()
 

@@ -22,6 +22,7 @@ def with_clock(shop: Connections, error_ms: int) -> tuple[OutboxStore, OutboxAdm
         return OutboxStore(shop), OutboxAdministration(shop)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("error_ms", [DAY_MS, *(pytest.param(days * DAY_MS, marks=pytest.mark.full) for days in (3650, -3650))])
 async def test_every_kind_of_wait_ends_after_the_clock_is_corrected(shop: Connections, error_ms: int) -> None:
     right = await new_store(shop)

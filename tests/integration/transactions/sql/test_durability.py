@@ -24,6 +24,7 @@ def checked_at_commit(table: str, level: str) -> str:
     return f"CREATE CONSTRAINT TRIGGER require {when} FOR EACH ROW EXECUTE FUNCTION require('{level}')"
 
 
+@pytest.mark.full(keep=1)
 @on("postgresql:xa,local,action", "postgresql-psycopg:xa,local,action")
 @pytest.mark.parametrize(("chosen", "expected"), [("off", "on"), pytest.param("remote_apply", "remote_apply", marks=pytest.mark.full)])
 async def test_a_session_can_strengthen_its_commit_but_cannot_turn_it_off(ledger: Ledger, way: str, chosen: str, expected: str) -> None:

@@ -108,6 +108,7 @@ async def test_a_lost_connection_is_retried(ledger, is_noticed_by_commit):
         assert (2, 90) == (await run.result(), await ledger.balance())
 
 
+@pytest.mark.full
 @on(["postgresql", "postgresql-psycopg"])
 async def test_serialization_failures_are_retried(ledger):
     engine, have_read = create_async_engine(ledger.url, isolation_level="SERIALIZABLE"), asyncio.Barrier(2)
@@ -141,6 +142,7 @@ async def test_a_violated_constraint_rolls_the_run_back_without_a_refund(ledger,
     assert (1, 100) == (bank.call_count, await ledger.balance())
 
 
+@pytest.mark.full
 @on(["postgresql", "sqlite", *SERVERS[1:]])
 async def test_the_faults_of_a_release_are_retried_instead_of_cancelling_the_run(ledger, monkeypatch):
     monkeypatch.setattr("quorate.transactions.sagas.attempts.DATABASE_BACKOFF_S", Backoff(0.001, 0.001))

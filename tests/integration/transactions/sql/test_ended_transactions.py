@@ -95,6 +95,7 @@ async def test_a_caught_error_after_which_sqlite_rolls_back_ends_the_transaction
     assert 100 == await ledger.balance()
 
 
+@pytest.mark.full
 @on("postgresql:xa mariadb:action sqlite:local", f"postgresql:local,action postgresql-psycopg:xa mariadb:xa,local {MYSQL}")
 async def test_a_statement_that_would_end_the_transaction_is_refused_before_it_runs(ledger: Ledger, way: str) -> None:
     statements = ["COMMIT", "/* done */ rollback"]

@@ -11,6 +11,7 @@ from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.transactions.sql.account import Account
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("commit", [False, True])
 async def test_a_branch_is_finished_while_the_pool_waits_for_it(world: Account, commit: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.transactions.sql.connections.POOL_WAIT_S", 0, raising=False)

@@ -61,6 +61,7 @@ async def working_process(account: Account, branch: BranchId, *, prepares: bool)
     return process, json.loads(await process.stdout.readline())
 
 
+@pytest.mark.full(keep=1)
 async def test_a_process_that_dies_before_prepare_has_done_nothing(account: Account) -> None:
     manager, branch = await account.manager(), new_branch()
     process, details = await working_process(account, branch, prepares=False)
@@ -74,6 +75,7 @@ async def test_a_process_that_dies_before_prepare_has_done_nothing(account: Acco
     assert (BranchResult.ROLLED_BACK, [], 0) == (finished, await waiting(manager, branch), await account.read())
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("commit", first_in_gate([True, False]))
 async def test_another_process_finishes_the_prepared_branch_of_a_dead_process(account: Account, commit: bool) -> None:
     manager, branch = await account.manager(), new_branch()
@@ -86,6 +88,7 @@ async def test_another_process_finishes_the_prepared_branch_of_a_dead_process(ac
     assert (5 if commit else 0, []) == (await account.read(), await waiting(manager, branch))
 
 
+@pytest.mark.full(keep=1)
 async def test_another_process_finishes_the_prepared_branch_of_a_paused_process(account: Account) -> None:
     """MariaDB lets no other connection finish the branch while the original one is open."""
     manager, branch = await account.manager(), new_branch()
@@ -142,6 +145,7 @@ async def test_a_lost_prepare_counts_as_a_definite_no_vote(lossy: tuple[Account,
     assert BranchResult.ROLLED_BACK == await manager.finish(branch, commit=False, details=work.details)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("lost", Lost)
 @pytest.mark.parametrize("commit", [True, False])
 async def test_a_decision_is_applied_though_a_connection_is_lost(lossy: tuple[Account, Relay], lost: Lost, commit: bool) -> None:
@@ -178,6 +182,7 @@ async def test_a_branch_can_be_abandoned_although_its_server_is_unresponsive(los
     await other.abandon()
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.usefixtures("gives_up_soon")
 async def test_an_unanswered_vote_is_looked_up_on_the_server_that_took_over(lossy: tuple[Account, Relay]) -> None:
     account, between = lossy

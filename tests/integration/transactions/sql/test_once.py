@@ -64,6 +64,7 @@ async def test_each_operation_takes_effect_once(account: Account, operations: li
     assert balance == await account.read()
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(("before", "balance"), [([CANCEL], 0), ([TRY, CANCEL], 101)], ids=["first try", "repeated try"])
 async def test_a_try_after_its_cancel_is_refused(account: Account, before: list[Operation], balance: int) -> None:
     database, branch = await account.manager(), new_branch()
@@ -89,6 +90,7 @@ async def test_a_confirm_without_its_try_is_an_error_and_leaves_no_trace(account
     assert balance == await account.read()
 
 
+@pytest.mark.full(keep=1)
 async def test_only_one_of_several_concurrent_calls_takes_effect(account: Account) -> None:
     databases, branch = [await account.manager() for _ in range(2)], new_branch()
     ran = await asyncio.gather(*(call(database, branch, TRY) for database in databases * 4))
@@ -97,6 +99,7 @@ async def test_only_one_of_several_concurrent_calls_takes_effect(account: Accoun
     assert 1 == await account.read()
 
 
+@pytest.mark.full(keep=1)
 async def test_a_cancel_waits_for_a_try_that_still_runs(account: Account) -> None:
     database, other, branch = await account.manager(), await account.manager(), new_branch()
     runs, may_end = asyncio.Event(), asyncio.Event()
@@ -158,6 +161,7 @@ async def test_a_cancelled_function_has_not_taken_effect(account: Account) -> No
     assert (True, False, 0) == (task.cancelled(), await call(database, branch, CANCEL), await account.read())
 
 
+@pytest.mark.full
 async def test_sqlite_counts_concurrent_increments_of_ordinary_sessions_too(tmp_path: Path) -> None:
     """Most read-modify-write increments are lost or fail if transactions begin as in Python's sqlite3 module."""
     account = Account(f"sqlite+aiosqlite:///{tmp_path}/account.db", "local")
@@ -175,6 +179,7 @@ async def test_sqlite_counts_concurrent_increments_of_ordinary_sessions_too(tmp_
     await account.close()
 
 
+@pytest.mark.full(keep=1)
 async def test_the_commit_of_a_session_is_proved_by_its_database(account: Account) -> None:
     database, other = await account.manager(), await account.manager()
     committed, left = new_branch(), new_branch()
@@ -191,6 +196,7 @@ async def test_the_commit_of_a_session_is_proved_by_its_database(account: Accoun
     assert 1 == await account.read()
 
 
+@pytest.mark.full(keep=1)
 async def test_a_session_cannot_commit_after_its_outcome_was_queried(account: Account) -> None:
     database, other, branch = await account.manager(), await account.manager(), new_branch()
 
@@ -204,6 +210,7 @@ async def test_a_session_cannot_commit_after_its_outcome_was_queried(account: Ac
     assert 0 == await account.read()
 
 
+@pytest.mark.full(keep=1)
 async def test_an_outcome_query_waits_for_a_commit_in_progress(account: Account) -> None:
     database, other, branch = await account.manager(), await account.manager(), new_branch()
     work = await database.begin(branch, timeout=PATIENCE_S)

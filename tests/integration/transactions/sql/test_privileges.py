@@ -37,6 +37,7 @@ async def follow_the_advice(ledger: Ledger, way: str, url: str) -> None:
     await ledger.execute(*filter(str.strip, str(refusal.value).partition("run: ")[2].split(";")))
 
 
+@pytest.mark.full
 @on("postgresql:xa mariadb:action", "postgresql:local,action,at postgresql-psycopg:xa mariadb:xa,at mysql:xa,action mysql8:xa,local")
 async def test_one_piece_of_advice_is_enough_for_a_user_with_an_odd_name(ledger: Ledger, way: str) -> None:
     user = f"App-{uuid.uuid4().hex[:8]}@site"
@@ -116,6 +117,7 @@ async def user_with_a_tenant_role(ledger: Ledger) -> tuple[str, str]:
     return user, tenant
 
 
+@pytest.mark.full
 @on("postgresql:xa", "postgresql:local,action postgresql-psycopg:xa,local,action")
 @pytest.mark.parametrize(
     "change",

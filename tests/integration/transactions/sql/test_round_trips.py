@@ -42,6 +42,7 @@ async def counted(postgresql: Server, tmp_path: Path) -> AsyncIterator[Counted]:
     await shop.close()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("mode", "statements", "expected"),
     [

@@ -94,6 +94,7 @@ async def test_settings_from_the_engines_begin_listener_apply_to_the_transaction
     await engine.dispose()
 
 
+@pytest.mark.full
 @on("postgresql:xa", "postgresql:local,action,at postgresql-psycopg mariadb mariadb-aiomysql:xa mysql:xa,local sqlite:local,at")
 async def test_results_can_be_streamed(ledger: Ledger, way: str) -> None:
     async def work(session: AsyncSession) -> None:

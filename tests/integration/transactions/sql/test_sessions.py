@@ -97,6 +97,7 @@ async def test_after_a_failed_statement_that_was_swallowed_nothing_is_lost_silen
     assert (finished is BranchResult.COMMITTED) == ("postgresql" not in world.url)
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("where", ["engine", "session"])
 async def test_the_users_isolation_level_is_kept(world: Account, where: str) -> None:
     """At READ COMMITTED a transaction sees what others commit meanwhile, at REPEATABLE READ it does not: one of the two is

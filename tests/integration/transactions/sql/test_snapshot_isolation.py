@@ -13,6 +13,7 @@ from quorate.transactions.sql.dialect import root
 from tests.support.transactions.sql.ledger import Ledger, on, spend
 
 
+@pytest.mark.full
 @on("mariadb:action", "mariadb:xa,local,at mariadb-aiomysql")
 async def test_a_caught_snapshot_conflict_rolls_the_transaction_back_and_can_be_retried(ledger: Ledger, way: str) -> None:
     errors: list[Exception] = []

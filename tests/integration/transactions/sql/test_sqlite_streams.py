@@ -56,6 +56,7 @@ async def test_reading_beyond_the_buffered_rows_raises(tmp_path: Path, monkeypat
         await stream.fetchmany(3)
 
 
+@pytest.mark.full
 async def test_an_error_in_the_unread_rows_reaches_the_reader_and_not_the_commit(tmp_path: Path) -> None:
     stream = await unfinished_stream(tmp_path, column="abs(-9223372036854775800 - n)")
 

@@ -48,6 +48,7 @@ async def test_a_message_is_visible_if_and_only_if_the_local_transaction_committ
     assert [{"order": 1}] == await shop.messages()
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("other", ["keys", "action", "database", "service"])
 @pytest.mark.parametrize("is_first", first_in_gate([True, False]))
 async def test_a_local_session_can_be_combined_only_with_messages(tmp_path: Path, other: str, is_first: bool) -> None:
@@ -111,6 +112,7 @@ async def test_an_unusable_session_fails_the_transaction(shop: Shop) -> None:
     assert [] == await shop.messages()
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("is_done", [True, False])
 async def test_leaving_a_loop_writes_its_acknowledgements_before_its_messages_are_redelivered(tmp_path: Path, is_done: bool) -> None:
     tx = Coordinator(data=tmp_path)

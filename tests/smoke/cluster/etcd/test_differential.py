@@ -45,6 +45,7 @@ def leader_key(response: dict) -> dict:
     return {name: base64.b64decode(leader[name]) for name in ("name", "key")} | {name: int(leader[name]) for name in ("rev", "lease")}
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(("twins", "seed", "round_count"), list(zip(ROUTES, range(4), (1, 2, 1, 1))), indirect=["twins"])
 async def test_random_requests_get_the_same_responses_and_events(twins: Twins, seed: int, round_count: int) -> None:
     run = Run(twins, seed)
@@ -95,6 +96,7 @@ async def test_watch_ids_are_assigned_and_refused_alike(twins: Twins) -> None:
         assert 1 == len(await watches.compare_events(watch_id, twins.revision))
 
 
+@pytest.mark.full
 @GRPC_ONLY
 async def test_only_a_watch_that_allows_fragments_gets_a_large_revision_in_parts(twins: Twins) -> None:
     for key in (b"a", b"b", b"c"):
@@ -110,6 +112,7 @@ async def test_only_a_watch_that_allows_fragments_gets_a_large_revision_in_parts
     assert [False, False, True, True] == [log.fragment_count > 0 for log in (*whole.logs, *in_parts.logs)]
 
 
+@pytest.mark.full
 async def test_requests_beyond_the_limits_and_with_odd_numbers_are_treated_alike(twins: Twins) -> None:
     await twins.call("Put", {"key": b"a", "value": b"v" * 1_600_000})
     await twins.call("Txn", {"success": [{"request_range": {"key": b"a"}}] * 513})

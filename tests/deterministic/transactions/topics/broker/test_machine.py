@@ -114,6 +114,7 @@ ABLATIONS = {
 """For each rule, the method that holds it and a replacement that breaks it."""
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize("rule", ABLATIONS)
 def test_removing_any_rule_causes_a_violation(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*ABLATIONS[rule])

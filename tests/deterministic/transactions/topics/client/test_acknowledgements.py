@@ -11,6 +11,7 @@ from quorate.transactions import Coordinator, Outcome, RolledBack
 from tests.support.transactions.simulated_consumer import simulate
 
 
+@pytest.mark.full(keep=1)
 @pytest.mark.parametrize(("ending", "next_body"), [("commit", "second"), ("exception", "first"), ("failure at the commit", "first")])
 def test_an_acknowledgement_in_a_transaction_takes_effect_only_if_it_commits(ending: str, next_body: str) -> None:
     async def work(coordinator: Coordinator, _: Client) -> str:

@@ -45,6 +45,7 @@ def test_a_disconnected_consumer_drops_the_prefetched_messages_that_another_has_
     assert "newest" == simulate(work)
 
 
+@pytest.mark.full
 def test_a_message_that_was_sent_before_an_outage_is_reported_as_uncertain() -> None:
     with quiet_cluster(1) as cluster:
         client, process = cluster.client("sender")
