@@ -26,6 +26,13 @@ def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
         yield made
 
 
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory, engine: str) -> Iterator[LocalCluster]:
+    """A cluster for the tests whose requests are all refused."""
+    with running_cluster(tmp_path_factory.mktemp("shared"), engine=engine) as made:
+        yield made
+
+
 def frame(*fields: object) -> bytes:
     packed: bytes = msgpack.packb(list(fields))
     return packed
@@ -72,12 +79,12 @@ GARBAGE = {
 
 @pytest.mark.parametrize("garbage", GARBAGE.values(), ids=GARBAGE.keys())
 @pytest.mark.parametrize("port", ["client", "peer"])
-async def test_garbage_closes_the_connection_and_nothing_else(cluster: LocalCluster, garbage: bytes, port: str) -> None:
-    node = cluster.record.nodes[cluster.wait_leader()]
+async def test_garbage_closes_the_connection_and_nothing_else(shared: LocalCluster, garbage: bytes, port: str) -> None:
+    node = shared.record.nodes[shared.wait_leader()]
     data = garbage if port == "client" else garbage * 8
     await send(node.client if port == "client" else node.peer, data, wait_for_end=True)
 
-    await serves(cluster)
+    await serves(shared)
 
 
 @pytest.mark.parametrize(
@@ -94,9 +101,9 @@ async def test_garbage_closes_the_connection_and_nothing_else(cluster: LocalClus
     ],
 )
 async def test_an_invalid_request_gets_an_error_that_states_what_is_expected(
-    cluster: LocalCluster, request_frame: bytes, words: list[str]
+    shared: LocalCluster, request_frame: bytes, words: list[str]
 ) -> None:
-    output = await send(cluster.client_address("n1"), request_frame, wait_for_end=False)
+    output = await send(shared.client_address("n1"), request_frame, wait_for_end=False)
     answer = str(msgpack.unpackb(output))
 
     assert all(word in answer for word in words), answer
