@@ -1,4 +1,4 @@
-"""Tells a database action that says no from one that has failed. Only the first may make a durable saga roll back."""
+"""Distinguishes an action that refuses from one that has failed. Only a refusal may make a durable saga roll back."""
 
 from quorate.errors import Refused
 from quorate.interruptions import CAUSE_COUNT_MAX
@@ -16,9 +16,19 @@ def database_failure(message: str, **details: bool) -> Refused:
     return Refused(message, is_database_failure=True, **details)
 
 
+def is_application_refusal(error: BaseException | None) -> bool:
+    """Returns True if the application has raised Refused, or its own subclass of it.
+
+    Quorate's subclasses, such as BreakerOpen, concern one call inside a step. The step may have had effects, and a retry may succeed.
+    """
+    if not isinstance(error, Refused) or error.details.get("is_database_failure"):
+        return False
+    return type(error) is Refused or not type(error).__module__.startswith("quorate.")
+
+
 def is_refusal(error: BaseException | None) -> bool:
     """Returns True if the application has raised Refused, or if a violated constraint has caused the error."""
-    if isinstance(error, Refused) and not error.details.get("is_database_failure"):
+    if is_application_refusal(error):
         return True
     for _ in range(CAUSE_COUNT_MAX):
         if error is None:

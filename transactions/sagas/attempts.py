@@ -11,16 +11,16 @@ from random import Random
 from typing import Any
 
 from quorate.backoff import Backoff
-from quorate.errors import BadRequest, Refused
+from quorate.errors import BadRequest
 from quorate.logs import application_logger
 from quorate.transactions.actions.actions import CompensableAction, SagaStep, TccAction, _with_branch_key
 from quorate.transactions.actions.retries import DURABLE_BACKOFF_S_MAX, durable_policy
 from quorate.transactions.actions.writes import StepWrites, running_step
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.scopes import Scope
-from quorate.transactions.errors import Closed, NotJoined, error_text
+from quorate.transactions.errors import error_text
 from quorate.transactions.records import TIMEOUT_MS_MAX
-from quorate.transactions.refusals import is_refusal
+from quorate.transactions.refusals import is_application_refusal, is_refusal
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sagas.commands import EventKind
 from quorate.transactions.sagas.journal import Journal, Suspended, describe
@@ -29,6 +29,14 @@ from quorate.transactions.sagas.values import decode, encode
 
 DATABASE_BACKOFF_S = Backoff(0.2, DURABLE_BACKOFF_S_MAX, jitter=0.9)
 """The backoff of a database action. Without jitter, transactions that have conflicted would meet again."""
+
+
+def _summary(error: Exception) -> str:
+    """Returns one line for operators. The further lines of a database's error contain the values of the statement."""
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
+    name, text = type(error).__name__, error_text(error).lstrip()
+    return name if text == name else f"{name}: {text}".splitlines()[0]
 
 
 class Attempt(ABC):
@@ -55,7 +63,7 @@ class Attempt(ABC):
 
     def _delay_s(self, error: Exception) -> float | None:
         """Returns the time until the next attempt, or None if the failure is final."""
-        is_retried = not isinstance(error, Refused) and self._retries.allows_retry(error, self._number)
+        is_retried = not is_application_refusal(error) and self._retries.allows_retry(error, self._number)
         return self._retries.delay_s(self._number) if is_retried else None
 
     async def run(self) -> Step:
@@ -78,11 +86,10 @@ class Attempt(ABC):
         return step
 
     def _on_failed(self, error: Exception) -> Suspended:
-        # Operators see this text, and the further lines of a database's error contain the values of the statement.
-        journal, text = self._journal, f"{type(error).__name__}: {error_text(error).lstrip()}".splitlines()[0]
+        journal, text = self._journal, _summary(error)
         journal.queue(journal.event(EventKind.FAILED, text))
         delay_s = self._delay_s(error)
-        if delay_s is not None or not isinstance(error, Refused):
+        if delay_s is not None or not is_application_refusal(error):
             trace = error if self._number == 1 else None
             application_logger().warning("a saga's step failed", run=journal.run.key, step=self._subject, reason=text, exc_info=trace)
         if misuse := error if isinstance(error, BadRequest) else self._context.failure:  # A corrected release can continue.
@@ -105,7 +112,7 @@ class RecordAttempt(Attempt):
         return self._encode(await result if inspect.isawaitable(result) else result)
 
     def _is_refusal(self, error: Exception) -> bool:
-        return isinstance(error, Refused)
+        return is_application_refusal(error)
 
 
 class ActionAttempt(Attempt):
@@ -150,8 +157,7 @@ class ExternalAttempt(ActionAttempt):
         return value
 
     def _is_refusal(self, error: Exception) -> bool:
-        is_own = isinstance(error, Refused) and not isinstance(error, Closed | NotJoined)
-        return is_own and self._step.attempt_count == 0 and not self._writes.lasting_write()
+        return is_application_refusal(error) and self._step.attempt_count == 0 and not self._writes.lasting_write()
 
 
 class DatabaseAttempt(ActionAttempt):

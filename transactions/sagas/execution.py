@@ -24,6 +24,7 @@ from quorate.transactions.client.scopes import Effect, ScopeTree, Stage
 from quorate.transactions.errors import error_text
 from quorate.transactions.owners import handlers_of, owner_of, plain_name
 from quorate.transactions.records import Branch
+from quorate.transactions.refusals import is_application_refusal
 from quorate.transactions.sagas.attempts import DatabaseAttempt, ExternalAttempt, RecordAttempt
 from quorate.transactions.sagas.commands import EventKind
 from quorate.transactions.sagas.journal import Journal, Suspended
@@ -92,6 +93,8 @@ class Execution(TransactionContext):
                 result = await function(self, *decode(self.run.arguments))
                 await asyncio.sleep(0)  # An operation in a task that the function has just created must be noticed before the commit.
             except Refused as refusal:
+                if not is_application_refusal(refusal):
+                    raise
                 self._end(EventKind.ROLL_BACK, error_text(refusal))
             else:
                 self._end(EventKind.FINISH, data=encode("the result of the saga", result))
