@@ -97,3 +97,8 @@ def ignore_undeliverable_datagrams(transport: "BaseTransport") -> None:
         handle, is_reported, returned_bytes = c_size_t(transport.get_extra_info("socket").fileno()), c_uint32(False), c_uint32()
         for code in SIO_UDP_CONNRESET, SIO_UDP_NETRESET:
             control(handle, c_uint32(code), byref(is_reported), sizeof(is_reported), None, 0, byref(returned_bytes), None, None)
+
+
+def is_own_file(path: os.PathLike[str]) -> bool:
+    """Returns True if the file belongs to the user of this process. Windows has no user ids, so there every file does."""
+    return sys.platform == "win32" or os.stat(path).st_uid == os.geteuid()

@@ -9,6 +9,7 @@ from quorate.cli import output
 from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
+from quorate.cli.transactions.connection import with_coordinator
 from quorate.clock import unix_ms
 from quorate.text import counted
 from quorate.units import format_duration, parse_duration
@@ -212,7 +213,7 @@ def _with_topics(invocation: Invocation, work: "Callable[[TopicsAdministration],
 
     from quorate.transactions.topics.client.administration import TopicsAdministration
 
-    return invocation.with_client(lambda client: work(TopicsAdministration(client, "", token_hex)))
+    return with_coordinator(invocation, lambda client: work(TopicsAdministration(client, "", token_hex)))
 
 
 def _parsed_ms(option: str, text: str) -> int:

@@ -12,6 +12,7 @@ from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, HintedError, Unfinished, UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
+from quorate.cli.transactions.connection import with_coordinator
 from quorate.errors import QuorateError
 from quorate.text import counted
 
@@ -264,7 +265,7 @@ def _with_log(invocation: Invocation, work: "Callable[[SagaLog], Awaitable[T]]",
     if run is not None and not (is_gid(run) or (run.count("/") >= 2 and run.isprintable())):
         raise UsageError(f"RUN must be `service/name/id` or a transaction id, got {run!r:.200}; `quorate sagas` lists the runs")
     try:
-        return invocation.with_client(lambda client: work(SagaLog(CoordinatorLog(client), invocation.timeout)))
+        return with_coordinator(invocation, lambda client: work(SagaLog(CoordinatorLog(client), invocation.timeout)))
     except HintedError as hinted:
         raise HintedError(hinted.error, hinted.hint if hinted.error.definite else "repeat the command, which is safe") from None
 

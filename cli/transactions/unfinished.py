@@ -9,6 +9,7 @@ from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
+from quorate.cli.transactions.connection import with_coordinator
 from quorate.cli.transactions.databases import doctor, explain, outbox, work
 from quorate.cli.transactions.messages import messages_app
 from quorate.cli.transactions.run.command import run
@@ -351,7 +352,7 @@ transactions_app.add_typer(messages_app, name="messages")
 def _with_log(invocation: Invocation, work: "Callable[[Administration], Awaitable[T]]") -> T:
     from quorate.transactions.administration import Administration
 
-    return invocation.with_client(lambda client: work(Administration(client)))
+    return with_coordinator(invocation, lambda client: work(Administration(client)))
 
 
 def _run_advice(saga_run: "Run") -> str:
