@@ -28,7 +28,7 @@ from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded, Unavailable
 from quorate.forks import call_in_forked_child, detect_fork
 from quorate.inputs.arguments import flag
 from quorate.isolation import track
-from quorate.tasks import BackgroundTasks, timeout_after
+from quorate.tasks import BackgroundTasks, run_to_completion, timeout_after
 
 TIMEOUT_S = 5.0
 """The default timeout of an operation. A healthy cluster responds in milliseconds and fails over in well under a second. Five seconds is
@@ -188,8 +188,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
             await (self._leader.wait if self._network.discovery_enabled else self._leader.any_node)(self._deadline_ms(timeout))
         except BaseException as error:
             if not isinstance(error, Unavailable) or not self._network.is_responsive:
-                self.abort()  # No node responded, or the call was cancelled. The caller never receives the client and cannot close it.
-                await self._network.tasks.close()
+                await self._disconnect()  # No node responded, or the call was cancelled. The caller gets no client that it could close.
                 raise
         self._starts_on_enter = False
         return self
@@ -224,11 +223,27 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
                 client._use_network(shared)
 
     async def close(self) -> None:
-        """Closes the sessions, stops the background tasks and closes the connections. Requests that are in flight fail."""
+        """Closes the sessions, stops the background tasks and closes the connections. Requests that are in flight fail.
+
+        Locks, leaderships, jobs and registrations that are still held are lost, and other processes can take over at once. If the cluster
+        is unreachable, they expire after their TTL instead, as leases from `lease` always do. A cancelled call still closes the client.
+        """
         self._reopen_if_loop_closed()
-        await asyncio.gather(*(client._end_session() for client in self._groups.values()))
+        self._network.is_closing = True
+        try:
+            # If the caller holds a lock of this client, the end of the sessions cancels the caller.
+            await run_to_completion(self._end_sessions())
+        except asyncio.CancelledError:
+            await self._disconnect()
+            raise
+        await self._disconnect()
+
+    async def _disconnect(self) -> None:
         self.abort()
         await self._network.tasks.close()
+
+    async def _end_sessions(self) -> None:
+        await asyncio.gather(*(client._end_session() for client in self._groups.values()))
 
     async def _end_session(self) -> None:
         is_reachable = self._leader.connection is not None and not self._network.is_closed
@@ -294,7 +309,7 @@ class GroupClient(Client):
 
     async def close(self) -> None:
         """Closes this group's session."""
-        await self._end_session()
+        await run_to_completion(self._end_session())
 
     def abort(self) -> None:
         """Does nothing, because the connections belong to the client on which `Client.group` was called."""

@@ -19,7 +19,7 @@ from quorate.cluster.client.writes import Writes
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.decoding import decode_lease_grant, decode_lease_revoke
 from quorate.cluster.kv_api.loss import LossEvent
-from quorate.errors import BadRequest, LeaseNotFound, QuorateError
+from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Unavailable
 from quorate.forks import call_in_forked_child, detect_fork
 
 ROUNDING_MS = 1
@@ -231,6 +231,10 @@ class LeaseRequest:
         await self._lease.__aexit__(kind, error, trace)
 
     async def _grant(self) -> Lease:
+        network = self._requests.network
+        if network.is_closing and not network.is_closed:
+            # Elections and registrations replace a revoked lease at once. Nothing would revoke the new one.
+            raise Unavailable("this client is being closed")
         sent_ms = self._requests.timing.now_ms()
         reply = await self._writes.propose(commands.encode(commands.lease_grant(self._ttl_ms, id=self._id)), sent_ms + self._timeout_ms)
         id, ttl_ms = decode_lease_grant(reply)

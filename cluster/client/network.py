@@ -143,6 +143,8 @@ class Network:
         self._last_used: int | None = None
         """The index of the endpoint that `any_connection` last returned, or None before its first call."""
         self.is_sweeping = False
+        self.is_closing = False
+        """True once the client has begun to end its sessions, for which it still needs its connections."""
         self.is_closed = False
         self.closed_because = "this client is closed; reopen it with `await client.start()` or `async with client`"
         self.loop: asyncio.AbstractEventLoop | None = None

@@ -26,7 +26,7 @@ from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.keys.handover.leader import TurnTracker
 from quorate.protocols.core import Entry, Kind
 from quorate.steps import run_at_once
-from quorate.tasks import BackgroundTasks
+from quorate.tasks import BackgroundTasks, run_to_completion
 
 T = TypeVar("T")
 
@@ -271,6 +271,9 @@ class InMemoryBackend(KeyBackend, RenamedMembers):
 
         Calling this method is optional. The backend keeps its other data, and can be used again.
         """
+        await run_to_completion(self._close())  # A caller that holds a lock is cancelled halfway.
+
+    async def _close(self) -> None:
         await self.sessions.close()
         await self._memory.background.close()
 

@@ -191,7 +191,7 @@ class Party:
         except BaseException as error:
             self.give_up()
             if self._interruption.end(error):
-                raise self._broken(f"this process was disconnected for {self._barrier.ttl:g} s") from None
+                raise self._broken(f"this process was disconnected for {self._barrier.ttl:g} s or closed its client") from None
             raise
         self._interruption.end(None)
         return result
@@ -249,7 +249,7 @@ class Party:
         try:
             result = await self._count_in([version(self._key).equals(1)], END)  # The key is deleted together with its round.
         except LeaseNotFound:
-            raise self._broken(f"this process was disconnected for {self._barrier.ttl:g} s") from None
+            raise self._broken(f"this process was disconnected for {self._barrier.ttl:g} s or closed its client") from None
         return await self._wait(result, END)
 
     async def _remove_completed_round(self) -> None:

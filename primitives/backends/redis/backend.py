@@ -183,7 +183,7 @@ class RedisBackend(Backend):
     async def close(self) -> None:
         """Closes the backend's connections immediately, unless another backend shares them.
 
-        Using the backend again opens new connections.
+        Using the backend again opens new connections. Locks that are still held stay valid, because their renewals reconnect too.
         """
         link = self._shared.links.get()
         link.users.discard(self)
