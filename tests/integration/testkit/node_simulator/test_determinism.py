@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from itertools import count
 
 import pytest
 
@@ -58,6 +59,14 @@ def test_a_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
 def test_the_trace_hash_reveals_nondeterminism(leak: str) -> None:
     """A negative control, in which code iterates over a set, reads the real clock or uses a memory address."""
     assert 1 < len(outputs(LEAKS.format(leak=leak)))
+
+
+def test_the_real_duration_of_a_simulated_sync_does_not_change_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    def trace_hash(sync_ns: int) -> str:
+        monkeypatch.setattr("quorate.cluster.storage.commit.perf_counter_ns", count(step=sync_ns).__next__)
+        return run(1, RunSettings(faults_ns=SECOND, clients=1)).trace_hash
+
+    assert trace_hash(1) == trace_hash(SECOND)
 
 
 def test_tracing_produces_output_without_changing_the_run() -> None:
