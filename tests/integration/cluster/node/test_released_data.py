@@ -27,6 +27,7 @@ from quorate.cluster.storage.metadata import FORMAT
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Kind
 from quorate.transactions import Coordinator
+from quorate.transactions.administration import Administration
 from quorate.transactions.errors import Outcome
 from quorate.transactions.records import began_ms
 from tests.contracts.machine import image, restore
@@ -61,8 +62,17 @@ def versions(node: Node) -> set[int]:
     return {replica.applier.machine.version for replica in node.replicas}
 
 
+async def roll_back_restored(client: Client, fixture: str) -> None:
+    """Checks that the undecided transactions of a restored backup wait for an operator, and rolls them back as the operator would."""
+    log = Administration(client)
+    undecided = sorted(gids["undecided"] for gids in json.loads((FIXTURES / fixture / "gids.json").read_text()).values())
+    assert undecided == sorted([each.gid async for each in log.unfinished(timeout=PATIENCE_S) if each.is_restored])
+    for gid in undecided:
+        await log.decide(gid, commit=False, timeout=PATIENCE_S)
+
+
 async def check_transactions(node: Node, client: Client, fixture: str) -> None:
-    """Checks the keys and the transactions once the nodes have rolled back the undecided transactions, whose deadlines have passed."""
+    """Checks the keys and the transactions once the undecided transactions, whose deadlines have passed, have been rolled back."""
     keys, coordinator, topics = (node.replica(group).machine for group in ("default", "_transactions", "_topics"))
     await until(lambda: not keys.store.locks.branches and not topics.held, "the undecided transactions are rolled back")
     suffixes = ("", "/batched/0", "/batched/1", "/batched/2", "/committed")
@@ -153,6 +163,8 @@ async def test_released_transactions_continue_and_survive_the_upgrade(tmp_path: 
             assert {version} == versions(n1.node)
             await client.call("finish_upgrade")
         await until(lambda: {COMMANDS_VERSION} == versions(n1.node), "all logs have the newest version")
+        if source == "backup" and fixture != "format4":  # In a backup of 108a68b3 they expire, as they did in that release.
+            await roll_back_restored(client, fixture)
         await check_transactions(n1.node, client, fixture)
 
 
