@@ -36,6 +36,7 @@ class RelayedWorld:
 
 @pytest.fixture
 async def entered() -> AsyncIterator[AsyncExitStack]:
+    """Request this fixture after the fixture of a server, so that the clients close while the server still runs."""
     async with AsyncExitStack() as entered:
         yield entered
 

@@ -58,7 +58,7 @@ async def take_turns(backend: Backend, name: str, count: int) -> list[int]:
 @pytest.mark.full
 class TestScaling(ScalingContract):
     @pytest.fixture
-    def world(self, entered: AsyncExitStack, own_redis: Server) -> RedisWorld:
+    def world(self, own_redis: Server, entered: AsyncExitStack) -> RedisWorld:
         return RedisWorld(entered, own_redis)
 
 
@@ -238,7 +238,7 @@ async def test_a_wrong_password_is_reported(world: RedisWorld, name: str) -> Non
 
 
 @pytest.mark.full
-async def test_a_full_server_and_a_replica_say_why_they_refuse(entered: AsyncExitStack, own_redis: Server, name: str) -> None:
+async def test_a_full_server_and_a_replica_say_why_they_refuse(own_redis: Server, entered: AsyncExitStack, name: str) -> None:
     backend = await RedisWorld(entered, own_redis).backend()
     hold = await backend.acquire(lock(name))
     command(own_redis, "CONFIG", "SET", "maxmemory", 1)
