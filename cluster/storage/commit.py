@@ -126,7 +126,8 @@ def rewritten(kept: GroupRetention, blob: bytes, first: int, last: int) -> Queue
 class GroupCommit:
     """The state and main loop of the log thread.
 
-    `post` runs a function in the event loop, and `background` runs slow work on another thread.
+    `post` runs a function in the event loop, and `background` runs slow work on another thread. Unless `is_timed` is True, every sync counts
+    as instantaneous. Sync durations reach the node's status and its timers, so real ones would make a simulation unrepeatable.
     """
 
     def __init__(
@@ -137,6 +138,7 @@ class GroupCommit:
         counters: Counters,
         *,
         guard: TailGuard,
+        is_timed: bool,
         segments_max: int,
         post: Callable[..., object],
         synced: Callable[[DurableSerials], None],
@@ -149,6 +151,7 @@ class GroupCommit:
         self.queue: SimpleQueue[QueuedRecord | None] = SimpleQueue()
         self.wal = wal
         self._guard = guard
+        self._is_timed = is_timed
         self.damaged = 0
         """The number of the newest segment that was found damaged."""
         self.failure: LogFailed | None = None
@@ -255,7 +258,7 @@ class GroupCommit:
         counters, segment, spare_count = self._counters, self.wal.segment, self._segments.spare_count
         started = perf_counter_ns()
         self.wal.append(pieces, size)
-        counters.sync_ns_last = perf_counter_ns() - started
+        counters.sync_ns_last = perf_counter_ns() - started if self._is_timed else 0
         counters.sync_ns_sum += counters.sync_ns_last
         counters.sync_count += 1
         counters.sync_counts[bisect_left(SYNC_NS_BOUNDS, counters.sync_ns_last)] += 1

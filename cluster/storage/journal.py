@@ -174,6 +174,7 @@ class Journal:
             retention,
             self.counters,
             guard=self._guard,
+            is_timed=options.threads,
             segments_max=options.segments_max,
             post=loop.call_soon_threadsafe,
             synced=self._on_synced,

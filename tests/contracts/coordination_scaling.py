@@ -7,6 +7,7 @@ for each of them.
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -182,17 +183,19 @@ QUICK = concurrent_puts, jobs_in_progress, delayed_jobs, waiters_and_counts_of_a
 """The cases that the gate runs."""
 
 
+async def cost_of(case: Callable[[Crowd], Awaitable[None]], world: MeteredWorld, name: str, count: int, *, is_spread: bool) -> Cost:
+    """Returns the cost per operation among `count` participants."""
+    backend, *backends = [await world.backend() for _ in range(1 + (count if is_spread else 1))]
+    await asyncio.gather(*(each.sessions.get(LONG_S) for each in (backend, *backends)))
+    crowd = Crowd(world, f"{name}/{count:04}", backend, backends if is_spread else backends * count)
+    await case(crowd)
+    return crowd.cost
+
+
 class CoordinationScalingContract:
     @pytest.mark.parametrize("is_spread", [False, pytest.param(True, marks=pytest.mark.full)], ids=["one process", "many processes"])
     @pytest.mark.parametrize("case", [pytest.param(case, marks=() if case in QUICK else pytest.mark.full) for case in CASES])
     async def test_the_cost_does_not_grow_with_the_number_of_participants(
         self, world: MeteredWorld, name: str, case: Callable[[Crowd], Awaitable[None]], is_spread: bool
     ) -> None:
-        async def measure(count: int) -> Cost:
-            backend, *backends = [await world.backend() for _ in range(1 + (count if is_spread else 1))]
-            await asyncio.gather(*(each.sessions.get(LONG_S) for each in (backend, *backends)))
-            crowd = Crowd(world, f"{name}/{count:04}", backend, backends if is_spread else backends * count)
-            await case(crowd)
-            return crowd.cost
-
-        await assert_constant_cost(measure)
+        await assert_constant_cost(partial(cost_of, case, world, name, is_spread=is_spread))

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from quorate import Barrier, Counter, InMemoryBackend, Latch, Queue, connect
-from quorate.primitives.backends.keys.backend import KeyBackend, backend_of
+from quorate.primitives.backends.keys.backend import KeyBackend
 from tests.contracts.backends import LONG_S, name
 from tests.contracts.coordination import CoordinationContract
 from tests.contracts.coordination_scaling import CoordinationScalingContract, do_job, meet
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.primitives.backends import ClusterWorld
-from tests.support.primitives.costs import counting_in_memory, counting_on_nodes, meter_of
+from tests.support.primitives.costs import counting_in_memory, meter_of
 from tests.support.waiting import PATIENCE_S
 
 __all__ = ["name"]
@@ -43,23 +43,6 @@ class TestNode(CoordinationContract):
             yield ClusterWorld(clients, [config.client_address])
 
 
-@pytest.mark.full
-class TestNodeScaling(CoordinationScalingContract):
-    @pytest.fixture
-    async def world(self, tmp_path):
-        with counting_on_nodes() as total:
-            async with running(config := alone(tmp_path)):
-                clients = []
-
-                async def backend():
-                    clients.append(await connect(config.client_address, timeout=PATIENCE_S))
-                    return backend_of(clients[-1])
-
-                yield SimpleNamespace(backend=backend, cost=meter_of(total))
-                await asyncio.gather(*(client.close() for client in clients))
-
-
-@pytest.mark.full
 def test_primitives_that_are_declared_without_an_event_loop_work_in_one_loop_after_another(tmp_path):
     config = alone(tmp_path)
     client = connect(config.client_address, timeout=PATIENCE_S)
