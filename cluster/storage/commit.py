@@ -126,8 +126,8 @@ def rewritten(kept: GroupRetention, blob: bytes, first: int, last: int) -> Queue
 class GroupCommit:
     """The state and main loop of the log thread.
 
-    `post` runs a function in the event loop, and `background` runs slow work on another thread. Unless `is_timed` is True, every sync counts
-    as instantaneous. Sync durations reach the node's status and its timers, so real ones would make a simulation unrepeatable.
+    `post` runs a function in the event loop, and `background` runs slow work on another thread. Unless `is_timed` is True, every sync
+    counts as instantaneous. Sync durations reach the node's status and its timers, so real ones would make a simulation unrepeatable.
     """
 
     def __init__(

@@ -43,6 +43,7 @@ class TestNode(CoordinationContract):
             yield ClusterWorld(clients, [config.client_address])
 
 
+@pytest.mark.full
 def test_primitives_that_are_declared_without_an_event_loop_work_in_one_loop_after_another(tmp_path):
     config = alone(tmp_path)
     client = connect(config.client_address, timeout=PATIENCE_S)
