@@ -128,11 +128,11 @@ async def _inject(invocation: Invocation, cluster: "Target", fault: Fault, ttl_s
 
 
 async def _hold(injector: "FaultInjector", injection: "Injection", *, json: bool) -> None:
-    """Waits until the fault expires or the command is interrupted, and then ends the fault."""
+    """Waits until the fault expires, is healed or is interrupted, and then ends the fault."""
     try:
         if not json:
             output.line(f"{injection.text}: active for {format_duration(injection.ttl_s * 1000, 'parseable')}; press Ctrl-C to end it now.")
-        await asyncio.sleep(injection.ttl_s)
+        await injector._wait_until_over(injection)
     except asyncio.CancelledError:
         pass  # Ending the fault early is not an error.
     finally:

@@ -35,9 +35,13 @@ def add(cluster: LocalCluster, injection: Injection) -> list[Claim]:
     return earlier
 
 
+def is_held(cluster: LocalCluster, id: str) -> bool:
+    return bool(_files(cluster, id))
+
+
 def require(cluster: LocalCluster, id: str) -> None:
     """Raises Unavailable if healing has released the claims of a fault that is still starting."""
-    if not _files(cluster, id):
+    if not is_held(cluster, id):
         raise Unavailable(f"the fault {id} was abandoned, because the cluster was healed while the fault was starting")
 
 

@@ -54,6 +54,8 @@ class HealResult:
     """The nodes that were restored as members or voters."""
     problems: list[str] = field(default_factory=list)
     took_ms: int = 0
+    member_faults: list[str] = field(default_factory=list)
+    """The ended faults that had removed a node or damaged its data, such as `roll-back-disk n2`."""
 
 
 class Healer:
@@ -77,6 +79,7 @@ class Healer:
     async def run(self) -> HealResult:
         result, began = self._result, monotonic()
         if self._members is not None:
+            result.member_faults += self._members.active_faults()
             self._members.release_claims()
         if self._cluster.has(Capability.PROCESSES):
             result.resumed += await self._processes.heal()
@@ -205,6 +208,7 @@ def describe_result(result: HealResult) -> Sequence[str]:
         f"{what}: {', '.join(dict.fromkeys(names))}."
         for what, names in (
             ("Ended link faults", result.links),
+            ("Ended node faults", result.member_faults),
             ("Resumed", result.resumed),
             ("Started", result.started),
             ("Restarted after a disk failure", result.revived),

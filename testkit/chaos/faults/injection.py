@@ -116,6 +116,10 @@ class Injector:
     async def end(self, injection: Injection) -> None:
         raise NotImplementedError
 
+    async def is_undone(self, injection: Injection) -> bool:
+        """Returns True if another process, such as `quorate chaos heal`, is known to have ended the fault."""
+        return False
+
     async def take_over(self, injection: Injection) -> None:
         """Prepares to end a fault that another process started."""
 

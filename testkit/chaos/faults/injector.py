@@ -1,12 +1,13 @@
 """Injects faults into a live cluster, ends them, and heals the cluster."""
 
+import asyncio
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 from types import TracebackType
 
-from quorate.clock import BootClock
+from quorate.clock import BootClock, monotonic
 from quorate.cluster.client.status import NodeStatus
 from quorate.cluster.local import LocalCluster, NotReady
 from quorate.cluster.targets import Target
@@ -37,6 +38,8 @@ from quorate.testkit.proxy.api.payloads import TTL_S_MAX
 from quorate.testkit.proxy.selectors import Selection
 
 TTL_S = 30.0
+POLL_S = 0.25
+"""How often a fault in the foreground checks whether another process has ended it."""
 LEADER_S = 10.0
 """How long to wait for a leader. After this time, the cluster is assumed to be unable to elect one."""
 LEADER_SELECTORS = ("leader", "follower", "one-follower")
@@ -200,6 +203,19 @@ class FaultInjector:
             await self.end(injection)
         except QuorateError as error:
             injection.notes.append(f"could not be undone: {error.message}")
+
+    async def _wait_until_over(self, injection: Injection) -> None:
+        """Waits until a fault expires, or until another process ends it. The caller must still call `end`."""
+        deadline, was_active = monotonic() + injection.ttl_s, False
+        while not await self._injector_of(injection.fault).is_undone(injection):
+            if (left_s := deadline - monotonic()) <= 0:
+                return
+            was_active = True
+            await asyncio.sleep(min(POLL_S, left_s))
+        injection.notes.append("Another command ended the fault early.")
+        # Restoring the nodes again could undo a later `quorate down`, but a healing that overlapped `begin` may have missed some changes.
+        if was_active:
+            injection.restore.clear()
 
     async def take_over(self, injection: Injection) -> None:
         """Adopts a fault that another injector started and abandoned, so that it can be passed to this injector's `end` method.

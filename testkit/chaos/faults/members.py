@@ -102,6 +102,9 @@ class MemberInjector(Injector):
     def active_faults(self) -> list[str]:
         return sorted(f"{verb} {node}" for verb, node in claims.active(self._cluster))
 
+    async def is_undone(self, injection: Injection) -> bool:
+        return not claims.is_held(self._cluster, injection.id)
+
     def release_claims(self) -> None:
         claims.release(self._cluster)
 

@@ -104,6 +104,9 @@ class ProcessInjector(Injector):
                 if (watchdog := self._watchdogs.pop(injection.id, None)) is not None:
                     await finish_in_thread(watchdog.resume)
 
+    async def is_undone(self, injection: Injection) -> bool:
+        return isinstance(injection.fault, Kill | Stop) and await finish_in_thread(all, map(self._cluster.is_running, injection.nodes))
+
     async def heal(self) -> tuple[str, ...]:
         """Resumes all paused nodes and returns their names."""
         for watchdog in self._watchdogs.values():

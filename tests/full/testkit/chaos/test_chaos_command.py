@@ -109,6 +109,21 @@ def test_a_killed_node_is_restarted_however_the_command_ends_and_outlives_it(ter
     terminal.cluster.wait_ready(dead)
 
 
+@pytest.mark.parametrize("verb", ["kill", "stop", "clone", "roll-back-disk", "wipe-disk", "remove"])
+def test_a_healed_fault_ends_its_command_and_does_not_restart_a_stopped_cluster(terminal: ChaosTerminal, verb: str) -> None:
+    with terminal.hold(verb, "n3", "--for", "1h") as running:
+        try:
+            healed = terminal("chaos", "heal")
+            succeeded(terminal("down"))
+            out, _ = running.communicate(timeout=60)
+        finally:
+            running.terminate()
+
+    assert ("Started: n3." if verb in ("kill", "stop") else f"Ended node faults: {verb} n3.") in healed.out
+    assert (0, True) == (running.returncode, "Another command ended the fault early." in out)
+    assert not terminal.cluster.is_running("n3")
+
+
 async def test_killed_and_removed_nodes_are_restored_although_the_command_was_killed(terminal: ChaosTerminal) -> None:
     """The faults are a killed node and a removed member. A second heal finds nothing, because both are restored permanently."""
     cluster = terminal.cluster
