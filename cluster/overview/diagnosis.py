@@ -95,6 +95,11 @@ def describe_state(view: View) -> str:
     return f"{text} {_remedy(view)}" if any(node.reported is None for node in view.nodes) else text
 
 
+def _is_suspended(node: NodeView) -> bool:
+    """Returns True if the node waits to be rebuilt. The alarm alone does not show that, because it can outlast the rebuild."""
+    return node.reported is not None and not node.reported.groups and _has_alarm(node, AlarmKind.LOG_INCOMPLETE)
+
+
 def _has_alarm(node: NodeView, kind: AlarmKind) -> bool:
     """Returns True if the node has raised this alarm, whose advice then replaces the general one."""
     return node.reported is not None and any(alarm.kind == kind.label for alarm in node.reported.alarms)
@@ -212,6 +217,8 @@ def _remedy(view: View) -> str:
         return f"Start or check {', '.join(unreachable)}."
     if view.broken_links:
         return "Repair the broken links between them."
+    if suspended := [node.name for node in view.nodes if _is_suspended(node)]:
+        return f"{', '.join(suspended)} may have lost writes and cannot vote; follow the alarms."
     where = "see `quorate logs`" if view.is_local else "check the nodes' logs"
     waiting = next((node for node in view.nodes if node.reported is not None and node.reported.ready_detail), None)
     reason = f"{waiting.name} reports: {waiting.reported.ready_detail}. " if waiting is not None and waiting.reported is not None else ""

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from quorate.cli.cluster.overview import as_json, rows
-from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
+from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeAlarm, NodeStatus
 from quorate.cluster.local.directory import ClusterRecord, NodeRecord
 from quorate.cluster.overview.diagnosis import describe_state, other_groups
 from quorate.cluster.overview.polling import view_endpoints, view_local
@@ -86,6 +86,14 @@ def test_a_missing_leader_is_reported() -> None:
     assert "No leader: 0 of 1 node is responding. Start or check n1 127.0.0.1:1." == describe_state(
         view(silent("n1", "no answer"), local=False)
     )
+
+
+def test_no_election_is_promised_while_nodes_are_suspended() -> None:
+    status = NodeStatus(alarms=(NodeAlarm(kind="log_incomplete"),))
+    rebuilt = NodeView("n3", "127.0.0.1:3", replace(status, groups={"default": GroupStatus()}))
+    state = describe_state(view(NodeView("n1", "127.0.0.1:1", status), NodeView("n2", "127.0.0.1:2", status), rebuilt))
+
+    assert "No leader: 3 of 3 nodes are responding. n1, n2 may have lost writes and cannot vote; follow the alarms." == state
 
 
 def test_a_node_explains_a_missing_leader_when_all_nodes_respond() -> None:
