@@ -37,6 +37,7 @@ from quorate.transactions.errors import Closed, NotJoined, RolledBack
 from quorate.transactions.log import unfinished_upgrade
 from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name, qualified
 from quorate.transactions.records import REASSIGNED, UNREPORTED_RESULT, Branch, BranchState
+from quorate.transactions.refusals import is_application_refusal
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 
 P = ParamSpec("P")
@@ -358,7 +359,7 @@ class SagaStep(CompensableAction[P, T]):
                 is_refusal = isinstance(error, Refused) and not isinstance(error, Closed | NotJoined) and transaction.failure is not error
                 if is_refusal and attempt == 1 and not is_interruption(error):
                     scope.end(has_failed=True)
-                    await self._on_refused(transaction, branch, writes)
+                    await self._on_refused(transaction, branch, writes, error)
                     raise
                 # If a retry is refused, an earlier attempt may still have succeeded. For example, that attempt may have booked the seat.
                 is_final = isinstance(error, Refused | WriteOutsideAction) or is_interruption(error)
@@ -384,9 +385,9 @@ class SagaStep(CompensableAction[P, T]):
             add_note(error, f"{self.name} was not retried, because the transaction has failed: {scopes.failure}")
         return not is_doomed()
 
-    async def _on_refused(self, transaction: TransactionContext, branch: BranchId, writes: StepWrites) -> None:
-        """Drops a refused call. If it has left a write behind, a commit keeps that write and a rollback compensates it."""
-        if not writes.lasting_write():
+    async def _on_refused(self, transaction: TransactionContext, branch: BranchId, writes: StepWrites, refusal: Exception) -> None:
+        """Drops a refused call. If it may have left an effect behind, a commit keeps that effect and a rollback compensates it."""
+        if not writes.lasting_write() and (self._cancel is None or is_application_refusal(refusal)):
             transaction.mark_no_effect(branch.branch)
         elif self._confirm is not None:  # A commit would confirm the call, so it is compensated at once.
             try:

@@ -65,3 +65,19 @@ async def test_the_status_names_the_cause_of_a_failed_step(shop, error, text):
     shop.step = lambda _: fail(error)
 
     assert text == (await reached(await shop.start(lambda _: shop.book()), "waiting")).steps[0].error
+
+
+@pytest.mark.parametrize("kind", [*LOCAL_REJECTIONS, Busy, Overloaded, Forbidden, Refused, SeatTaken])
+@with_runner
+async def test_a_plain_saga_skips_a_compensation_only_after_the_refusal_of_the_application(shop, kind):
+    shop.step = lambda _: fail(kind("no"))
+
+    async with shop.coordinator.begin() as tx:
+        with pytest.raises(kind):
+            await shop.book()
+    assert ("committed", ["book"]) == (tx.outcome.value, shop.calls)
+    with pytest.raises(kind):
+        async with shop.coordinator.begin():
+            await shop.book()
+
+    assert (kind not in (Refused, SeatTaken)) == bool(shop.calls[2:])
