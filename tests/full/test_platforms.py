@@ -86,8 +86,8 @@ def test_on_windows_everything_that_needs_a_node_explains_docker(windows: Imitat
 
 
 def test_the_advice_for_windows_names_the_addresses_that_the_compose_file_publishes() -> None:
-    services = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"].values()
-    published = [re.sub(r"\$\{\w+:-(\d+)\}:\d+", r"\1", service["ports"][0]) for service in services]
+    services = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]
+    published = [re.sub(r"\$\{\w+:-(\d+)\}:\d+", r"\1", services[name]["ports"][0]) for name in ("n1", "n2", "n3")]
 
     assert f"connect to {','.join(published)} " in USE_DOCKER
 

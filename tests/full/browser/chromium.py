@@ -120,6 +120,8 @@ class Phone:
     def open(self, url: str) -> None:
         """Opens a page unchanged, so that its own policy applies."""
         answer = self.call("Page.navigate", url=url)
+        while answer.get("errorText") == "net::ERR_NETWORK_CHANGED":  # Another test has started or stopped a container.
+            answer = self.call("Page.navigate", url=url)
         assert "errorText" not in answer, answer
         self.evaluate('new Promise((done) => document.readyState === "complete" ? done() : addEventListener("load", () => done()))')
 
