@@ -29,6 +29,7 @@ BACKGROUND_OPTIONS = ("--timeout=1800", "--override-ini=faulthandler_timeout=186
 
 EXAMPLES = """\
 Other arguments are passed to pytest. The duration of each test is written to build/test-results/STAGE.csv.
+Each failure is written to build/test-results/STAGE.failures as soon as it happens.
 A test whose server is not installed is skipped with a reason. With REQUIRE_SERVERS=1, it fails instead.
 
 examples:

@@ -217,7 +217,11 @@ def _doubt(group: str, log: CombinedLog, members: Configuration, copies: list[Di
         return ""
     seen_index = _last_index(group, copies)
     if seen_index > log.last_index:
-        return f"log entries {log.last_index + 1} to {seen_index} are lost" if log.last_index else "all data is lost"
+        return (
+            f"the log ends at entry {log.last_index} of {seen_index}, so the later writes are lost"
+            if log.last_index
+            else "all data is lost"
+        )
     return f"the latest writes may be lost, because there is no intact directory of {', '.join(lacking) or 'a majority'}"
 
 

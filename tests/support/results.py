@@ -47,6 +47,9 @@ class Results:
         outcome = "timed out" if report.failed and getattr(report, "timed_out", False) else report.outcome
         self._outcomes[report.nodeid] = max(outcome, self._outcomes.get(report.nodeid, outcome), key=OUTCOMES.index)
         self._seconds[report.nodeid] += report.duration
+        if report.failed:  # pytest shows the details only when the stage has ended, which can be an hour later.
+            with self._path.with_suffix(".failures").open("a", encoding="utf-8", errors="backslashreplace") as file:
+                print(f"=== {outcome}: {report.nodeid}", report.longreprtext, sep="\n", file=file)
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if not report.passed:

@@ -175,3 +175,17 @@ def test_a_marker_keeps_the_most_varied_cases(run, tmp_path, options, cases):
 
     rows = csv.DictReader((tmp_path / "build/test-results/smoke.csv").read_text().splitlines())
     assert cases.split() == sorted(row["test"].partition("[")[2].rstrip("]") for row in rows)
+
+
+@pytest.mark.full
+def test_a_failure_can_be_read_before_its_stage_ends(run):
+    tests = """
+        from pathlib import Path
+
+        def test_first():
+            raise ValueError("the reason")
+
+        def test_second():
+            assert "ValueError: the reason" in Path("build/test-results/smoke.failures").read_text()
+    """
+    assert run({"smoke/test_a.py": tests})[1].endswith("1 passed, 1 failed, 0 skipped\n")
