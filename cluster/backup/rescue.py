@@ -218,9 +218,7 @@ def _doubt(group: str, log: CombinedLog, members: Configuration, copies: list[Di
     seen_index = _last_index(group, copies)
     if seen_index > log.last_index:
         return (
-            f"the log ends at entry {log.last_index} of {seen_index}, so the later writes are lost"
-            if log.last_index
-            else "all data is lost"
+            f"log entries after {log.last_index} are lost ({seen_index - log.last_index} in all)" if log.last_index else "all data is lost"
         )
     return f"the latest writes may be lost, because there is no intact directory of {', '.join(lacking) or 'a majority'}"
 

@@ -17,6 +17,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP, FIRST_OWN_GROUPS
 from quorate.protocols.engines import ENGINES
 from quorate.transactions import Coordinator, Outcome
 from quorate.transactions.administration import Administration
+from tests.support.databases import postgresql
 from tests.support.documentation.tours import Tour
 from tests.support.engines import MANUAL_FAILOVER
 from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, install_older_release
@@ -26,6 +27,7 @@ from tests.support.transactions.services import new_stock, stock_of, until_ended
 from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
 
+__all__ = ["postgresql"]
 pytestmark = [pytest.mark.failover, pytest.mark.timeout(300)]
 
 CONCURRENT_WRITES = 40
@@ -54,7 +56,7 @@ from sqlalchemy import text
 
 endpoints, *urls = sys.argv[1:]
 coordinator = Coordinator(endpoints, service="older")
-kept, undone = (coordinator.database(name, url, mode="at") for name, url in zip(("kept", "undone"), urls))
+databases = [coordinator.database(f"stock{i}", url, mode="at" if url.startswith("sqlite") else "xa") for i, url in enumerate(urls)]
 gids, reached, upgraded, confirming = {}, asyncio.Barrier(4), asyncio.Event(), asyncio.Event()
 
 @coordinator.action
@@ -74,21 +76,22 @@ async def decided():
         gids["decided"] = tx.gid
         await reached.wait()
 
-async def undecided(name, database):
+async def undecided(name, changed):
     with suppress(ZeroDivisionError):
         async with coordinator.begin(timeout=300) as tx:
-            async with database.session() as session:
-                await session.execute(text("UPDATE stock SET n = n - 3"))
+            for database in changed:
+                async with database.session() as session:
+                    await session.execute(text("UPDATE stock SET n = n - 3"))
             gids[name] = tx.gid
             await reached.wait()
             await upgraded.wait()
-            if database is undone:
+            if name == "undone":
                 raise ZeroDivisionError
 
 async def main():
     async with quorate.connect(endpoints, timeout=60) as client, coordinator:
         async with quorate.Lock("held", on=client, ttl=60) as grant:
-            work = asyncio.gather(decided(), undecided("kept", kept), undecided("undone", undone))
+            work = asyncio.gather(decided(), undecided("kept", databases[:2]), undecided("undone", databases[2:]))
             await reached.wait()
             await confirming.wait()
             print(quorate.__file__, json.dumps(gids), sep="\\n", flush=True)
@@ -188,10 +191,10 @@ async def run_a_durable_saga(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize("engine", [name for name in ENGINES if name not in MANUAL_FAILOVER])
-async def test_unfinished_transactions_and_a_held_lock_survive_an_upgrade_under_load(tmp_path: Path, engine: str) -> None:
+async def test_unfinished_transactions_and_a_held_lock_survive_an_upgrade_under_load(tmp_path, engine, postgresql):
     """A program of the latest release holds a lock, two undecided transactions and one in its second phase until after the finish."""
     older, quorate = install_older_release(tmp_path / "older"), Terminal(tmp_path / "nodes")
-    urls = [await new_stock(None, tmp_path, name) for name in ("kept", "undone")]
+    urls = [await new_stock(server, tmp_path, name) for name in ("kept", "undone") for server in (None, postgresql)]
     with LocalCluster.create(tmp_path / "nodes", engine=engine) as cluster:
         cluster.start(environment=older)
         await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "the older release serves", patience_s=90, blocking=True)
@@ -219,7 +222,7 @@ async def test_unfinished_transactions_and_a_held_lock_survive_an_upgrade_under_
                 assert int(await program.stdout.readline()) < grant.token
             outcomes = {name: await until_ended(client, gid) for name, gid in gids.items()}
             assert {"decided": Outcome.COMMITTED, "kept": Outcome.COMMITTED, "undone": Outcome.ROLLED_BACK} == outcomes
-            assert [7, 10] == [await stock_of(url) for url in urls]
+            assert [7, 7, 10, 10] == [await stock_of(url) for url in urls]
             assert load.writers == len(load.counters), "a write failed"
         assert [] == await load.verify()
         await run_a_durable_saga(cluster)

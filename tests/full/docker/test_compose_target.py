@@ -92,6 +92,17 @@ def test_the_commands_of_the_manual_work(project):
     assert "has no nodes" in project.shell("quorate --compose chaos run one-way", code=3)
 
 
+@pytest.mark.parametrize("algorithm", ["raft", "zab"])  # The data directory of Raft is a link to another volume.
+def test_a_backup_is_restored_into_new_volumes(project, algorithm, tmp_path):
+    project.environment["QUORATE_ENGINE"] = algorithm
+    project.up()
+    project.shell(f"quorate --compose put before 1 && quorate --compose backup {tmp_path}/cluster.backup && quorate --compose put after 1")
+
+    project.shell("\n".join([f"cd {tmp_path}", *documented("docs/operations/compose.md", "restore")]))
+
+    assert ["before"] == keys(project)
+
+
 def test_a_user_with_only_docker_can_run_chaos(compose, tmp_path):
     for line in documented("docs/operations/compose.md", " exec "):
         compose.shell(f"cd {tmp_path} && {line}")

@@ -20,7 +20,10 @@ async def backlog(shop: Connections) -> int:
 
 
 async def until_empty(shop: Connections) -> None:
-    async def is_empty() -> bool:
-        return not await backlog(shop)
+    """Waits for as long as the backlog keeps shrinking, so that the time limit does not depend on its size."""
 
-    await until(is_empty, "the outbox is empty")
+    async def has_shrunk() -> bool:
+        return await backlog(shop) <= 0.9 * count
+
+    while count := await backlog(shop):
+        await until(has_shrunk, f"the outbox delivers its {count} messages")
