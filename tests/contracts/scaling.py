@@ -109,6 +109,7 @@ async def check_turns(world: MeteredWorld, name: str, want: Want, is_spread: boo
 
 
 class ScalingContract:
+    @pytest.mark.exhaustive(keep=3)
     @pytest.mark.parametrize(
         ("want", "is_spread"),
         [

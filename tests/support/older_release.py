@@ -2,6 +2,7 @@
 
 import subprocess
 import tomllib
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,10 @@ def extract_older_release(folder: Path, *parts: str, commit: str = LATEST_RELEAS
 def install_older_release(folder: Path, commit: str = LATEST_RELEASE) -> dict[str, str]:
     """Installs an older release and returns an environment in which Python prefers it to this checkout."""
     extract_older_release(folder, *PARTS, commit=commit)
+    for package in {path.parent for path in folder.rglob("*.py")}:  # Otherwise, each node of each test would compile the release again.
+        (shared := ROOT / "build/release-bytecode" / commit / package.relative_to(folder)).mkdir(parents=True, exist_ok=True)
+        with suppress(FileExistsError):
+            (package / "__pycache__").symlink_to(shared)
     project = tomllib.loads((folder / "pyproject.toml").read_text("utf-8"))["project"]
     describe(folder, project["name"], project["version"], project["entry-points"])
     return {"PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": ""}

@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 OPEN_S = 120
 """Far longer than opening a page takes on a busy machine."""
+ATTEMPTS_MAX = 20
+"""Chromium aborts a request whenever another test starts or stops a container."""
 TOUCH_PX = 1.0
 """Boxes of text may share their edges."""
 PHONE = {"width": 360, "height": 780, "deviceScaleFactor": 2, "mobile": True}
@@ -119,9 +121,9 @@ class Phone:
 
     def open(self, url: str) -> None:
         """Opens a page unchanged, so that its own policy applies."""
-        answer = self.call("Page.navigate", url=url)
-        while answer.get("errorText") == "net::ERR_NETWORK_CHANGED":  # Another test has started or stopped a container.
-            answer = self.call("Page.navigate", url=url)
+        for _ in range(ATTEMPTS_MAX):
+            if (answer := self.call("Page.navigate", url=url)).get("errorText") != "net::ERR_NETWORK_CHANGED":
+                break
         assert "errorText" not in answer, answer
         self.evaluate('new Promise((done) => document.readyState === "complete" ? done() : addEventListener("load", () => done()))')
 

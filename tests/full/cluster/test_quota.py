@@ -45,6 +45,7 @@ async def fill(client: Client) -> list[str]:
     return keys
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.every_engine
 async def test_nodes_with_little_memory_survive_a_full_store_with_snapshots_and_restarts(tmp_path: Path, engine: str) -> None:
     with running_cluster(tmp_path / "cluster", engine=engine, settings=STEADY, command=with_400_mib) as cluster:
@@ -118,6 +119,7 @@ def resident_bytes(cluster: LocalCluster) -> int:
     return int(re.search(r"VmRSS:\s+(\d+)", Path(f"/proc/{cluster.pid('n1')}/status").read_text())[1]) << 10
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize(
     ("key_bytes", "value_bytes", "key_count", "is_leased"),
     [

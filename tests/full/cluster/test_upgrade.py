@@ -228,7 +228,7 @@ async def test_unfinished_transactions_and_a_held_lock_survive_an_upgrade_under_
         await run_a_durable_saga(cluster)
 
 
-@pytest.mark.exhaustive(keep=3)
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.every_engine
 async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tmp_path: Path, engine: str, older: dict[str, str]) -> None:
     """Each node leads after its restart, and starts from snapshots that the other release wrote."""
@@ -279,6 +279,7 @@ async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tm
         assert "format version 6" in cluster.log_path("n1").read_text()
 
 
+@pytest.mark.exhaustive(keep=2)
 async def test_a_client_gets_batches_as_in_the_older_release_and_the_logs_stay_readable_until_the_finish(
     tmp_path: Path, older: dict[str, str], commit: str
 ) -> None:
@@ -352,6 +353,7 @@ async def test_release_0_2_cannot_join_a_cluster_that_is_being_upgraded_from_the
         assert [5, 5] == formats(cluster)[:2]
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize(
     ("commits", "stored_format"),
     [(("512c06d", RELEASE_0_2), 2), (("512c06d", RELEASE_0_2, LATEST_RELEASE), 2), ((RELEASE_0_2, LATEST_RELEASE), 3)],
@@ -381,6 +383,7 @@ async def test_a_cluster_that_never_finished_its_earlier_upgrades_rolls_back_and
         assert [] == await load.verify()
 
 
+@pytest.mark.exhaustive(keep=1)
 def test_users_and_backups_work_before_the_finish_and_after_a_downgrade(tmp_path: Path, older: dict[str, str]) -> None:
     def start(release: dict[str, str]) -> None:
         cluster.start(environment=release)

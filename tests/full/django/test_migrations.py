@@ -3,6 +3,7 @@
 import asyncio
 import re
 
+import pytest
 from sqlalchemy import inspect
 
 from quorate.transactions import Coordinator
@@ -57,6 +58,7 @@ def test_the_migration_adopts_and_equals_the_tables_that_quorate_creates(project
     assert (7, own, [(1,)]) == (len(tables(project)), schema(project), project.sql("SELECT * FROM quorate_outbox_claims"))
 
 
+@pytest.mark.exhaustive(keep=1)
 def test_a_reversal_drops_nothing_while_a_message_is_unpublished(project: Project) -> None:
     project.manage("migrate")
     project.python("outbox.send('orders', 7)")
@@ -105,6 +107,7 @@ def test_the_migration_does_not_hide_the_tables_of_a_later_schema(project: Proje
     assert "1\n" == project.python("print(len(outbox.pending()))")
 
 
+@pytest.mark.exhaustive(keep=1)
 def test_the_advice_for_a_dropped_table_restores_it_and_keeps_the_others(project: Project) -> None:
     project.manage("migrate")
     project.sql("INSERT INTO quorate_inbox VALUES ('billing', 'm', 1)", "DROP TABLE quorate_outbox")

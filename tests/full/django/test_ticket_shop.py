@@ -122,6 +122,7 @@ def database(request: pytest.FixtureRequest) -> dict[str, str]:
     return {"PGHOST": url.host, "PGPORT": str(url.port), "PGUSER": url.username, "PGPASSWORD": url.password, "PGDATABASE": url.path[1:]}
 
 
+@pytest.mark.exhaustive(keep=1)
 def test_the_records_agree_after_workers_and_the_leader_are_killed(database: dict[str, str], tmp_path: Path) -> None:
     sold: list[tuple[str, str]] = []
     customers, interrupted, numbers, is_finished = set(), [], count(), threading.Event()

@@ -35,6 +35,7 @@ def expect(project: Project, *expected: str) -> None:
     assert list(expected) == entries(project)
 
 
+@pytest.mark.exhaustive(keep=1)
 def test_the_worker_compensates_a_process_that_was_killed_in_an_action(project: Project, cluster: LocalCluster) -> None:
     program = """
         hooks["try"] = die
@@ -48,6 +49,7 @@ def test_the_worker_compensates_a_process_that_was_killed_in_an_action(project: 
         expect(project, "debit a", "book b", "unbook b", "credit a")
 
 
+@pytest.mark.exhaustive(keep=1)
 def test_the_worker_confirms_for_a_process_that_was_killed_in_its_confirm_handler(project: Project, cluster: LocalCluster) -> None:
     project.python('hooks["confirm"] = die\nwith coordinator.begin():\n    reserve("a")', code=-signal.SIGKILL)
     with project.worker():
@@ -150,6 +152,7 @@ def test_tests_use_a_real_cluster_only_if_it_is_set_for_them(project: Project, c
     assert ("True\n", []) == (project.python(look), project.sql("SELECT * FROM quorate_coordinator"))
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_messages_flow_while_the_cluster_is_down_and_a_signal_stops_the_worker(project: Project, number: signal.Signals) -> None:
     project.quorate["ENDPOINTS"] = reserved_address()

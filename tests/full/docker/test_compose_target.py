@@ -64,7 +64,7 @@ def started(compose, line, awaited):
             process.kill()
 
 
-@pytest.mark.exhaustive(keep=2)
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize("algorithm", [name for name in ENGINES if name not in UNSAFE])
 def test_the_three_steps_of_the_readme_work(project, algorithm, tmp_path):
     lines = [
@@ -92,6 +92,7 @@ def test_the_commands_of_the_manual_work(project):
     assert "has no nodes" in project.shell("quorate --compose chaos run one-way", code=3)
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize("algorithm", ["raft", "zab"])  # The data directory of Raft is a link to another volume.
 def test_a_backup_is_restored_into_new_volumes(project, algorithm, tmp_path):
     project.environment["QUORATE_ENGINE"] = algorithm
@@ -139,6 +140,7 @@ def test_the_status_and_the_dashboard_show_all_nodes_and_an_active_fault(compose
     assert "`quorate --compose chaos heal`" in compose.shell("quorate --compose chaos run one-way", code=5)
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_run_heals_the_containers_and_removes_its_keys(compose, number, tmp_path):
     steps = [{"at": f"{at}s", "for": "5m", "fault": fault} for at, fault in ((0, "drop 5%"), (0, "kill n1"), (5, "pause n2"))]

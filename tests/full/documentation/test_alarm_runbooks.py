@@ -141,6 +141,7 @@ async def test_a_node_behind_a_slow_network_catches_up(operator: Operator) -> No
     await operator.check_healthy(without=Runbook.BEHIND)
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.runbook("Low on disk")
 @pytest.mark.parametrize(("engine", "remedy"), [("multipaxos", "enlarge"), ("kraft", "delete"), ("fastpaxos", "delete")])
 async def test_writes_resume_on_disks_that_were_low(operator: Operator, engine: str, remedy: str) -> None:

@@ -18,6 +18,7 @@ __all__ = ["operator"]
 pytestmark = [pytest.mark.timeout(600)]
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.every_engine
 @pytest.mark.runbook("A majority is lost", "All data is lost")
 async def test_a_majority_is_lost(operator: Operator, engine: str) -> None:
@@ -45,6 +46,7 @@ async def test_a_majority_is_lost(operator: Operator, engine: str) -> None:
     operator.follow("All data is lost", 1)
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.every_engine
 async def test_directories_that_are_copied_in_two_passes_serve_all_keys(operator: Operator, engine: str) -> None:
     cluster = await operator.create(engine)
@@ -61,6 +63,7 @@ async def test_directories_that_are_copied_in_two_passes_serve_all_keys(operator
     assert "one of several members" in operator.run(f"quorate backup running.backup --data {cluster.data_path('n1')}", codes=[5])
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.every_engine
 @pytest.mark.runbook("A node has lost writes", "One disk is lost")
 async def test_a_node_is_reverted_twice_then_moves_with_damage_and_then_exits(operator: Operator, engine: str) -> None:
@@ -141,6 +144,7 @@ async def test_a_sound_node_returns_after_a_disk_from_a_copy_of_the_cluster_has_
     await operator.check_healthy()
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.every_engine
 @pytest.mark.runbook("The only node is damaged")
 async def test_the_only_node_is_damaged_and_then_restored(operator: Operator, engine: str) -> None:

@@ -23,6 +23,7 @@ def probe(operator: Operator, kind: str) -> set[str]:
     return {operator.run(f"{curl} http://{operator.cluster.http_address(name)}{path}", codes=[0]) for name in operator.cluster.names}
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.every_engine
 @pytest.mark.parametrize("slow", ["leader", "all"])
 @pytest.mark.runbook("A slow disk")

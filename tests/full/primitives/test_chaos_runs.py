@@ -21,7 +21,7 @@ from tests.support.runs import CONCLUSIVE_S, require_passed, until_acknowledged
 LOAD = Load(clients=12, rate=300, keys=4)
 
 
-@pytest.mark.exhaustive(keep=2)
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize("engine", ["raft", "zab", "kraft", "multipaxos", "fastpaxos"])
 async def test_primitive_workloads_stay_correct_when_the_leader_is_killed(tmp_path: Path, engine: str) -> None:
     clock = BootClock()

@@ -11,6 +11,7 @@ __all__ = ["cluster", "name", "redis_server", "site", "start", "zookeeper_server
 EVERY_BACKEND = pytest.mark.parametrize("site", ["cluster", "redis", "redis.asyncio", "zookeeper"], indirect=True)
 
 
+@pytest.mark.exhaustive(keep=4)
 @EVERY_BACKEND
 @pytest.mark.parametrize("is_used", [False, True], ids=["before first use", "after use"])
 def test_a_parent_its_child_and_its_grandchild_exclude_each_other(site: Site, start: Start, name: str, is_used: bool) -> None:
@@ -81,6 +82,7 @@ def test_a_child_neither_holds_nor_releases_the_locks_of_its_parent(site: Site, 
     assert ((0, ""), []) == (program.end(), site.tokens(name))
 
 
+@pytest.mark.exhaustive(keep=2)
 @EVERY_BACKEND
 def test_forks_do_not_disturb_threads_that_are_calling(site: Site, start: Start) -> None:
     program = start(

@@ -102,6 +102,7 @@ class FaultyThreePhase(FaultyBank, ThreePhaseWorkload):
     pass
 
 
+@pytest.mark.exhaustive(keep=2)
 @needs_postgresql
 @pytest.mark.parametrize("kind", [FaultyBank, FaultyThreePhase])
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from tests.support.runs import require_passed
 SCENARIO = Path(__file__).with_name("network-and-kills.yaml")
 
 
-@pytest.mark.exhaustive(keep=3)
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql")
 @pytest.mark.parametrize("consensus", ["raft", "zab", "multipaxos"])

@@ -79,6 +79,7 @@ async def examined(quorate: Command, bank: Bank, url: str, *words: str) -> tuple
     return ran.code, json.loads(ran.out)
 
 
+@pytest.mark.exhaustive(keep=4)
 @pytest.mark.parametrize("mode", ["xa", "at", "local"])
 async def test_the_doctor_names_missing_privileges_before_any_program_has_used_the_database(
     bank: Bank, quorate: Command, mode: str
@@ -124,6 +125,7 @@ async def test_the_doctor_accepts_sqlite_in_the_modes_that_do_not_prepare(
     assert "used by this coordinator" in used.out
 
 
+@pytest.mark.exhaustive(keep=2)
 async def test_the_doctor_finds_an_orphaned_branch_and_resolves_it_on_request(bank: Bank, quorate: Command) -> None:
     async def doctor(*words: str) -> tuple[int, list[tuple[str, bool]]]:
         code, found = await examined(quorate, bank, bank.account.url, *words)
@@ -139,6 +141,7 @@ async def test_the_doctor_finds_an_orphaned_branch_and_resolves_it_on_request(ba
     assert 0 == await bank.read()
 
 
+@pytest.mark.exhaustive(keep=2)
 async def test_the_doctor_commits_an_orphan_whose_transaction_has_committed_another_branch(bank: Bank, quorate: Command) -> None:
     gid = await bank.leave(is_registered=False)
     await sql(bank.account.url, f"INSERT INTO quorate_branches VALUES ('{gid}', 'shop', 1, 'prepare')")
@@ -148,6 +151,7 @@ async def test_the_doctor_commits_an_orphan_whose_transaction_has_committed_anot
     assert "another branch of its transaction has committed in bank" in found[-1]["detail"]
 
 
+@pytest.mark.exhaustive(keep=2)
 async def test_the_worker_finishes_the_branches_of_a_dead_process(bank: Bank, nodes: list[Node]) -> None:
     gid = await bank.leave(is_registered=True)
     command = [sys.executable, "-m", "quorate.cli.main", "transactions", "work", "--database", "bank=env:BANK"]

@@ -13,7 +13,7 @@ __all__ = ["mariadb", "postgresql"]
 SIMULATED_COUNT, REAL_COUNT = 1500, 120
 
 
-@pytest.mark.parametrize("first", campaign_seeds(range(0, 8 * SIMULATED_COUNT, SIMULATED_COUNT)))
+@pytest.mark.parametrize("first", campaign_seeds(range(0, 8 * SIMULATED_COUNT, SIMULATED_COUNT), first_count=1))
 def test_simulated_programs_agree_with_their_outcomes(first: int) -> None:
     with simulated_campaign() as campaign:
         campaign.require_no_violation(range(first, first + SIMULATED_COUNT))

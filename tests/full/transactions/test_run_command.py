@@ -96,6 +96,7 @@ async def shell(tmp_path: Path, engine: str) -> AsyncIterator[Shell]:
             assert 0 == (await Administration(client).status(limit=1)).total
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.every_engine
 async def test_the_demo_commits_and_rolls_back_in_every_mode_and_leaves_nothing(shell: Shell) -> None:
     await shell.client.put("quorate-demo/mine", "kept")

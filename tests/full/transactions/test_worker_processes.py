@@ -64,6 +64,7 @@ async def new_shop(server: Server) -> tuple[str, str]:
     return name, server.url(name, server.drivers[0])
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.parametrize(
     ("command", "kind", "mode"),
     [

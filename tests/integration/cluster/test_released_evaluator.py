@@ -16,11 +16,9 @@ def run(folder, environment, *arguments):
     return subprocess.run(command, env=os.environ | environment, cwd=folder, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
-@pytest.mark.exhaustive(keep=2)
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("first_seed", "count"), [(0, 8), *(pytest.param(seed, 200, marks=pytest.mark.full) for seed in range(8, 1_000, 200))]
-)
+@pytest.mark.parametrize(("first_seed", "count"), [(seed, 50) for seed in range(0, 1_000, 50)])
 def test_random_logs_give_the_results_and_snapshots_of_the_latest_release(tmp_path, first_seed, count):
     released = install_older_release(tmp_path / "released", RELEASE_0_3)
     assert str(tmp_path) in run(tmp_path, released, "-c", "import quorate.cluster.kv.keyvalue as module; print(module)")

@@ -70,6 +70,7 @@ def test_the_cases_pass_in_parallel_and_without_migrations(project: Project) -> 
     run_cases(project, "--parallel", "2", *ALL)
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.full
 @only("postgresql", "sqlite")
 @pytest.mark.parametrize("fixtures", ["", "quorate_cluster"])

@@ -138,6 +138,7 @@ def test_the_plugin_affects_only_the_tests_that_use_the_fixture(tmp_path: Path, 
 FREEZES = product(["freezegun", "freezegun-tick", "time-machine"], ["import", "first-use", "later"], ["embedded", "fixture"])
 
 
+@pytest.mark.exhaustive(keep=6)
 @pytest.mark.full
 @pytest.mark.parametrize("words", list(FREEZES), ids=" ".join)
 def test_calls_return_while_time_is_frozen(tmp_path: Path, words: tuple[str, ...]) -> None:

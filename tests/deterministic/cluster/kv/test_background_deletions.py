@@ -27,6 +27,7 @@ def world():
     return world
 
 
+@pytest.mark.exhaustive(keep=15)
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(4, 60))])
 def test_random_background_progress_cannot_be_told_from_eager_deletion(monkeypatch, seed):

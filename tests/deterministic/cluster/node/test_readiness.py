@@ -74,6 +74,7 @@ def test_a_new_cluster_is_ready_only_once_its_built_in_groups_have_leaders(engin
         assert cluster.leader("_topics") and cluster.leader("_transactions")
 
 
+@pytest.mark.exhaustive(keep=6)
 @pytest.mark.full(keep=1)
 @EVERY_ENGINE
 @pytest.mark.parametrize("by", ["log", "snapshot"])
@@ -159,6 +160,7 @@ def test_a_node_that_was_replaced_only_in_the_default_group_is_ready_at_once(eng
         assert cluster.run_until(lambda: is_ready(follower), 4 * SECOND), follower.node and follower.node.ready()
 
 
+@pytest.mark.exhaustive(keep=6)
 @pytest.mark.full
 @EVERY_ENGINE
 @pytest.mark.parametrize("fault", ["cut off", "unheard", "paused"])

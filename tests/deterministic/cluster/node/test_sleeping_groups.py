@@ -138,6 +138,7 @@ def fail_over(cluster, fault):
     return cluster.loop.now_ns - began_ns
 
 
+@pytest.mark.exhaustive(keep=15)
 @pytest.mark.full(keep=1)
 @every_engine
 @pytest.mark.parametrize("fault", FAULTS)
@@ -151,6 +152,7 @@ def test_a_sleeping_group_replaces_its_leader_and_sleeps_again(engine, fault):
         fall_asleep(cluster)
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.full
 @pytest.mark.parametrize("engine", CONSENSUS)
 @pytest.mark.parametrize(
@@ -196,6 +198,7 @@ def test_pauses_of_any_node_for_two_thirds_of_a_timeout_cause_no_election(engine
         assert before == terms(cluster)
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.full
 @every_engine
 def test_a_group_behind_slow_links_keeps_its_leader_between_rare_writes(engine):

@@ -28,6 +28,7 @@ def test_a_transfer_succeeds_although_all_disks_are_slow(engine: str, disks: flo
         assert successor == cluster.leader()
 
 
+@pytest.mark.exhaustive(keep=5)
 @pytest.mark.full
 @pytest.mark.parametrize("slowness", [Slowness(disks=5), Slowness(links=2.5), Slowness(5, 5)], ids=repr)
 @pytest.mark.parametrize("engine", CONSENSUS)

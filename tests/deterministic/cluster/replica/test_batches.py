@@ -63,6 +63,7 @@ def random_command(rng, only_puts):
     return commands.encode(commands.put(key, value) if only_puts or rng.random() < 0.5 else rng.choice(others))
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", first_in_gate(range(8), 3))
 def test_a_batch_has_the_results_and_the_effect_of_its_writes(seed, monkeypatch):

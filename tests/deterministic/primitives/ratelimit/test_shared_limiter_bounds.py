@@ -47,7 +47,7 @@ async def test_more_uses_than_fit_on_one_lease_are_all_counted_and_all_expire() 
     assert 0 == (await memory.store.range(prefix="_quorate/limit/login\0use/")).total
 
 
-@pytest.mark.exhaustive(keep=2)
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.full
 @pytest.mark.parametrize("mode", ["local", "quota", "strict"])
 async def test_120_000_users_are_admitted_and_none_is_forgotten(mode: str) -> None:

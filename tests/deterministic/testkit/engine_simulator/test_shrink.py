@@ -159,6 +159,7 @@ STRIKES_MIN = 6
 """A run with fewer strikes is a poor test of shrinking."""
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.parametrize("name", first_in_gate(["TermNotPersisted", "CommitsOldTermsByCounting", "VotesTwice", "NoCheckQuorum"]))
 def test_a_shrunk_case_fails_in_the_same_way(name: str) -> None:
     [row] = [row for row in rows_of("raft") if row.name == name]

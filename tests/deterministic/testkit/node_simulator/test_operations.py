@@ -33,6 +33,7 @@ def test_a_known_sequence_passes(name: str) -> None:
     assert not result.violation, str(result)
 
 
+@pytest.mark.exhaustive(keep=6)
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(20))
 def test_a_generated_sequence_passes(seed: int) -> None:

@@ -17,6 +17,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory, engine: str) -> Iterator[S
         yield servers
 
 
+@pytest.mark.exhaustive(keep=4)
 @pytest.mark.failover  # Log shipping does not promise that a follower reads the latest write.
 @pytest.mark.parametrize("seed", campaign_seeds(range(100, 112)))
 @pytest.mark.parametrize("route", ROUTES)

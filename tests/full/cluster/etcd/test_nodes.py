@@ -175,6 +175,7 @@ asyncio.run(main())
     assert "quorate.cluster.etcd.service" == done.stderr.splitlines()[-1]
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.parametrize("at_leader", [True, False])
 @pytest.mark.parametrize(("count", "prev_kv"), [(30_000, True), (250_000, False)])
 async def test_a_large_prefix_is_deleted_in_one_revision_for_readers_and_watchers(cluster: LocalCluster, at_leader, count, prev_kv) -> None:

@@ -18,6 +18,7 @@ from tests.support.waiting import PATIENCE_S
 __all__ = ["name", "redis_server", "zookeeper_server"]
 
 
+@pytest.mark.exhaustive(keep=4)
 @pytest.mark.parametrize("commit", [LATEST_RELEASE, RELEASE_0_3, RELEASE_0_2])
 @pytest.mark.parametrize("permits", [1, 3])
 @pytest.mark.parametrize("backend", ["redis", "zookeeper"])

@@ -81,7 +81,7 @@ class TestProbing(BackendContract):
     pass
 
 
-@pytest.mark.exhaustive(keep=2)
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize("order", ["oldest first", "shuffled"])
 @pytest.mark.parametrize(("want", "is_spread"), [(crowded_lock, False), (semaphore, True)])
 async def test_the_cost_of_a_timeout_does_not_grow_with_the_waiters(

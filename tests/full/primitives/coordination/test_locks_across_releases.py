@@ -46,6 +46,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.parametrize("commit", [LATEST_RELEASE, RELEASE_0_3, RELEASE_0_2])
 @pytest.mark.parametrize("has_older_nodes", [False, True])
 def test_holders_of_both_releases_exclude_each_other(tmp_path, has_older_nodes, commit):

@@ -35,6 +35,8 @@ ASKING, NEVER = 1, 1_000_000
 SOME = (IN_BLOCK, ASKING, 4, 14, 18)
 ALL = (IN_BLOCK, IN_RELEASE, *range(ASKING, 60), NEVER)
 """The named turns give one holder in each phase, however many turns the phases take on this machine."""
+HOLDER_COUNT_MAX = 13
+"""More processes that start at once would starve each other on a busy machine, until their locks expire without a pause."""
 WAITS, WORKS, LEAVES, ENDED, EXPIRED = "waits", "works", "leaves", "ended", "expired"
 EVERY_PHASE = {WAITS, WORKS, LEAVES, ENDED}
 
@@ -126,7 +128,8 @@ async def pause_in(
     seen: set[str] = set()
 
     async def has_seen_all() -> bool:
-        seen.update(await pause(kind, address, turns, meanwhile))
+        for start in range(0, len(turns), HOLDER_COUNT_MAX):
+            seen.update(await pause(kind, address, turns[start : start + HOLDER_COUNT_MAX], meanwhile))
         return phases <= seen
 
     await until(has_seen_all, f"holders on {kind} are stopped in the phases {sorted(phases)}", patience_s=3 * PATIENCE_S)

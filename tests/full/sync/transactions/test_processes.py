@@ -57,6 +57,7 @@ def services(request: pytest.FixtureRequest, endpoints: str, tmp_path: Path) -> 
         yield Services(endpoints, [new_store(request, tmp_path, label) for label in request.param.split()], effects, stack)
 
 
+@pytest.mark.exhaustive(keep=4)
 @pytest.mark.parametrize("api", OTHER)
 @pytest.mark.parametrize(
     ("services", "ending", "is_killed"),
@@ -113,6 +114,7 @@ def connection_id(session: Session) -> int:
     return session.scalar(text(queries[session.connection().dialect.name]))
 
 
+@pytest.mark.exhaustive(keep=5)
 @pytest.mark.parametrize("store", ["postgresql-xa", "mariadb-xa", "postgresql+psycopg2-at", "mariadb-local", "sqlite-at"], indirect=True)
 @pytest.mark.parametrize("given", ["url", "engine"])
 def test_a_forked_child_has_its_own_connections_actions_and_relay(endpoints: str, store: Store, given: str) -> None:
@@ -289,6 +291,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.parametrize("store", ["sqlite-at", "postgresql-xa", "mariadb-local"], indirect=True)
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_the_interpreter_exits_quietly_without_a_call_of_close(endpoints: str, store: Store, ending: str) -> None:

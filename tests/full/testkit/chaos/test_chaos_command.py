@@ -83,6 +83,7 @@ def test_heal_reports_the_disk_and_clock_faults_that_it_ends(terminal: ChaosTerm
     assert (True, ["n2"], ["n3"], 9) == tuple(healed[name] for name in ("healed", "disks", "clocks", "probed"))
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_ends_a_pause_early(terminal: ChaosTerminal, number: signal.Signals) -> None:
     with terminal.hold("pause", "n1", "--for", "5m") as running:
@@ -109,6 +110,7 @@ def test_a_killed_node_is_restarted_however_the_command_ends_and_outlives_it(ter
     terminal.cluster.wait_ready(dead)
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.parametrize("verb", ["kill", "stop", "clone", "roll-back-disk", "wipe-disk", "remove"])
 def test_a_healed_fault_ends_its_command_and_does_not_restart_a_stopped_cluster(terminal: ChaosTerminal, verb: str) -> None:
     with terminal.hold(verb, "n3", "--for", "1h") as running:
@@ -138,6 +140,7 @@ async def test_killed_and_removed_nodes_are_restored_although_the_command_was_ki
     await until(lambda: "n3" in voters(cluster), "n3 votes again", blocking=True)
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.parametrize("verb", ["kill", "wipe-disk", "stop", "restart", "flip-bit"])
 async def test_a_node_is_restored_although_the_command_was_killed_during_injection(terminal: ChaosTerminal, verb: str) -> None:
     cluster = terminal.cluster
@@ -174,6 +177,7 @@ async def test_sigterm_ends_a_starting_fault_like_ctrl_c(terminal: ChaosTerminal
     terminal.cluster.wait_ready("n3")
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 async def test_a_command_that_is_interrupted_again_says_that_its_fault_ends_later(terminal: ChaosTerminal, number: int) -> None:
     cluster = terminal.cluster

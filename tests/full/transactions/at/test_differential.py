@@ -13,7 +13,7 @@ from tests.support.transactions.at.differential.twins import Twins, twins
 __all__ = ["mariadb", "mysql", "postgresql", "twins"]
 
 DATABASES = ["sqlite", "postgresql", "mariadb", "mysql"]
-SEED_COUNT = 100
+SEED_COUNT = 25
 FIRST_SEEDS = [0, *(pytest.param(first, marks=pytest.mark.exhaustive) for first in range(SEED_COUNT, 500, SEED_COUNT))]
 
 
@@ -27,6 +27,7 @@ async def test_generated_transactions_commit_and_roll_back_like_plain_ones(twins
     assert accepted_share(verdicts) > 0.8, "refusing statements must not be a way to pass"
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.parametrize("twins", DATABASES, indirect=True)
 async def test_generated_statements_are_deterministic_and_mostly_valid(twins: Twins) -> None:
     verdicts = [await check(twins, generate_case(twins.kind, seed), is_plain=True) for seed in range(30)]

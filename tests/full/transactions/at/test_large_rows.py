@@ -45,6 +45,7 @@ async def shop(request: pytest.FixtureRequest, server: Server, tmp_path: Path) -
     await shop.close()
 
 
+@pytest.mark.exhaustive(keep=2)
 async def test_sessions_just_below_the_limit_are_undone(shop: Shop) -> None:
     async with shop.tx:
         await shop.assert_undone("file", "UPDATE file SET data = REPEAT('b', 490000) WHERE id = 1")
@@ -76,6 +77,7 @@ async def test_a_batch_that_the_driver_would_split_is_split(shop: Shop) -> None:
         await session.execute(text("INSERT IGNORE INTO file (id, note) VALUES (:id, :note)"), rows)
 
 
+@pytest.mark.exhaustive(keep=4)
 @pytest.mark.parametrize("column", ["data", "note"])
 async def test_a_stored_value_above_the_limit_is_neither_truncated_nor_lost(server: Server, shop: Shop, column: str) -> None:
     await set_limit(server, shop, 4 * LIMIT)
@@ -88,6 +90,7 @@ async def test_a_stored_value_above_the_limit_is_neither_truncated_nor_lost(serv
         await shop.assert_refused("max_allowed_packet", f"INSERT IGNORE INTO file (id) VALUES (1) ON DUPLICATE KEY UPDATE {column} = ''")
 
 
+@pytest.mark.exhaustive(keep=4)
 @pytest.mark.parametrize(("size", "outcome"), [(20_000, Outcome.ROLLED_BACK), (900_000, Outcome.MIXED)])
 async def test_a_rollback_ends_although_the_limit_has_been_lowered(server: Server, shop: Shop, size: int, outcome: Outcome) -> None:
     await set_limit(server, shop, 16 * LIMIT)

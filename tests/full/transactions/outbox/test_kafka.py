@@ -435,6 +435,7 @@ def test_a_program_publishes_and_exits(kafka: MockKafka, scenario: str, senders:
 # Through an outbox
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize("shop", ["sqlite-aiosqlite", "postgresql-asyncpg"], indirect=True)
 async def test_ten_thousand_messages_arrive_in_order_per_key_despite_faults(
     shop: Connections, kafka: MockKafka, new_publisher: NewPublisher, closing: AsyncExitStack

@@ -52,6 +52,7 @@ async def crash(server: Server) -> None:
     await asyncio.to_thread(server.start)
 
 
+@pytest.mark.exhaustive(keep=5)
 @pytest.mark.parametrize("server", [AsynchronousPostgreSQL, *INNODB], indirect=True)
 @pytest.mark.parametrize("commits", [True, False])
 async def test_an_outcome_survives_a_crash(server: Server, tmp_path: Path, commits: bool) -> None:

@@ -48,6 +48,7 @@ def outputs(program: str) -> set[str]:
     return found
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.full
 @pytest.mark.parametrize("seed", [2, 0, 4])
 def test_a_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
