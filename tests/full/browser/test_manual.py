@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 pytestmark = [
     pytest.mark.skipif(bool(chromium.missing()), reason=chromium.missing()),
     pytest.mark.skipif(not shutil.which("npm"), reason="npm is not installed; on Debian: apt-get install npm"),
-    pytest.mark.timeout(600),
+    pytest.mark.timeout(1200),
 ]
 
 

@@ -13,10 +13,11 @@ from tests.support.transactions.at.differential.twins import Twins, twins
 __all__ = ["mariadb", "mysql", "postgresql", "twins"]
 
 DATABASES = ["sqlite", "postgresql", "mariadb", "mysql"]
-SEED_COUNT = 25
+SEED_COUNT = 100
 FIRST_SEEDS = [0, *(pytest.param(first, marks=pytest.mark.exhaustive) for first in range(SEED_COUNT, 500, SEED_COUNT))]
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.timeout(600)  # Every seed creates its own schemas, which takes seconds on a busy machine.
 @pytest.mark.parametrize("first_seed", FIRST_SEEDS)
 @pytest.mark.parametrize("twins", [*DATABASES, "postgresql-psycopg"], indirect=True)
