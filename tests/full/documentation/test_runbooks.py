@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.timeout(600)]
 BLOCKS = {
     (section.splitlines()[0], number): block.body
     for section in page("docs/operations/runbooks.md").split("\n### ")
+    if not section.startswith("Durable sagas")  # These need running sagas, so test_saga_runbooks.py follows them.
     for number, block in enumerate(blocks(section))
 }
 
