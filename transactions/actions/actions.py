@@ -5,7 +5,7 @@ handlers can confirm or compensate it.
 
 - In a database with `mode="local"`, an action is a TCC action. Each phase runs in one local transaction and takes effect once, even if
   calls are duplicated or arrive late.
-- In a database with `mode="xa"`, an action runs in the transaction's branch in that database.
+- In a database with `mode="xa"`, an action runs in the transaction's branch in that database (see xa.py).
 - Without a database, an action is a saga step with an external effect. `Refused` means that the step had no effect. After any other error
   the outcome is unknown, so the step is retried, and it is compensated if the transaction is rolled back.
 """
@@ -14,8 +14,8 @@ import asyncio
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
-from contextvars import ContextVar, copy_context
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import Generic, ParamSpec, TypeVar
 
 from quorate.cluster.wire.request_limits import check_size
@@ -23,7 +23,7 @@ from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, add_n
 from quorate.inputs.arguments import advise, require
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
-from quorate.tasks import run_in_context, timeout_after
+from quorate.tasks import timeout_after
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy, durable_policy
 from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
@@ -33,7 +33,7 @@ from quorate.transactions.client.current import detached
 from quorate.transactions.client.origins import origin_of, source_checksum
 from quorate.transactions.client.participants import BranchFinisher
 from quorate.transactions.client.scopes import Child, Effect, Scope, Stage
-from quorate.transactions.errors import Closed, NotJoined, RolledBack
+from quorate.transactions.errors import Closed, NotJoined
 from quorate.transactions.log import unfinished_upgrade
 from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name, qualified
 from quorate.transactions.records import REASSIGNED, UNREPORTED_RESULT, Branch, BranchState
@@ -44,7 +44,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Handler = Callable[..., object]
 H = TypeVar("H", bound=Handler)
-OpenSession = Callable[[], AbstractAsyncContextManager[object]]
 
 RESULT = "result"
 """The name of the parameter in which a handler receives the result of the action's function."""
@@ -476,72 +475,6 @@ class TccAction(CompensableAction[P, T]):
             else:
                 await self._resource.run(branch, Operation.CONFIRM if commit else Operation.CANCEL, work)
         return BranchState.COMMITTED if commit else BranchState.ROLLED_BACK
-
-
-class XaAction(Action[P, T]):
-    """An action that runs in the transaction's XA branch of a database.
-
-    In three-phase commit, the action is first checked without taking locks. The action's function is deferred to the end of the transaction
-    block, so the call returns None.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        function: Callable[..., Awaitable[T]],
-        current: Callable[[], TransactionContext],
-        session: OpenSession,
-        reading_session: OpenSession,
-    ) -> None:
-        super().__init__(name, function, current)
-        self._session = session
-        self._reading_session = reading_session
-        self._check: Function[object] | None = None
-
-    def check(self, handler: H) -> H:
-        """Declares the check handler, which returns whether the action can succeed. The handler runs before anything is locked."""
-        self._check = self._handler("check", handler)
-        return handler
-
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        transaction = self._current()
-        if transaction.phases == 2:
-            async with Child(transaction._scopes):
-                if any(scope.runs_checks for scope in transaction._scopes.enclosing()):
-                    await self._can(args, kwargs)
-                return await self._run(args, kwargs)
-        transaction.check_open()
-        context = copy_context()
-        called = [_snapshot(value) for value in (*args, *kwargs.values())]
-
-        def check() -> Awaitable[None]:
-            """Compares the arguments before any handler has started, because handlers and actions may change them."""
-            if any(old and old != _snapshot(value) for old, value in zip(called, (*args, *kwargs.values()))):
-                transaction.fail(BadRequest(f"an argument of {self.name} changed before phases=3 could run the action; pass a copy"))
-            return run_in_context(context, self._can(args, kwargs))
-
-        transaction.defer(check, lambda: run_in_context(context, self._run(args, kwargs)))
-        return None  # type: ignore[return-value]
-
-    async def _run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> T:
-        with self._current()._work_span("action", self.name):
-            async with self._session() as session:
-                return await self._function(session, *args, **kwargs)
-
-    async def _can(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-        if self._check is None:
-            return
-        with self._current()._work_span("check", self.name):
-            async with self._reading_session() as session:
-                if not await self._check(session, *args, **kwargs):
-                    raise RolledBack(f"the check of {self.described(args, kwargs)} failed: {self._check.name} returned false")
-
-
-def _snapshot(value: object) -> bytes:
-    """Returns the encoding of a value, or empty bytes if it has none."""
-    with suppress(BadRequest):
-        return pack_value(value)
-    return b""
 
 
 def _parameters(function: Handler) -> Mapping[str, inspect.Parameter]:

@@ -11,8 +11,9 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from quorate._renamed import RenamedMembers, renamed_arguments
 from quorate.errors import BadRequest
 from quorate.inputs.arguments import check_number, require
-from quorate.transactions.actions.actions import TccAction, XaAction
+from quorate.transactions.actions.actions import TccAction
 from quorate.transactions.actions.functions import name_of
+from quorate.transactions.actions.xa import XaAction
 from quorate.transactions.api.write_guard import guard_engines
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.origins import origin_of

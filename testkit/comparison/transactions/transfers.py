@@ -12,7 +12,8 @@ from typing import ClassVar, Literal
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
-from quorate.transactions.actions.actions import TccAction, XaAction
+from quorate.transactions.actions.actions import TccAction
+from quorate.transactions.actions.xa import XaAction
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.api.declared_database import Database
 from quorate.transactions.errors import Refused
