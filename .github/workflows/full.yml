@@ -3,6 +3,7 @@ name: Full suite
 on:
   schedule:
     - cron: "17 2 * * *"
+    - cron: "17 8 * * 6" # The exhaustive tests run weekly.
   workflow_dispatch:
     inputs:
       area:
@@ -13,13 +14,33 @@ permissions:
   contents: read
 
 jobs:
+  plan:
+    runs-on: ubuntu-24.04
+    outputs:
+      scripts: ${{ steps.list.outputs.scripts }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        env:
+          AREA: ${{ inputs.area }}
+          IS_WEEKLY: ${{ github.event.schedule == '17 8 * * 6' }}
+        run: |
+          if [ "$IS_WEEKLY" = true ]; then # Each area is a job, because together they could exceed a job's time limit.
+            find tests/{deterministic,integration,smoke,full} -mindepth 1 -maxdepth 1 -type d -printf '.ci/full --exhaustive %f\n' | sort -u
+          elif [ -n "$AREA" ]; then
+            echo .ci/full
+          else
+            printf '%s\n' .ci/full .ci/versions scripts/simulate
+          fi | jq --null-input --raw-input --raw-output '"scripts=\([inputs])"' >>"$GITHUB_OUTPUT"
+
   full:
+    needs: plan
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
-        script: ${{ fromJSON(inputs.area && '[".ci/full"]' || '[".ci/full", ".ci/versions", "scripts/simulate"]') }}
+        script: ${{ fromJSON(needs.plan.outputs.scripts) }}
     steps:
       - uses: actions/checkout@v4
         with:
