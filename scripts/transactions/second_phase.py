@@ -44,7 +44,8 @@ async def second_phase(setup: BankAndShop, seconds: float) -> None:
                 paying = asyncio.create_task(pay() if name == "quorate" else naive_payment(setup.bank, setup.shop, 100))
                 await setup.has_voted("bank")
                 await setup.cut_off("bank")
-            with suppress(asyncpg.PostgresError, asyncpg.InterfaceError):
+            # asyncpg's error depends on how much of the disconnection it has seen.
+            with suppress(asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, ConnectionError):
                 await paying
             await asyncio.sleep(seconds)  # This is the length of the outage.
             await setup.restore("bank")

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.cluster.expensive import LOADS, counted_node
+from tests.support.waiting import TimedOut
 
 RUNS = [
     pytest.param(name, port, marks=[pytest.mark.exhaustive] * (port == "json" and name not in ("ranges", "large-values")))
@@ -21,7 +22,11 @@ VARIANTS = [
 @pytest.mark.parametrize(("load", "port"), RUNS)
 async def test_a_load_causes_no_long_step_and_leaves_a_light_client_served(tmp_path, load, port, seed, scale, is_secure):
     async with counted_node(tmp_path, is_secure=is_secure) as node:
-        assert [] == (await node.check(load, port, seed, scale)).problems
+        problems = (await node.check(load, port, seed, scale)).problems
+
+    if len(problems) == 1 and "the request was not finished within" in problems[0]:
+        raise TimedOut(problems[0])  # That deadline is in real time, and counting slows the node down.
+    assert [] == problems
 
 
 async def test_the_check_fails_if_time_slices_never_end(tmp_path):

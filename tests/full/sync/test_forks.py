@@ -104,10 +104,12 @@ def test_forks_do_not_disturb_threads_that_are_calling(site: Site, start: Start)
                     gc.collect()
                 sys.exit()
             wait_for_child()
+            say("forked")
         is_done = True
         """,
     )
 
+    assert ["forked"] * 15 == [program.hear() for _ in range(15)]
     assert (0, "") == program.end()
 
 
