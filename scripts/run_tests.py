@@ -24,8 +24,8 @@ stage fails.
 """
 NO_TESTS = 5
 """The exit code of pytest when no tests were selected."""
-BACKGROUND_OPTIONS = ("--timeout=1800", "--override-ini=faulthandler_timeout=1860")
-"""A test in the background may get only a tenth of a core, so its time limit is longer."""
+BACKGROUND_OPTIONS = ("--timeout=3600", "--override-ini=faulthandler_timeout=3660")
+"""A test in the background may get only a twentieth of a core, so its time limit is longer."""
 
 EXAMPLES = """\
 Other arguments are passed to pytest. The duration of each test is written to build/test-results/STAGE.csv.
