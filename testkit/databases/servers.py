@@ -29,7 +29,8 @@ USER = "nobody" if os.getuid() == 0 else ""
 """The operating system user that runs PostgreSQL and MariaDB when the current user is root, because neither can run as root. For any other
 current user, this is an empty string.
 """
-START_S_MAX = 60.0
+START_S_MAX = 180.0
+"""A server can need over a minute to start on a busy machine. One that exits is reported at once."""
 KEEPER_S = 1.0
 """How long to wait for server_keeper.py to begin shutting the server down. If the shutdown has not begun by then, other processes are still
 using the server.

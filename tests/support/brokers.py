@@ -76,7 +76,8 @@ class RabbitMQServer(BrokerServer):
             "RABBITMQ_MNESIA_BASE": self.folder / "data",
             "RABBITMQ_NODENAME": f"t{self.port}@localhost",
             "RABBITMQ_PID_FILE": self._pid_file(),
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none",  # Busy waiting starves it on shared cores.
+            "RABBITMQ_SCHEDULER_BIND_TYPE": "u",  # Binding to one core and busy waiting both starve it on shared cores.
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none +SDio 1 +SDcpu 1",
             "detached": "yes",  # its script then becomes the server, instead of waiting for it
         }
         # Its registry of names, epmd, is private too, and ends with it.
