@@ -18,6 +18,7 @@ IN_FULL_SUITE = *QUICK, idle_workers, parties_of_a_barrier
 """The other cases are expensive, and the full suite already runs them on the in-memory backend."""
 
 
+@pytest.mark.exhaustive(keep=7)
 @pytest.mark.full
 @pytest.mark.parametrize("is_spread", [False, True], ids=["one process", "many processes"])
 @pytest.mark.parametrize("case", [pytest.param(case, marks=() if case in IN_FULL_SUITE else pytest.mark.exhaustive) for case in CASES])

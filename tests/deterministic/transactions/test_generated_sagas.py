@@ -61,6 +61,7 @@ def test_further_seeds_keep_the_guarantees_on_every_engine(seed: int) -> None:
     require_no_violation([run(generate(seed))])
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.full
 @pytest.mark.parametrize("kind", SWEPT)
 @pytest.mark.parametrize("ending", ["rollback", pytest.param("commit", marks=pytest.mark.exhaustive)])

@@ -796,6 +796,7 @@ def test_every_outcome_is_true_and_everything_finishes_under_random_faults(seed:
     run_campaign(seed, 8)
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.full
 @pytest.mark.parametrize("seed", campaign_seeds(range(40), first_count=4))
 def test_the_invariant_holds_in_long_campaigns(seed: int) -> None:

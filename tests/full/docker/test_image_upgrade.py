@@ -19,6 +19,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.exhaustive
 async def test_a_cluster_is_upgraded_to_this_image_and_downgraded_under_load(image: str, tmp_path: Path) -> None:
     extract_older_release(tmp_path / "older")
     with (tmp_path / "older/Dockerfile").open("a") as older:  # its own health check times out on a busy machine

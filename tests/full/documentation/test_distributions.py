@@ -24,7 +24,7 @@ def urls(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("form", ["wheel", "sdist", "git"])
+@pytest.mark.parametrize("form", ["wheel", "git", pytest.param("sdist", marks=pytest.mark.exhaustive)])
 def test_an_installed_distribution_runs_the_examples_of_the_readme(form: str, urls: dict[str, str], tour: Tour) -> None:
     environment = tour.folder / "environment"
     venv.create(environment)

@@ -41,6 +41,7 @@ OUTPUTS = {
 """The patterns that each command prints, in order. test_bench.py and test_bench_expensive.py check the rows of the other workloads."""
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.timeout(360)
 @pytest.mark.parametrize("command", OUTPUTS, ids=lambda command: command.split()[0])
 def test_a_workload_prints_its_figures(command, monkeypatch):

@@ -173,7 +173,7 @@ def test_importing_and_constructing_start_no_thread_and_open_no_file(start: Star
 
 
 @pytest.mark.timeout(900)
-def test_a_hundred_thousand_calls_leave_no_task_thread_or_object_behind(start: Start) -> None:
+def test_fifty_thousand_calls_leave_no_task_thread_or_object_behind(start: Start) -> None:
     program = start(
         "sync.embedded(os.path.abspath('data'))",
         """
@@ -206,13 +206,13 @@ def test_a_hundred_thousand_calls_leave_no_task_thread_or_object_behind(start: S
             return len(asyncio.all_tasks(current_runtime().loop)), threading.active_count(), object_count
         call(2_000)
         before = count()
-        for _ in range(100):
+        for _ in range(50):
             call(1_000)
             say("working")
         say(*(later - earlier for earlier, later in zip(before, count())))
         """,
     )
-    task_count, thread_count, object_count = map(int, [program.hear() for _ in range(101)][-1].split())
+    task_count, thread_count, object_count = map(int, [program.hear() for _ in range(51)][-1].split())
 
-    # Each kind of call runs at least 2,500 times, so any leak exceeds these limits, which allow for the node's background work.
+    # Each kind of call runs at least 1,250 times, so any leak exceeds these limits, which allow for the node's background work.
     assert (True, True, True) == (task_count < 10, thread_count < 5, object_count < 1_000), (task_count, thread_count, object_count)

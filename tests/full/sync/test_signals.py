@@ -140,6 +140,7 @@ def test_a_signal_handler_can_call_quorate_while_the_main_thread_waits(site: Sit
     finish(program)
 
 
+@pytest.mark.exhaustive(keep=1)
 @EVERY_SERVER
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
 def test_an_interrupt_that_races_with_the_grant_leaves_the_lock_free(site: Site, start: Start, name: str, seed: int) -> None:

@@ -119,6 +119,7 @@ def test_keys_of_owner_mode_may_be_spread_over_the_leaders_of_groups() -> None:
         assert {"g1", "g2"} == {limiters[0]._hashing.node(key) for key in allowed}
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.full
 @pytest.mark.parametrize("seed", campaign_seeds(range(100, 120)))
 def test_a_strict_limit_is_never_exceeded_in_long_runs(seed: int) -> None:

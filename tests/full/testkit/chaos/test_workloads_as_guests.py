@@ -109,7 +109,7 @@ async def start_run(owner: Owner, folder: Path, workload: str) -> asyncio.subpro
     )
 
 
-@pytest.mark.exhaustive(keep=9)
+@pytest.mark.exhaustive(keep=4)
 @pytest.mark.parametrize("ending", ["finished", "interrupted"])
 @pytest.mark.parametrize("workload", [*available(), ETCD])
 async def test_a_run_leaves_the_cluster_as_it_found_it(owner: Owner, tmp_path: Path, workload: str, ending: str) -> None:

@@ -16,6 +16,7 @@ ACCEPTED_SHARE_MIN = {"postgresql": 0.95, "mariadb": 0.95}
 """The shares of the other databases are only reported."""
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("twins", ["sqlite", "postgresql", "mariadb", "mysql"], indirect=True)
 async def test_ordinary_statements_are_accepted_and_undone(twins: Twins, capsys: pytest.CaptureFixture[str]) -> None:
