@@ -132,10 +132,23 @@ def run_and_report(command: Callable[[], int]) -> int:
     except MemoryError:
         error_line("error: out of memory; give the command a smaller input, or raise its memory limit")
         return Exit.SYSTEM
-    except Exception:
+    except Exception as error:
+        if package := _missing_database_package(error):
+            error_line(f"error: this command needs the package {package}; run `pip install '.[transactions]'` in a checkout of Quorate")
+            return Exit.USAGE
         error_line(traceback.format_exc().rstrip())
         error_line("This is a bug in Quorate. Please report it and include the lines above.")
         return Exit.BUG
+
+
+def _missing_database_package(error: BaseException | None) -> str | None:
+    """Returns the package of the transactions extra that could not be imported. `transactions.sql.urls` reports a missing driver."""
+    while isinstance(error, ImportError):
+        package = (error.name or "").partition(".")[0]
+        if isinstance(error, ModuleNotFoundError) and package in ("sqlalchemy", "sqlglot", "greenlet"):
+            return package
+        error = error.__context__
+    return None
 
 
 def exit_code(error: QuorateError) -> Exit:

@@ -211,12 +211,8 @@ def dns(
             output.error_line(f"serving {domain} on {server.address}; press Ctrl-C to stop")
             await asyncio.Event().wait()
 
-    try:
+    with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
         invocation.with_client(work)
-    except KeyboardInterrupt:
-        pass  # Ctrl-C is the normal way to exit.
-    except ModuleNotFoundError as error:
-        raise UsageError(str(error)) from None
 
 
 def _show(services: "Services", *, json: bool) -> None:

@@ -115,6 +115,7 @@ def work(invocation: Invocation, databases: DatabasesOption) -> None:
     """
     import asyncio
 
+    import quorate.transactions.sql  # noqa: F401  # A missing extra is reported without waiting for a cluster.
     from quorate.transactions.api.coordinator_client import Coordinator
 
     addresses = _addresses(invocation, databases)

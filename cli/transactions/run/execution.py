@@ -188,8 +188,6 @@ def _server_class(is_database: bool) -> type[Participant]:
         from quorate.cli.transactions.run.services import ServiceParticipant
 
         return ServiceParticipant
-    try:
-        from quorate.cli.transactions.run.sql import DatabaseParticipant
-    except ModuleNotFoundError as error:
-        raise UsageError(f"--database needs {error.name}; run pip install '.[transactions]' in Quorate's source directory") from None
+    from quorate.cli.transactions.run.sql import DatabaseParticipant
+
     return DatabaseParticipant
