@@ -77,6 +77,7 @@ def test_repeated_and_late_phases_do_not_change_a_demo_account(phases: str, bala
     assert (balance, 0) == (account.balance, account.pending)
 
 
+@pytest.mark.extras
 @pytest.mark.parametrize("url", ["sqlite:///{}", "sqlite+aiosqlite:///{}?timeout=5", "sqlite:///file:{}?uri=true"])
 def test_an_sqlite_file_must_exist(quorate: Command, tmp_path, url: str) -> None:
     path = tmp_path / "shop.db"

@@ -38,6 +38,7 @@ ARGUMENTS = {
 """The arguments of the commands whose examples need files or a shell."""
 GROUP_AS_ARGUMENT = ("status", "import", "role allow", "role revoke", "access check", "transactions run")
 """The commands that use the group without sending their first request to it. They have to read its name."""
+NEED_EXTRAS = ("import", "transactions doctor", "transactions work")
 
 
 class Reached(BaseException):
@@ -108,7 +109,7 @@ def is_honoured_or_refused(name, option, patch, capsys):
     return (code in (2, 64) and f"the global option {option} does not apply" in error) or error
 
 
-@pytest.mark.parametrize("name", COMMANDS)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.extras] * (name in NEED_EXTRAS)) for name in COMMANDS])
 def test_a_command_honours_or_refuses_every_global_option(name, monkeypatch, capsys, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("BANK", DATABASE)

@@ -21,6 +21,7 @@ def test_a_missing_package_is_reported_with_the_command_that_installs_it(
     assert not (tmp_path / "cluster").exists()
 
 
+@pytest.mark.extras
 @pytest.mark.parametrize(
     ("package", "line"),
     [

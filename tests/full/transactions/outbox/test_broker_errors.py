@@ -91,7 +91,7 @@ async def test_jetstream_rejects_a_bad_message_and_keeps_the_connection(
 
 
 async def test_neither_a_header_nor_the_id_can_add_or_replace_a_nats_header(nats_server: Server) -> None:
-    """scripts/test-lowest runs this test with a version of nats-py that sends line breaks unchanged."""
+    """Old versions of nats-py send line breaks unchanged."""
     stream, publisher = await new_stream(nats_server), JetStream(nats_server.url("", ""))
     headers = {"trace": "a\r\nNats-Expected-Stream: other", " Nats-Msg-Id ": "same", "note": "Nats-Msg-Id: same"}
     for id in "1\nrole: admin", "2", "2":

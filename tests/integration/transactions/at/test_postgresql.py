@@ -94,7 +94,7 @@ TYPES = {
     "k uuid": "'7a1f0c9e-5b5e-4f0e-8c0b-3f6f5f0f9a11'",
     "l int4range": "'[1,5)'",
     "m boolean": "true",
-    "n text": "'it''s \\:odd %s %(x)s'",
+    "n text": "'it''s \\:odd %s %' || '(x)s'",  # SQLAlchemy 2.0 would take the unsplit text for a parameter.
     "o char(5)": "'ab'",
     "p date": "'2024-02-29'",
     "q time": "'23:59:59.999999'",
