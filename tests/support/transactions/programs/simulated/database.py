@@ -221,6 +221,9 @@ class Cursor:
     async def __aenter__(self) -> "Cursor":
         return self
 
+    def __await__(self):  # SQLAlchemy 2.0 awaits a new cursor instead of entering it.
+        return self.__aenter__().__await__()
+
     async def execute(self, sql: str, parameters: tuple = ()) -> None:
         self._rows, self.description, self.rowcount, self.lastrowid = await self._connection.execute(sql, parameters)
 
