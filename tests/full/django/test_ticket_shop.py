@@ -62,7 +62,8 @@ class Shop:
     def kill_children(self, name: str) -> None:
         children = wait_until(lambda: Path(f"/proc/{self.pid(name)}/task/{self.pid(name)}/children").read_text().split(), "a child process")
         for child in children:
-            os.kill(int(child), signal.SIGKILL)
+            with suppress(ProcessLookupError):  # A child that was killed earlier is listed until its parent reaps it.
+                os.kill(int(child), signal.SIGKILL)
 
     def settled(self) -> dict[str, int] | None:
         """Returns the status once no sale is unfinished and all records agree."""

@@ -4,6 +4,7 @@ import asyncio
 import re
 import socket
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import aiohttp
@@ -65,7 +66,10 @@ class Control:
 
 def sockets_of(pid: int) -> set[str]:
     """The inodes of the sockets that a process holds."""
-    found = (str(path.readlink()) for path in Path(f"/proc/{pid}/fd").iterdir())
+    found = []
+    for path in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):  # The process may close a descriptor after it was listed.
+            found.append(str(path.readlink()))
     return {match[1] for text in found if (match := re.fullmatch(r"socket:\[(\d+)\]", text))}
 
 
