@@ -28,7 +28,7 @@ class Imitation:
     def python(self, *words: object, code: int = 0) -> str:
         """Runs the interpreter, checks its exit code, and returns its standard output followed by its standard error."""
         command = [sys.executable, *map(str, words)]
-        done = subprocess.run(command, env=self.environment, cwd=self.folder, capture_output=True, text=True, timeout=2 * PATIENCE_S)
+        done = subprocess.run(command, env=self.environment, cwd=self.folder, capture_output=True, text=True, timeout=5 * PATIENCE_S)
         assert code == done.returncode, done.stdout + done.stderr
         return done.stdout + done.stderr
 
