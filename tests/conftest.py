@@ -1,17 +1,15 @@
 """Set-up for every test: options, signal handlers, a private state directory, the Hypothesis profile, and the ban on skips in CI."""
 
-import faulthandler
 import gc
 import os
 import signal
-import sys
 import tempfile
 from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.support.results", "tests.support.selection"]
+pytest_plugins = ["tests.support.results", "tests.support.selection", "tests.support.time_limits"]
 
 SKIPS_FORBIDDEN = os.environ.get("REQUIRE_SERVERS", "") not in ("", "0")
 """Set in CI, so that a machine without a server cannot pass by skipping the tests that need it."""
@@ -53,13 +51,6 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """A test with a time limit of its own is not ended at `faulthandler_timeout`, which follows the usual one."""
-    if limit := item.get_closest_marker("timeout"):
-        faulthandler.dump_traceback_later(limit.args[0] + 60, exit=True, file=sys.__stderr__)
 
 
 def _forbid(report: pytest.TestReport | pytest.CollectReport) -> None:

@@ -189,3 +189,36 @@ def test_a_failure_can_be_read_before_its_stage_ends(run):
             assert "ValueError: the reason" in Path("build/test-results/smoke.failures").read_text()
     """
     assert run({"smoke/test_a.py": tests})[1].endswith("1 passed, 1 failed, 0 skipped\n")
+
+
+@pytest.mark.full
+def test_the_time_limit_of_a_marker_grows_in_the_background_like_the_default(run):
+    test = """
+        import pytest, signal
+
+        @pytest.mark.timeout(10_000)
+        def test_limit():
+            assert {is_longer} == (signal.getitimer(signal.ITIMER_REAL)[0] > 10_000)
+    """
+    files = {"deterministic/a/test_a.py": test.format(is_longer=True), "smoke/a/test_a.py": test.format(is_longer=False)}
+
+    assert run(files, "--area", "a")[1].endswith("2 passed, 0 failed, 0 skipped\n")
+
+
+@pytest.mark.full
+def test_a_test_that_ignores_its_own_time_limit_is_ended_and_its_stack_is_printed(run, tmp_path):
+    test = """
+        import pytest, signal
+        from tests.support import time_limits
+
+        time_limits.GRACE_S = 1
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGALRM])
+
+        @pytest.mark.timeout(0.01)
+        def test_hangs(): signal.pause()
+    """
+
+    code, _ = run({"deterministic/a/test_a.py": test, "smoke/a/test_a.py": PASSES}, "--area", "a")
+
+    assert 1 == code
+    assert "(most recent call first)" in (tmp_path / "build/test-results/deterministic.log").read_text()
