@@ -8,6 +8,7 @@ Invariants:
 
 import asyncio
 import atexit
+import codecs
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Collection
@@ -18,10 +19,12 @@ from enum import Enum, auto
 from queue import Empty
 from typing import ParamSpec, TypeVar
 
+import quorate.primitives.threads  # noqa: F401  # Its fork hook takes a lock that the loop needs, so it must be registered before ours.
 from quorate.clock import adopt
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import after_fork, detect_fork, register_at_fork
 from quorate.loops import running_loop
+from quorate.sync.bridge.forking import pause_loop, resume_loop
 from quorate.sync.bridge.threads import SystemThreads, threads_in_use
 from quorate.tasks import BackgroundTasks
 
@@ -84,6 +87,7 @@ class Runtime:
         with self.lock:
             kind = threads_in_use()
             if self._started_with is None:
+                codecs.lookup("idna")  # Otherwise `getaddrinfo` imports this codec, also in threads that a fork does not pause.
                 self.threads = kind()
                 self.loop = self.threads.start_loop(self._is_idle)
                 adopt(self.loop)
@@ -139,6 +143,20 @@ class Runtime:
             if unwinding:
                 await asyncio.wait(unwinding, timeout=EXIT_STAGE_S)
             unwinding.clear()
+
+    def _before_fork(self) -> None:
+        """Pauses the loop and acquires the lock. A child that is forked during an import would wait for that import forever."""
+        self.lock.acquire()
+        if self._started_with is not None and running_loop() is not self.loop and not sys.is_finalizing():
+            self.lock.release()  # The loop's current callback may need the lock.
+            try:
+                pause_loop(self.loop, self.threads)
+            finally:
+                self.lock.acquire()
+
+    def _after_fork_in_parent(self) -> None:
+        self.lock.release()
+        resume_loop()
 
     def _leave_to_parent(self) -> None:
         """Keeps the parent's tasks from being garbage-collected in a forked child, which would run their cleanup code.
@@ -224,7 +242,6 @@ def _exit_with_multiprocessing(runtime: Runtime) -> None:
     Finalize(None, lambda: last.start() if threading.main_thread().is_alive() else runtime._on_exit(), exitpriority=0)
 
 
-# Constructing an object can import modules. A child that is forked during an import would wait for that import forever.
-register_at_fork(before=lambda: current_runtime().lock.acquire(), after_in_parent=lambda: _current.lock.release())
+register_at_fork(before=lambda: current_runtime()._before_fork(), after_in_parent=lambda: _current._after_fork_in_parent())
 after_fork(_on_forked)
 atexit.register(_LastExitHandler())

@@ -138,6 +138,51 @@ def test_a_fork_while_another_thread_creates_a_backend_does_not_leave_the_child_
     assert (0, "") == program.end()
 
 
+FIRST_CALL, CODE_ON_THE_LOOP = "Lock(name, on=on).acquire().release()", "run_on_loop(lambda: __import__('colorsys'))"
+
+
+@pytest.mark.parametrize(
+    ("site", "call"),
+    [("cluster", CODE_ON_THE_LOOP), *((site, FIRST_CALL) for site in ("cluster", "redis", "redis.asyncio", "zookeeper"))],
+    indirect=["site"],
+)
+def test_a_child_can_import_whatever_the_background_threads_were_importing(site: Site, start: Start, call: str) -> None:
+    """Each import in one of Quorate's threads stops half-way until the main thread forks. The child then imports the same modules."""
+    program = start(
+        site.source,
+        f"""
+        import contextlib, queue
+        from quorate.sync.bridge.calls import run_on_loop
+        modules, is_importing, is_forking = [], queue.SimpleQueue(), threading.Event()
+        def on_event(event, arguments):
+            if event not in ("import", "exec") or threading.current_thread().name in ("MainThread", "caller"):
+                return
+            if event == "import":
+                modules.append(arguments[0])
+            elif not is_forking.is_set():
+                is_importing.put(True)
+                is_forking.wait()
+        def work():
+            {call}
+            is_importing.put(False)
+        sys.addaudithook(on_event)
+        os.register_at_fork(before=is_forking.set, after_in_parent=is_forking.clear)
+        threading.Thread(target=work, name="caller", daemon=True).start()
+        while is_importing.get():
+            if not os.fork():
+                signal.alarm({PATIENCE_S / 2:.0f})
+                for module in modules:
+                    with contextlib.suppress(ImportError):
+                        __import__(module)
+                os._exit(0)
+            assert 0 == os.wait()[1], modules
+        is_forking.set()
+        """,
+    )
+
+    assert (0, "") == program.end()
+
+
 @EVERY_SERVER
 def test_the_death_of_a_parent_frees_its_lock_although_its_child_lives(site: Site, start: Start, name: str) -> None:
     program = start(

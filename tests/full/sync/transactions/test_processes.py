@@ -16,7 +16,8 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from quorate import sync
-from quorate.sync.transactions import Coordinator, sqlite_forks
+from quorate.sync.bridge import forking
+from quorate.sync.transactions import Coordinator
 from tests.support.cluster.processes import running_cluster
 from tests.support.forks import in_child
 from tests.support.sync.bank import OPENING, Stop, Store, add, new_store
@@ -181,8 +182,8 @@ def test_a_child_that_is_forked_inside_a_transaction_can_neither_use_nor_end_it(
 
 
 def test_a_fork_waits_until_the_loop_has_released_its_sqlite_locks(endpoints: str, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sqlite_forks, "IDLE_WAIT_S", PATIENCE_S)
-    monkeypatch.setattr(sqlite_forks, "PAUSE_S_MAX", PATIENCE_S)
+    monkeypatch.setattr(forking, "IDLE_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(forking, "PAUSE_S_MAX", PATIENCE_S)
     coordinator, is_locked = Coordinator(endpoints), threading.Event()
     bank = coordinator.database("bank", store.url, mode="local")
 
@@ -193,7 +194,7 @@ def test_a_fork_waits_until_the_loop_has_released_its_sqlite_locks(endpoints: st
             wait_until(until, "the process forks")
 
     with coordinator, ThreadPoolExecutor() as pool:
-        pool.submit(deposit, lambda: sqlite_forks._forking)
+        pool.submit(deposit, lambda: forking._forking)
         is_locked.wait()
         assert in_child(deposit) is None
 
