@@ -40,6 +40,8 @@ class SystemThreads:
 
     def __init__(self) -> None:
         self.mailbox: Callable[[], Mailbox] = SimpleQueue
+        self.system_lock: Callable[[], threading.Lock] = threading.Lock
+        """Creates a lock that blocks the operating system thread, even under gevent."""
         self._idle: dict[SimpleQueue[Job], bool] = {}
 
     def start_loop(self, is_idle: Callable[[], bool]) -> asyncio.AbstractEventLoop:
@@ -75,8 +77,10 @@ class GeventThreads(SystemThreads):
 
     def __init__(self) -> None:
         from gevent import get_hub
+        from gevent.monkey import get_original
 
         self.mailbox = GeventMailbox
+        self.system_lock = get_original("_thread", "allocate_lock")
         self._hub = get_hub()
 
     def start_loop(self, is_idle: Callable[[], bool]) -> asyncio.AbstractEventLoop:
@@ -84,7 +88,7 @@ class GeventThreads(SystemThreads):
         from gevent.selectors import GeventSelector
 
         loops: list[asyncio.AbstractEventLoop] = []
-        created = get_original("_thread", "allocate_lock")()
+        created = self.system_lock()
 
         def run() -> None:
             # The threads that code on the loop starts are greenlets of the loop's thread, and run only while the loop waits in gevent. A

@@ -77,6 +77,22 @@ def test_greenlets_wait_cooperatively_and_time_out_cleanly(backend: str, tmp_pat
     assert (0, expected, "") == (done.returncode, done.stdout.splitlines(), done.stderr)
 
 
+def test_a_fork_does_not_switch_greenlets_while_it_waits_for_the_loop(tmp_path: Path) -> None:
+    """Other greenlets would keep the loop paused, and a timeout that they raise in a fork hook would be lost."""
+    program = """
+import os, gevent
+from quorate import sync
+sync.Counter("used", on=sync.InMemoryBackend()).add()
+other = gevent.spawn(int)
+if not os.fork():
+    os._exit(0)
+print(other.ready())
+"""
+    done = run(PATCH + program, tmp_path)
+
+    assert ("False\n", "") == (done.stdout, done.stderr)
+
+
 @pytest.mark.full
 def test_a_worker_can_patch_after_its_parent_has_used_threads(tmp_path: Path) -> None:
     """This is what `gunicorn --preload -k gevent` does."""
