@@ -10,7 +10,7 @@ If the search fails with the relaxed operations, it also fails without them. A r
 part of the longest valid order.
 """
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 
 from quorate.testkit.checkers.histories.history import Operation, Outcome
@@ -19,8 +19,8 @@ from quorate.testkit.checkers.search import Search
 from quorate.testkit.checkers.verdict import Finding
 
 STEPS_MAX = 200_000
-"""The maximum total number of search steps spent on shrinking a counterexample, which amounts to a few tenths of a second. If the limit is
-reached, the explanation is longer but still valid.
+"""The maximum total number of search steps spent on shrinking a counterexample, which usually takes a few tenths of a second. If the limit
+is reached, the explanation is longer but still valid.
 """
 TURNS_PER_ATTEMPT_MAX = 1
 """The maximum number of time slices that one shrinking attempt gets from `Search.run`. An attempt that needs more is abandoned, because
@@ -39,8 +39,10 @@ valid order is shown instead.
 NAME = "not linearizable"
 
 
-def explain(model: Model, key: Key, operations: Sequence[Operation], search: Search, initial: Hashable) -> Finding:
-    """Returns a finding that explains why the search found no linearization of a partition."""
+def explain(
+    model: Model, key: Key, operations: Sequence[Operation], search: Search, initial: Hashable, is_late: Callable[[], bool]
+) -> Finding:
+    """Returns a finding that explains why the search found no linearization of a partition. Shrinking stops once `is_late` returns True."""
     order = search.best()
     stuck = _stuck_operations(model, search.known, order, initial)
     context = [*order[-CONTEXT_OPERATIONS:], *stuck]
@@ -50,7 +52,7 @@ def explain(model: Model, key: Key, operations: Sequence[Operation], search: Sea
             # The hint is a complete proof. The end of the order is shown only for context.
             shown = [*order[-CONTEXT_OPERATIONS:], *hint[1], operation]
             return _finding(model, key, operations, shown, order, [operation], initial, _explain_hint(model, key, operation, hint))
-    core, failed = _Shrinker(model, search, initial).result()
+    core, failed = _Shrinker(model, search, initial, is_late).result()
     best = failed.best()
     called = {operation.called for operation in (*core, *best)}
     if len(called) > COUNTEREXAMPLE_OPERATIONS_MAX:
@@ -106,7 +108,8 @@ class _Shrinker:
     meaning that they may take effect at any time or never.
     """
 
-    def __init__(self, model: Model, search: Search, initial: Hashable) -> None:
+    def __init__(self, model: Model, search: Search, initial: Hashable, is_late: Callable[[], bool]) -> None:
+        self._is_late = is_late
         self._model = model
         self._initial = initial
         self._steps_left = STEPS_MAX
@@ -171,7 +174,7 @@ class _Shrinker:
             next(turns, None)
             if attempt.is_over:
                 break
-        self._steps_left -= attempt.steps
+        self._steps_left = 0 if self._is_late() else self._steps_left - attempt.steps
         if attempt.linearizable is not False or attempt.stuck_at > self._whole.stuck_at:
             return False
         self._failed = attempt

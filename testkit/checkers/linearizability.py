@@ -86,12 +86,15 @@ class _LinearizabilityCheck:
                 waiting.remove(largest)
                 kept -= largest.search.seen_count
                 self._open.append((largest.key, f"memory: more than {self._budget.states_max:,} states at once"))
-            if self._now_ms() - self._started_ms > self._budget.seconds * 1000:
+            if self._is_late():
                 self._open += [(partition.key, f"time: {self._budget.seconds:g} s") for partition in waiting]
                 break
         if self._open:
             return self._unknown(count)
         return self._verdict(Validity.VALID, f"{self._counted(count)}: one order of operations explains every result", count)
+
+    def _is_late(self) -> bool:
+        return self._now_ms() - self._started_ms > self._budget.seconds * 1000
 
     def _check(self, operation: Operation) -> None:
         """Raises BadHistory if the model does not support the function, or if the argument or result is malformed."""
@@ -108,7 +111,8 @@ class _LinearizabilityCheck:
 
     def _partitions(self) -> Iterator[_Partition]:
         for key, operations in self._model.partition(self._history.operations):
-            search = Search(self._model, _effective(self._model, operations), self._model.initial(operations, self._history.facts))
+            initial = self._model.initial(operations, self._history.facts)
+            search = Search(self._model, _effective(self._model, operations), initial, is_deferred=self._model.defers_unknown(initial))
             yield _Partition(key, list(operations), search, search.run())
 
     def _turn(self, partition: _Partition) -> str:
@@ -128,7 +132,7 @@ class _LinearizabilityCheck:
 
     def _invalid(self, partition: _Partition, count: int) -> Verdict:
         initial = self._model.initial(partition.operations, self._history.facts)
-        finding = explain(self._model, partition.key, partition.operations, partition.search, initial)
+        finding = explain(self._model, partition.key, partition.operations, partition.search, initial, self._is_late)
         reason = f"{self._counted(count)}: no order explains {_subject(partition.key)}"
         facts = {"longest_order": len(partition.search.best()), "in_partition": len(partition.operations)}
         return self._verdict(Validity.INVALID, reason, count, (finding,), facts)

@@ -11,6 +11,7 @@ This implementation adds the following:
 
 - Indeterminate operations are not in the list, because none of them has to be lifted. They are tried only when no other operation is legal,
   and only if they change the state. Of two identical indeterminate operations, the earlier one is tried first.
+- If the model defers the effect of indeterminate operations, they are in the list instead, and return as soon as they are invoked.
 - If two paths reach the same configuration, and the first path used a subset of the indeterminate operations that the second used, the
   second path is not explored.
 - A legal read that does not change the state is not a backtracking point, because placing it immediately cannot rule out a linearization.
@@ -52,7 +53,7 @@ class Search:
     Iterate over `run()` until it ends or the budget runs out, and then read `linearizable`.
     """
 
-    def __init__(self, model: Model, operations: Sequence[Operation], initial: Hashable) -> None:
+    def __init__(self, model: Model, operations: Sequence[Operation], initial: Hashable, *, is_deferred: bool = False) -> None:
         self.linearizable: bool | None = None
         """Whether the operations are linearizable, or None while that is unknown. It stays None if the search ends inconclusively, in which
         case `undecided` holds the reason.
@@ -66,8 +67,8 @@ class Search:
         """The position in the history of the latest return event at which the search got stuck. If the search fails, operations invoked
         after that position are irrelevant to the failure.
         """
-        self.known = [operation for operation in operations if operation.outcome is Outcome.OK]
-        self.unknown = [operation for operation in operations if operation.outcome is Outcome.UNKNOWN]
+        self.known = [operation for operation in operations if is_deferred or operation.outcome is Outcome.OK]
+        self.unknown = [operation for operation in operations if not is_deferred and operation.outcome is Outcome.UNKNOWN]
         self._step = model.step
         self._is_read = [model.is_read(operation) for operation in self.known]
         self._duplicates = _duplicates(self.unknown)
@@ -105,7 +106,7 @@ class Search:
                         break
                 elif reached is NEVER:
                     hopeless = True
-                    self.stuck_at = max(self.stuck_at, operations[entry >> 1].returned or 0)
+                    self.stuck_at = max(self.stuck_at, _return_position(operations[entry >> 1]))
                     break
                 entry = following[entry]
             self.steps += steps
@@ -151,8 +152,7 @@ class Search:
         This is the fallback when the model rejects every successful operation that was invoked before the given return event (`entry`).
         Only operations that change the state are tried.
         """
-        limit = self.known[entry >> 1].returned
-        assert limit is not None, self.known[entry >> 1]
+        limit = _return_position(self.known[entry >> 1])
         self.stuck_at = max(self.stuck_at, limit)
         used = self.used
         for candidate in range(self._candidate, len(self.unknown)):
@@ -217,10 +217,14 @@ class Search:
         return True
 
 
+def _return_position(operation: Operation) -> int:
+    return operation.called if operation.returned is None else operation.returned
+
+
 def _linked(operations: Sequence[Operation]) -> tuple[list[int], list[int]]:
     """Builds the doubly linked list. Node 2i is the invocation of operation i, and 2i + 1 is its return. The head and tail come last."""
     times = [(operation.called, 2 * number) for number, operation in enumerate(operations)]
-    times += [(operation.returned or 0, 2 * number + 1) for number, operation in enumerate(operations)]
+    times += [(_return_position(operation), 2 * number + 1) for number, operation in enumerate(operations)]
     head = len(times)
     order = [head, *(node for _, node in sorted(times)), head + 1]
     following, preceding = [head + 1] * (head + 2), [head] * (head + 2)

@@ -254,5 +254,5 @@ def left_out(finding: Finding) -> str:
         return ""
     if finding.order or finding.stuck:
         whose = "the object" if finding.key is None else f"key {key(finding.key)}"
-        return f"{counted(number, 'other operation')} on {whose} not shown; the violation does not depend on them."
+        return f"{counted(number, 'other operation')} on {whose} not shown."
     return f"{number:,} more of this kind not shown."

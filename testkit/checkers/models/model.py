@@ -70,6 +70,12 @@ class Model(ABC):
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:
         """Returns the initial state of a partition. Raises ValueError if the history's metadata in `facts` is invalid for the model."""
 
+    def defers_unknown(self, initial: Hashable) -> bool:
+        """Returns True if, starting from this state, an operation with an unknown outcome is always legal and never makes another one
+        illegal, because the state only records that it may take effect. The search then applies it at its invocation.
+        """
+        return False
+
     @abstractmethod
     def step(self, state: Hashable, operation: Operation) -> Step:
         """Applies an operation to a state."""

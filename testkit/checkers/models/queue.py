@@ -13,9 +13,7 @@ from collections.abc import Hashable, Mapping, Sequence
 
 from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.model import Hint, Model, Step, initial_value, with_outcome
-
-VALUES_SHOWN_MAX = 8
-"""The maximum number of values shown in the description of a state."""
+from quorate.testkit.checkers.models.queue_states import OrderedQueue, PartiallyOrderedQueue, initial_queue
 
 
 class Queue(Model):
@@ -43,23 +41,16 @@ class Queue(Model):
         values = initial_value(operations, facts)
         if not isinstance(values, tuple | None):
             raise ValueError(f"the initial value of a queue must be a tuple of values, got {values!r:.100}")
-        return values or ()
+        return initial_queue(values or (), operations)
+
+    def defers_unknown(self, initial: Hashable) -> bool:
+        return isinstance(initial, PartiallyOrderedQueue)
 
     def step(self, state: Hashable, operation: Operation) -> Step:
-        assert isinstance(state, tuple), state
-        if operation.function == "enqueue":
-            return True, (*state, operation.argument)
-        if operation.outcome is not Outcome.OK:
-            return True, state[1:]
-        if not state or operation.result is None:
-            return not state and operation.result is None, state
-        return state[0] == operation.result, state[1:]
+        return _queue(state).step(operation)
 
     def describe_state(self, state: Hashable) -> str:
-        assert isinstance(state, tuple), state
-        more = len(state) - VALUES_SHOWN_MAX
-        values = ", ".join(repr(value) for value in state[:VALUES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
-        return f"holds {values}" if state else "is empty"
+        return _queue(state).describe()
 
     def describe_operation(self, operation: Operation) -> str:
         if operation.function == "enqueue":
@@ -69,20 +60,39 @@ class Queue(Model):
         return "found the queue empty" if operation.result is None else f"dequeued {operation.result!r}"
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Explains a dequeue of a value that was never enqueued, or that was dequeued more often than it was enqueued. Returns None for any
-        other failure.
-        """
-        if stuck.function != "dequeue" or stuck.result is None:
+        """Explains a dequeue of a value that was not available, or a dequeue that passed over a value that was dequeued later."""
+        if stuck.function != "dequeue" or stuck.returned is None:
             return None
-        assert isinstance(initial, tuple), initial
-        value = stuck.result
-        entered = [each for each in operations if each.function == "enqueue" and each.argument == value]
-        possible = [each for each in entered if each.outcome is not Outcome.FAILED]
-        if not possible and value not in initial:
-            if entered:
-                return f"{value!r} was enqueued only by an operation that failed", (entered[0],)
-            return f"{value!r} was never enqueued", ()
-        others = [each for each in operations if each.function == "dequeue" and each.result == value and each is not stuck]
-        if len(others) >= len(possible) + initial.count(value):
-            return f"{value!r} was dequeued more often than it was enqueued", (others[0],)
-        return None
+        queue, value, position = _queue(initial), stuck.result, stuck.called
+        if value is not None:
+            entered = [each for each in operations if each.function == "enqueue" and each.argument == value]
+            possible = [each for each in entered if each.outcome is not Outcome.FAILED]
+            if value not in queue.values:
+                if not entered:
+                    return f"{value!r} was never enqueued", ()
+                if not possible:
+                    return f"{value!r} was enqueued only by an operation that failed", (entered[0],)
+                if possible[0].called > stuck.returned:
+                    return f"{value!r} was enqueued only later", (possible[0],)
+            others = [each for each in operations if each.function == "dequeue" and each.result == value and each is not stuck]
+            if len(others) >= len(possible) + queue.values.count(value):
+                return f"{value!r} was dequeued more often than it was enqueued", (others[0],)
+            if not possible:
+                return None
+            position = possible[0].called
+        return _passed_over(operations, position, stuck.returned) if isinstance(queue, PartiallyOrderedQueue) else None
+
+
+def _passed_over(operations: Sequence[Operation], start: int, end: int) -> Hint | None:
+    """Finds a value that was in the queue from before the position `start` until after `end`. The values must be distinct."""
+    succeeded = [each for each in operations if each.outcome is Outcome.OK]
+    later = {each.result: each for each in succeeded if each.function == "dequeue" and each.called > end}
+    for each in succeeded:
+        if each.function == "enqueue" and each.returned is not None and each.returned < start and each.argument in later:
+            return f"{each.argument!r} was enqueued earlier and dequeued only later", (each, later[each.argument])
+    return None
+
+
+def _queue(state: Hashable) -> OrderedQueue | PartiallyOrderedQueue:
+    assert isinstance(state, OrderedQueue | PartiallyOrderedQueue), state
+    return state

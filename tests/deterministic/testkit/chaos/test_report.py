@@ -31,7 +31,7 @@ def test_a_violation_is_reported_with_its_proof_its_seed_and_the_command_that_re
     assert "Replay quorate chaos run isolate-leader --engine raft --seed 7" in text
     assert "Process 1 put 'b'; then process 0 read it; process 3 read 'a' again although nobody wrote it a second time." in text
     assert "Longest valid order" in text
-    assert "120 other operations on key hot not shown; the violation does not depend on them." in text
+    assert "120 other operations on key hot not shown." in text
     assert "T1 → T2 rw T1 read key 0 without the value that the next one appended." in text
     assert "first violation, 7.412 s" in text
     assert "The replicas differ." in text
@@ -197,7 +197,7 @@ def test_findings_beyond_those_that_are_drawn_are_counted() -> None:
     assert page.DRAWN_MAX == text.count("Timeline of key hot")
     assert page.DRAWN_MAX + page.ROWS_MAX == text.count("Process 1 put 'b'; then process 0 read it;")
     assert "500 more findings" in text
-    assert page.DRAWN_MAX + page.ROWS_MAX == text.count("120 other operations on key hot not shown; the violation does not depend on them.")
+    assert page.DRAWN_MAX + page.ROWS_MAX == text.count("120 other operations on key hot not shown.")
     assert "4 more findings of this check not shown here; see the run record." in text
 
 

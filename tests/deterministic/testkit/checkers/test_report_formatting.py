@@ -117,7 +117,7 @@ def test_findings_that_the_checker_omitted_are_counted() -> None:
     assert "" == formatting.left_out(Finding("G1a", "why"))
     assert "1,200 more of this kind not shown." == formatting.left_out(Finding("G1a", "why", omitted=1200))
     output = formatting.left_out(Finding("not linearizable", "why", "x", (each,), stuck=(0,), omitted=1))
-    assert "1 other operation on key x not shown; the violation does not depend on them." == output
+    assert "1 other operation on key x not shown." == output
 
 
 def test_a_sentence_begins_with_a_capital_letter_and_names_stay_as_they_are() -> None:

@@ -150,7 +150,7 @@ def test_operations_that_do_not_fit_are_counted_exactly() -> None:
     reader = read(text)
     targets = {value[1:] for tag, name, value in reader.attributes if tag == "a" and name == "href"}
     assert targets <= set(reader.ids)
-    assert "4,000 other operations on key x not shown; the violation does not depend on them." in output
+    assert "4,000 other operations on key x not shown." in output
 
 
 def test_a_cycle_too_long_to_be_drawn_is_listed_with_a_note() -> None:
