@@ -560,8 +560,10 @@ async def test_a_client_that_does_not_read_its_socket_is_not_served_and_is_event
     client = await served.grpc()
     client.open("Watch")
     call = await served.next_call()
+    # The kernel and the client's StreamReader still take some data, which could drain a buffer of the default size and unblock the server.
+    call.peer.transport.set_write_buffer_limits(high=1_000_000)
     call.send(event(2_000_000))
-    await until(lambda: call.peer.transport.get_write_buffer_size() > 65_536 and not call.peer._is_scheduled, "the socket is full")
+    await until(lambda: call.peer.transport.get_write_buffer_size() > 1_000_000 and not call.peer._is_scheduled, "the socket is full")
     client.start("Put", HELD_PUT)
     client.send(PingFrame().serialize() * 20_000)
     await until(lambda: not call.peer.transport.is_reading(), "the server stops reading")
