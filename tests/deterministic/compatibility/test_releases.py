@@ -56,7 +56,7 @@ def current() -> list[Promise]:
 
 
 def test_the_releases_are_recorded() -> None:
-    assert {"799a95c", "29d1e7e", "108a68b3", "7f293b63"} <= {release.stem for release in RELEASES}
+    assert {"799a95c", "29d1e7e", "108a68b3", "7f293b63", "fd22ae7b"} <= {release.stem for release in RELEASES}
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
