@@ -38,6 +38,7 @@ FORMATS = {
     3: Formats(protocol=7, directory=4),
     4: Formats(protocol=8, directory=5),
     5: Formats(protocol=9, directory=6),
+    6: Formats(protocol=10, directory=7),
 }
 """Maps each command version to its formats. A command version covers the commands of the built-in state machines and the command wrappers
 in replica/group_machine.py.
@@ -51,6 +52,7 @@ A release that adds commands or groups, or changes the effect of a command, must
 - Version 4 changed the effect of the commands of distributed transactions, and added lease checkpoints, merged entries and the eviction
   of stored results.
 - Version 5 added long batches and durable sagas, and lets idle groups sleep.
+- Version 6 has the same commands as version 5. Its peer protocol is new.
 """
 
 COMMANDS_VERSION = max(FORMATS)

@@ -61,7 +61,7 @@ class KeyValueMachine(ExtendedMachine):
 
     state_hash_version = 1
     newest_version = limits.NEWEST_VERSION
-    earlier_versions: Mapping[int, int] = {1: 1, 2: 2, 3: 3, 4: 4}
+    earlier_versions: Mapping[int, int] = {1: 1, 2: 2, 3: 3, 4: 4, 5: 4}
     """The version of this state machine at each earlier command version."""
 
     def __init__(self, rules: Rules | None = None) -> None:

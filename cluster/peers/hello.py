@@ -24,6 +24,7 @@ PROTOCOL_VERSION = FORMATS[COMMANDS_VERSION].protocol
 - Version 8 added the history of the sender's log to `Hello`, the log's position to messages, and pings (witness.py).
   It also added the frames that report clocks (clocks.py) and slow disks (node/disk/stalls.py), and tunnels (peers.py).
 - Version 9 added the reports of sleeping groups (protocols/shared/sleeping.py).
+- Version 10 added progress reports on links, relayed client connections and forwarded lease renewals.
 """
 OLDEST_PROTOCOL_VERSION = 6
 """The oldest protocol version from which a rolling upgrade is possible (node/upgrade.py)."""

@@ -142,7 +142,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
 
     state_hash_version = 1
     newest_version = SAGA_VERSION
-    earlier_versions: Mapping[int, int] = {3: BATCH_VERSION, 4: CLOCK_VERSION}
+    earlier_versions: Mapping[int, int] = {3: BATCH_VERSION, 4: CLOCK_VERSION, 5: SAGA_VERSION}
 
     # Commands
 
