@@ -10,8 +10,9 @@ import pytest
 from tests.support.packages import describe
 from tests.support.paths import ROOT
 
-LATEST_RELEASE = "7f293b63"
-"""Release 0.4.0."""
+LATEST_RELEASE = "fd22ae7b"
+"""Release 0.5.0."""
+RELEASE_0_4 = "7f293b63"
 RELEASE_0_3 = "108a68b3"
 RELEASE_0_2 = "29d1e7e"
 """The oldest release from which a rolling upgrade is possible."""

@@ -1,4 +1,4 @@
-"""Rolling upgrades with the real code of the three releases before this one."""
+"""Rolling upgrades with the real code of the four releases before this one."""
 
 import asyncio
 import json
@@ -13,14 +13,15 @@ import pytest
 
 from quorate import Busy, ChangeRefused, Lock, connect
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.replicated_log import DEFAULT_GROUP, FIRST_OWN_GROUPS
+from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, FIRST_OWN_GROUPS
+from quorate.cluster.storage.metadata import FORMAT
 from quorate.protocols.engines import ENGINES
 from quorate.transactions import Coordinator, Outcome
 from quorate.transactions.administration import Administration
 from tests.support.databases import postgresql
 from tests.support.documentation.tours import Tour
 from tests.support.engines import MANUAL_FAILOVER
-from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, install_older_release
+from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, install_older_release
 from tests.support.paths import ROOT
 from tests.support.terminal import Terminal
 from tests.support.transactions.services import new_stock, stock_of, until_ended
@@ -31,7 +32,7 @@ __all__ = ["postgresql"]
 pytestmark = [pytest.mark.failover, pytest.mark.timeout(300)]
 
 CONCURRENT_WRITES = 40
-DIRECTORY_FORMATS = {LATEST_RELEASE: 5, RELEASE_0_3: 4, RELEASE_0_2: 3}
+DIRECTORY_FORMATS = {LATEST_RELEASE: 6, RELEASE_0_4: 5, RELEASE_0_3: 4, RELEASE_0_2: 3}
 OLDER_LOAD = """
 import asyncio, json, sys
 import quorate
@@ -276,7 +277,7 @@ async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tm
         cluster.kill("n1")
         cluster.start("n1", environment=older)
         await until(lambda: cluster.exit_code("n1") is not None, "the older release refuses the data", blocking=True)
-        assert "format version 6" in cluster.log_path("n1").read_text()
+        assert f"format version {FORMAT}" in cluster.log_path("n1").read_text()
 
 
 @pytest.mark.exhaustive(keep=2)
@@ -350,7 +351,7 @@ async def test_release_0_2_cannot_join_a_cluster_that_is_being_upgraded_from_the
         cluster.start("n3", environment=install_older_release(tmp_path / "older", RELEASE_0_2))
 
         await until(lambda: "has finished its upgrade" in cluster.log_path("n3").read_text(), "n3 is refused", blocking=True)
-        assert [5, 5] == formats(cluster)[:2]
+        assert [DIRECTORY_FORMATS[LATEST_RELEASE]] * 2 == formats(cluster)[:2]
 
 
 @pytest.mark.exhaustive(keep=1)
@@ -378,7 +379,7 @@ async def test_a_cluster_that_never_finished_its_earlier_upgrades_rolls_back_and
                 await roll(release)
             assert [stored_format] * 3 == formats(cluster)
             assert {"finished": True} == await asyncio.to_thread(Terminal(tmp_path / "nodes").json, "upgrade", "finish")
-            await until(lambda: [6, 6, 6] == formats(cluster), "all have finished")
+            await until(lambda: [FORMAT] * 3 == formats(cluster), "all have finished")
             await load.progress(20)
         assert [] == await load.verify()
 
@@ -410,7 +411,7 @@ def test_users_and_backups_work_before_the_finish_and_after_a_downgrade(tmp_path
         cluster.stop("n1")
         cluster.wipe("n1")
 
-        assert "version 5" in tour.run(f"! {old_restore} after --config {config}", codes=[0])
+        assert f"version {COMMANDS_VERSION}" in tour.run(f"! {old_restore} after --config {config}", codes=[0])
         tour.run(f"{old_restore} before --config {config}", codes=[0])
         start(older)
         assert "1" == tour.run("quorate get x", codes=[0])
@@ -423,4 +424,4 @@ def test_an_embedded_node_finishes_its_own_upgrade(tmp_path: Path, older: dict[s
         subprocess.run([sys.executable, "-P", "-c", EMBEDDED, tmp_path], env=os.environ | release, check=True, timeout=PATIENCE_S)
         stored_formats.append(json.loads((tmp_path / "identity.json").read_text())["format"])
 
-    assert stored_formats[0] < stored_formats[1] == 6
+    assert stored_formats[0] < stored_formats[1] == FORMAT

@@ -15,7 +15,7 @@ from quorate.transactions.coordinator.sagas.summary import ALARMING_RUN_COUNT
 from quorate.transactions.records import GROUP
 from tests.support.documentation.pages import page
 from tests.support.documentation.runbooks import Operator, operator
-from tests.support.older_release import install_older_release
+from tests.support.older_release import RELEASE_0_4, install_older_release
 from tests.support.transactions.operated_shop import Shop
 from tests.support.waiting import PATIENCE_S
 
@@ -152,7 +152,7 @@ async def check_permissions(operator: Operator, key: str) -> None:
 
 
 async def test_sagas_are_refused_until_the_upgrade_is_finished_and_older_clients_keep_working(operator: Operator) -> None:
-    cluster, older = operator.prepare("raft", 1), install_older_release(operator.folder / "release")
+    cluster, older = operator.prepare("raft", 1), install_older_release(operator.folder / "release", RELEASE_0_4)
     await operator.start(**older)
     (operator.folder / "older.py").write_text(OLDER_CLIENT)
     python, shop = f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P", Shop(cluster.endpoints)

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.deterministic.cluster.kv import random_deletions, random_logs
-from tests.support.older_release import RELEASE_0_3, install_older_release
+from tests.support.older_release import RELEASE_0_3, RELEASE_0_4, install_older_release
 from tests.support.paths import ROOT
 
 
@@ -32,8 +32,8 @@ def test_random_logs_give_the_results_and_snapshots_of_the_latest_release(tmp_pa
 
 @pytest.mark.full
 @pytest.mark.parametrize(("first_seed", "count"), [(0, 30), pytest.param(30, 70, marks=pytest.mark.exhaustive)])
-def test_deletions_in_the_background_cannot_be_told_from_those_of_the_latest_release(tmp_path, first_seed, count):
-    released = install_older_release(tmp_path / "released")
+def test_deletions_in_the_background_cannot_be_told_from_those_of_release_0_4(tmp_path, first_seed, count):
+    released = install_older_release(tmp_path / "released", RELEASE_0_4)
     released["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
     assert str(tmp_path) in run(tmp_path, released, "-c", "import quorate.cluster.kv.keyvalue as module; print(module)")
 
