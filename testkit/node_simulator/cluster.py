@@ -28,6 +28,8 @@ from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND, Schedule
 from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.loop import Process, SimulatedLoop
+from quorate.testkit.node_simulator.packets.paths import Paths
+from quorate.testkit.node_simulator.packets.streams import PacketStreams
 from quorate.testkit.node_simulator.settings import QUIET, RunSettings
 from quorate.testkit.node_simulator.streams import SimulatedStreams, resolve
 from quorate.testkit.node_simulator.trace import Trace
@@ -69,7 +71,10 @@ class SimulatedCluster:
         # loop.py fills in the remaining abstract methods with stubs that raise NotSimulated.
         self.loop = SimulatedLoop(self.schedule)  # type: ignore[abstract]
         self.trace = Trace(self.schedule, on=trace)
-        self.streams = SimulatedStreams(seed, self.loop, self.settings.rule, self.trace.arrives)
+        network = seed, self.loop, self.settings.rule, self.trace.arrives
+        self.streams = (
+            PacketStreams(*network, self.settings.send_buffer_bytes) if self.settings.packet_level else SimulatedStreams(*network)
+        )
         self.loop.streams = self.streams
         self.hosts: dict[NodeId, Host] = {}
         self.clients: dict[str, Client] = {}
@@ -95,6 +100,12 @@ class SimulatedCluster:
     def start(self) -> None:
         for host in self.hosts.values():
             host.start()
+
+    @property
+    def paths(self) -> Paths:
+        """The bandwidth limits, firewalls and black holes of the packet-level model."""
+        assert isinstance(self.streams, PacketStreams), "these faults need RunSettings(packet_level=True)"
+        return self.streams.paths
 
     def cut(self, pairs: list[Pair]) -> None:
         self.streams.network.cut(pairs)

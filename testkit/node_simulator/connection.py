@@ -70,8 +70,7 @@ class SimulatedSocket:
         return -1  # There is no real file descriptor.
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
-        if (level, option) == (socket.IPPROTO_TCP, getattr(socket, "TCP_USER_TIMEOUT", None)):
-            self._end.set_keepalive(value * MILLISECOND)
+        self._end.set_option(level, option, value)
 
 
 class StreamEnd(asyncio.Transport):
@@ -181,6 +180,10 @@ class StreamEnd(asyncio.Transport):
     def is_reading(self) -> bool:
         return self._is_reading
 
+    def set_option(self, level: int, option: int, value: int) -> None:
+        if (level, option) == (socket.IPPROTO_TCP, getattr(socket, "TCP_USER_TIMEOUT", None)):
+            self.set_keepalive(value * MILLISECOND)
+
     def set_keepalive(self, after_ns: int) -> None:
         """Enables TCP keepalive with a timeout of `after_ns`.
 
@@ -274,6 +277,11 @@ class StreamEnd(asyncio.Transport):
     def _on_data(self, segment: Segment) -> None:
         if segment.number >= self._expected and self._inbox_bytes + len(segment.data) > RECEIVE_BUFFER_BYTES:
             return  # The application is not reading, so the segment is dropped and will be retransmitted.
+        self._reassemble(segment)
+        self._send(ACK, self._expected)
+        self._deliver_soon()
+
+    def _reassemble(self, segment: Segment) -> None:
         if segment.number >= self._expected:
             self._out_of_order[segment.number] = segment
         while (segment := self._out_of_order.pop(self._expected, segment)).number == self._expected:
@@ -282,8 +290,6 @@ class StreamEnd(asyncio.Transport):
                 self._inbox.append(segment.data)
                 self._inbox_bytes += len(segment.data)
             self._at_end = self._at_end or segment.is_last
-        self._send(ACK, self._expected)
-        self._deliver_soon()
 
     def _deliver_soon(self) -> None:
         if not self._delivery_due and (self._inbox or self._at_end):

@@ -29,6 +29,10 @@ class RunSettings:
     joining: int = 0
     """The number of additional nodes that wait to be added to the cluster."""
     rule: Rule = QUIET
+    packet_level: bool = False
+    """True for TCP with bandwidth, congestion control and the timers of Linux. See the `packets` package."""
+    send_buffer_bytes: int = 1 << 20
+    """The size of a socket's send buffer in the packet-level model. Linux chooses between about 64 KiB and 4 MiB."""
     timing: TimingConfig = field(default_factory=lambda: TimingConfig(election_timeout_ms=300, heartbeat_ms=50, lease_ms=100))
     timer_rests: bool = False
     """True if an idle node skips timer ticks, as the process of a real node does."""

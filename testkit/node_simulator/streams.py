@@ -73,8 +73,11 @@ class SimulatedStreams:
     def send(self, source: NodeId, destination: NodeId, segment: Segment) -> None:
         self.network.send(source, destination, segment)
 
+    def _new_end(self, process: Process, remote: NodeId, port: int, id: int) -> StreamEnd:
+        return StreamEnd(self, process, remote, port, id)
+
     async def connect(self, process: Process, factory: Factory, host: str, port: int) -> tuple[StreamEnd, asyncio.BaseProtocol]:
-        end = StreamEnd(self, process, host, port, next(self._ids))
+        end = self._new_end(process, host, port, next(self._ids))
         self.ends[process.name, end.id] = end
         connected = end.connected = self._loop.create_future()
         end.connect()
@@ -110,7 +113,7 @@ class SimulatedStreams:
             self.send(destination, source, Segment(RESET, message.id))
 
     def _accept(self, server: SimulatedServer, source: NodeId, syn: Segment) -> None:
-        end = StreamEnd(self, server.process, source, syn.port, syn.id)
+        end = self._new_end(server.process, source, syn.port, syn.id)
         self.ends[server.process.name, syn.id] = end
         end.receive(syn)
         server.process.call(self._begin, end, server)
