@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.checkouts import checkout_path
 from benchmarks.cluster import Durations
-from benchmarks.workloads import DBOS_WORKLOADS, OPS, TRANSACTIONS, WORKLOADS
+from benchmarks.workloads import DBOS_WORKLOADS, FURTHER_SITUATIONS, OPS, SITUATIONS, TRANSACTIONS, WORKLOADS
 from quorate.protocols.engines import ENGINES
 
 LOCK_OPS = ("lock", "handover", "held-handover", "task-handover")
@@ -86,6 +86,9 @@ def _parser(workload: str) -> argparse.ArgumentParser:
     choose("--clients", "the clients of the other systems", "native", "python")
     choose("--ops", "operations to measure", *OPS, *LOCK_OPS)
     choose("--workloads", "variants to measure, of which the last two install DBOS from PyPI", *TRANSACTIONS, *DBOS_WORKLOADS)
+    choose("--situations", "network situations to try", *SITUATIONS, *FURTHER_SITUATIONS)
+    add("--tls", "run Quorate with TLS and users, except in idle-watch")
+    add("--logs", "keep the logs of each trial in this directory", Path, "DIR")
     add("--baseline", "another checkout to compare with", checkout_path, "DIR")
     add("--etcd-api", "also measure Quorate's etcd port, with the Go client that measures etcd")
     add("--only-peers", "measure only the systems given with --against and --etcd-api")

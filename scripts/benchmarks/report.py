@@ -102,6 +102,21 @@ class Report:
                 table.add_row(system, spread(values, int(max(values) < 100)), spread(ratios, 2) if system != first else "")
             self._console.print(table)
 
+    def network(self, results: Results, situations: list[str]) -> None:
+        """Prints the times of the network trials that succeeded, and the counts of all trials."""
+        table = self._table("", "situation", "system", "seconds", "this / etcd", "failed", "elections", "leases lost")
+        timed = Results(results.rows(failure=""))
+        for situation in situations:
+            for system in results.systems(situation):
+                rows = results.rows(op=situation, system=system)
+                seconds = timed.values("seconds", timed.rows(op=situation, system=system))
+                ratios = timed.quotients("seconds", situation, (system, "etcd")) if system != "etcd" else []
+                elections, lost, held = (sum(results.values(f"{name}_count", rows)) for name in ("election", "lost_lease", "lease"))
+                counts = f"{len(rows) - len(seconds)} of {len(rows)}", f"{elections:.0f}", f"{lost:.0f} of {held:.0f}" if held else NOTHING
+                table.add_row(situation, system, spread(seconds, 3), spread(ratios, 2), *counts)
+            table.add_section()
+        self._console.print(table)
+
     def _table(self, title: str, *columns: str) -> Table:
         table = Table(title=title or None, box=box.SIMPLE_HEAD, title_justify="left", title_style="bold", pad_edge=False)
         for number, column in enumerate(columns):

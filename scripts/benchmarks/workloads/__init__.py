@@ -4,18 +4,22 @@ SAGAS = ("saga", "durable", "empty-saga", "empty-durable")
 TRANSACTIONS = ("quorate", "memory", "one-put", "local", "keys", "decisions", "puts", "update", "images", "at", *SAGAS)
 DBOS_WORKLOADS = ("dbos", "empty-dbos")
 OPS = ("write", "separate-write", "read", "leader-read", "watch", "failover")
+SITUATIONS = ("thin-followers", "lossy-regions", "unreachable-leader", "idle-watch", "blackout", "forgotten-connections", "mtu-black-hole")
+FURTHER_SITUATIONS = ("thin-client", "thin-snapshot", "load-balancer", "forwarded-port")
 
 _ROUNDS = {"json": None, "quick": False, "rounds": 5}
 _LOOPS = _ROUNDS | {"secs": 10.0, "in_flight": [1, 16, 64, 256], "ops": OPS, "trials": None}
 _OTHERS = {"against": [], "baseline": None}
 _REQUESTS = {"engines": [], "clients": ["native", "python"], "watches": [1_000, 10_000], "state_keys": 1_000_000}
 _REQUESTS |= dict.fromkeys(("etcd_api", "only_peers", "spread_reads", "locks", "state", "sustained"))
+_NETWORK = {"json": None, "rounds": 1, "situations": SITUATIONS, "engines": [], "tls": None, "logs": None}
 
 WORKLOADS: dict[str, tuple[str, dict[str, object]]] = {
     "page": ("all commands of docs/reference/benchmarks.md", {"sections": [], "baseline": None}),
     "requests": ("writes, reads, watches, locks and failover (the default)", _LOOPS | _OTHERS | _REQUESTS),
     "production": ("the etcd port and etcd under Kubernetes' load", _ROUNDS | {"secs": 10.0}),
     "expensive": ("a light client beside expensive requests", _OTHERS | {"json": None, "quick": False, "secs": 2.0, "loads": []}),
+    "network": ("thin links, packet loss and firewalls between separate hosts", _OTHERS | _NETWORK),
     "idle": ("the CPU time of idle clusters", _ROUNDS | _OTHERS | {"rounds": 3, "secs": 10.0, "counts": [1, 1_000]}),
     "keys": ("ten million keys", {"count": 10_000_000, "secs": 5.0}),
     "clients": ("5,000 connected clients", {"count": 5_000, "secs": 10.0, "ttl": 10.0}),
