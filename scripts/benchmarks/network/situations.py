@@ -22,7 +22,10 @@ LARGEST_BYTES = 1400 * KIB
 TIMEOUT_S = 20.0
 TTL_S = 10.0
 HOLDER_COUNT = 4
-BLACKOUT_S = 15.0
+SETTLE_S = 1.0
+"""The pause between repetitions, in which the slower follower catches up."""
+BLACKOUTS_S = 4.3, 7.0, 13.7
+"""The durations end at different points of TCP's backoff and of the systems' own retry intervals."""
 FIREWALL_IDLE_S = 35
 """Just longer than the interval of etcd's TCP keepalives. Real firewalls wait for minutes."""
 
@@ -84,7 +87,7 @@ class Scene:
         times = []
         for _ in range(count):
             times.append(await self.put(client, size_bytes))
-            await asyncio.sleep(1)  # The slower follower catches up.
+            await asyncio.sleep(SETTLE_S)
         return median(times)
 
     def _term(self) -> int:
@@ -129,15 +132,18 @@ async def idle_watch(scene: Scene) -> float:
 
 
 async def blackout(scene: Scene) -> float:
-    client = await scene.client()
-    for index, node in enumerate(NODES, 1):
-        scene.hosts.drop(node, [*NODES[index:], APPLICATION])
-    writing = asyncio.create_task(scene.put(client, timeout_s=BLACKOUT_S + TIMEOUT_S))
-    await asyncio.sleep(BLACKOUT_S)
-    scene.hosts.heal()
-    healed_s = time.monotonic()
-    await writing
-    return time.monotonic() - healed_s
+    client, times = await scene.client(), []
+    for duration_s in BLACKOUTS_S:
+        for index, node in enumerate(NODES, 1):
+            scene.hosts.drop(node, [*NODES[index:], APPLICATION])
+        writing = asyncio.create_task(scene.put(client, timeout_s=duration_s + TIMEOUT_S))
+        await asyncio.sleep(duration_s)
+        scene.hosts.heal()
+        healed_s = time.monotonic()
+        await writing
+        times.append(time.monotonic() - healed_s)
+        await asyncio.sleep(SETTLE_S)
+    return max(times)
 
 
 async def forgotten_connections(scene: Scene) -> float:

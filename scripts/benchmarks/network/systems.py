@@ -155,6 +155,6 @@ class Quorate(System):
         options = ["--endpoints", self._address(LEADER, CLIENT_PORT)]
         if self.tls:
             options += ["--authority", str(self._certificates / "authority.pem"), "--certificate", str(self._certificates / "admin.pem")]
-        done = subprocess.run([*QUORATE, *words.split(), *options], capture_output=True, text=True, timeout=READY_TIMEOUT_S)
+        done = subprocess.run([*QUORATE, *options, *words.split()], capture_output=True, text=True, timeout=READY_TIMEOUT_S)
         if done.returncode != 0:
             raise OSError(f"quorate {words} failed: {done.stderr}")

@@ -4,7 +4,7 @@
   lossy-regions           the median of five puts of 1 MiB, with followers 60 and 80 ms away (round trip) and 1% packet loss
   unreachable-leader      the first write after the path between the application and the leader has failed
   idle-watch              a write and its event, on an etcd watch that was idle for longer than a firewall remembers connections
-  blackout                the time until a write succeeds, after all packets were dropped for 15 s
+  blackout                the longest time until a write succeeds, after all packets were dropped for 4, 7 and 14 s
   forgotten-connections   the first write after a firewall has forgotten all connections
   mtu-black-hole          a put of 4 KiB, after the leader's links to its followers have begun to drop packets over 1,400 bytes
 
