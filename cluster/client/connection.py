@@ -17,6 +17,7 @@ from quorate.cluster.wire.batches import LONG_COUNT_MAX, LONG_PUT_BYTES_MAX, WRI
 from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, DRAINED_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
 from quorate.cluster.wire.stream import BUSY_ID
+from quorate.cluster.wire.tcp import set_keepalive
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
 
 IN_FLIGHT_MAX = 2048
@@ -35,6 +36,12 @@ PING_MS_MAX = 750
 """How long the client waits for the response to a ping before it closes the connection. This timeout and SILENCE_MS_MAX add up to about one
 second, which is well within an operation's timeout.
 """
+TRANSFER_PING_MS_MAX = 3_000
+"""The same limit during a large transfer. The ping waits behind the data, and a new connection would have to repeat the whole transfer, so
+the client sits out a few retransmission timeouts.
+"""
+BULK_BYTES = 32 << 10
+"""The size of the requests between two sweeps from which they count as a large transfer until they are answered."""
 BACKLOG_COUNT = 128
 """The number of requests in flight from which an urgent request uses a spare connection. A node stops reading at twice this number."""
 FUTILE_SWEEPS_MAX = 20
@@ -69,7 +76,17 @@ class Connection(Stream):
     """
 
     # Python accesses attributes more slowly if a dictionary holds 30.
-    __slots__ = ("_futile_sweep_count", "_has_late_response", "_pinged_ms", "_quiet_since_ms", "_silence_ms_max", "batch_count_max")
+    __slots__ = (
+        "_bulk_ids",
+        "_futile_sweep_count",
+        "_has_late_response",
+        "_pinged_ms",
+        "_quiet_since_ms",
+        "_silence_ms_max",
+        "_swept_id",
+        "_unswept_bytes",
+        "batch_count_max",
+    )
 
     def __init__(
         self, *, on_notification: Callable[["Connection", str, list[object]], None], on_closed: Callable[["Connection", str], None]
@@ -97,15 +114,32 @@ class Connection(Stream):
         """The time until which the connection is kept open even if the node is silent."""
         self._pinged_ms = 0
         self._futile_sweep_count, self._has_late_response = 0, False
+        self._swept_id = self._unswept_bytes = 0
+        self._bulk_ids: list[int] = []
+        """The unanswered requests that belong to a large transfer."""
         self.closing_error: QuorateError | None = None
         """The error that the node sent as its reason for closing the connection."""
         self.is_full = False
         """True if no more requests can be sent now. While it is true, callers must await `wait_for_capacity` before sending."""
 
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        set_keepalive(transport)
+
     @property
     def in_flight(self) -> int:
         """The number of requests awaiting a response plus the number of callers waiting to send one."""
         return len(self._pending) + len(self._queue)
+
+    @property
+    def is_congested(self) -> bool:
+        """True if a small request would wait behind many requests, or behind a large transfer in either direction."""
+        return self.is_full or self.in_flight >= BACKLOG_COUNT or self._is_transferring
+
+    @property
+    def _is_transferring(self) -> bool:
+        is_uploading = self._unswept_bytes + self._outgoing_size >= BULK_BYTES or any(map(self._pending.__contains__, self._bulk_ids))
+        return is_uploading or self._received_bytes > self._frame_begins_at
 
     @property
     def is_silent(self) -> bool:
@@ -166,6 +200,7 @@ class Connection(Stream):
     def flush(self) -> None:
         if self._open_batches:
             self._seal_batches()
+        self._unswept_bytes += self._outgoing_size
         super().flush()
 
     def _seal_batches(self) -> None:
@@ -279,6 +314,10 @@ class Connection(Stream):
         self.is_reply_due = bool(self._pending or self._queue) or (self.is_reply_due and not self._has_received)
         if self._pending:
             _expire(self._pending, now_ms)
+        if self._bulk_ids or self._unswept_bytes >= BULK_BYTES:
+            older = {*self._bulk_ids}
+            self._bulk_ids = [id for id in self._pending if id in older or (id > self._swept_id and self._unswept_bytes >= BULK_BYTES)]
+        self._swept_id, self._unswept_bytes = self._last_id, 0
         while self._queue and (self._queue[0][0].done() or self._queue[0][1] <= now_ms):
             future, _ = self._queue.popleft()
             if not future.done():
@@ -296,7 +335,7 @@ class Connection(Stream):
             if now_ms - self._quiet_since_ms >= self._silence_ms_max:
                 self._pinged_ms = now_ms
                 self.notify("ping", ())
-        elif now_ms - self._pinged_ms >= PING_MS_MAX and now_ms >= self.keep_open_until_ms:
+        elif now_ms >= max(self._pinged_ms + (TRANSFER_PING_MS_MAX if self._is_transferring else PING_MS_MAX), self.keep_open_until_ms):
             self.abort(f"no response for {now_ms - self._quiet_since_ms} ms, even to a ping")
 
     def reset_silence_timer(self, now_ms: int) -> None:

@@ -150,9 +150,10 @@ class EtcdClient:
 
     async def _connect(self) -> "_Connection":
         connected = await tcp.connect_socket(await tcp.resolve(self._host, self._port))
-        _, connection = await asyncio.get_running_loop().create_connection(
+        transport, connection = await asyncio.get_running_loop().create_connection(
             _Connection, sock=connected, ssl=self._tls, server_hostname=self._host if self._tls else None
         )
+        tcp.set_keepalive(transport)
         try:
             await connection.settled.wait()
         except asyncio.CancelledError:

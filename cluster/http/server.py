@@ -23,7 +23,7 @@ from quorate.cluster.http.samples import Sample
 from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, handshake_count, listen, stop_accepting
 from quorate.cluster.wire.draining import GRACE_S, HANDSHAKES_S, wait_while
-from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, split_address
+from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, set_keepalive, split_address
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Handler
@@ -225,6 +225,7 @@ class _AcceptedConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's TCP transports are not subclasses of asyncio's, so this is a cast rather than a check.
         self._transport = cast(asyncio.Transport, transport)
+        set_keepalive(transport)
         if reason := self._server._refusal(descriptor(transport)):
             self.refuse(reason)
         elif self._server._runner is not None:

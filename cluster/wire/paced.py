@@ -242,7 +242,7 @@ class PacedStream(Stream):
             waiting_bytes = self._held_bytes + WAITING_BYTES * (len(self._due) + len(self._deferred))
             if self._received.resize(waiting_bytes + (0 if self._upload.used_bytes else size_bytes)):
                 self._set_reading(not (is_held_back or (has_requests and size_bytes > READ_AHEAD_BYTES)))
-                if (has_requests or is_held_back) and not self._is_reassuring:
+                if self._input and not self._is_reassuring:
                     self._is_reassuring = self._is_silent = True
                     asyncio.get_running_loop().call_later(BUSY_S, self._reassure)
             else:
@@ -257,7 +257,9 @@ class PacedStream(Stream):
                 self._unsent.when_room(self._schedule)
 
     def _reassure(self) -> None:
-        """Shows a client that the node is alive while its pings are not being served. It would otherwise reconnect and send all again."""
+        """Shows a client that the node is alive while its pings wait for their turn, or behind a request that is still arriving. The client
+        would otherwise reconnect and send all again.
+        """
         self._is_reassuring = False
         if self._is_silent and self._input and not self._paused:
             self.send(BUSY_FRAME)

@@ -46,10 +46,6 @@ service limit the size of such a batch.
 """
 IN_FLIGHT_MAX = 8192
 """The maximum number of requests in flight on one connection."""
-CLIENT_KEEPALIVE_S = 60
-"""How long a client can fail to acknowledge TCP data before it is disconnected. Disconnecting frees the client's connection slot, its
-watches and its unsent responses.
-"""
 HEAD_BYTES = 16
 """The number of bytes at the start of a request that are needed to read its ID."""
 
@@ -174,7 +170,7 @@ class ServerConnection(PacedStream):
         :meta private:
         """
         super().connection_made(transport)
-        set_keepalive(transport, CLIENT_KEEPALIVE_S)
+        set_keepalive(transport)
         limit_unsent(transport)
         if self._open_callback is not None:
             self._open_callback(self)

@@ -33,8 +33,13 @@ LOOKUPS_MAX = 256
 DNS_TIMEOUT = "the DNS server is not responding"
 UNSENT_BYTES_MAX = 256 << 10
 """The data that the kernel holds for a client beyond what is in transit. It would otherwise take megabytes of a container's memory."""
-PROBE_COUNT = 3
-"""The number of unanswered keepalive probes after which the kernel closes a connection."""
+KEEPALIVE_IDLE_S = 15
+"""The longest idle time before a keepalive probe. Firewalls and load balancers forget idle connections, some after only 30 s."""
+KEEPALIVE_TIMEOUT_S = 60
+"""How long the other end of a client's connection can acknowledge nothing before the kernel closes it. That frees the client's connection
+slot, its watches and its unsent responses.
+"""
+PROBES_PER_IDLE_TIME = 3
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 Address = tuple[socket.AddressFamily, socket.SocketKind, int, str, SocketAddress]
@@ -211,19 +216,21 @@ def peer_name(transport: asyncio.BaseTransport | None) -> str:
     return join_address(name[0], name[1]) if isinstance(name, tuple) else "unknown"
 
 
-def set_keepalive(transport: asyncio.BaseTransport, after_s: int) -> None:
-    """Makes the kernel close the connection once the peer has acknowledged nothing for about `after_s` seconds."""
+def set_keepalive(transport: asyncio.BaseTransport, after_s: int = KEEPALIVE_TIMEOUT_S) -> None:
+    """Makes the kernel probe an idle connection, and close it once the peer has acknowledged nothing for about `after_s` seconds."""
     connection = transport.get_extra_info("socket")
     if connection is None:
         return
+    idle_s = min(after_s, KEEPALIVE_IDLE_S)
+    interval_s = max(1, idle_s // PROBES_PER_IDLE_TIME)
     with suppress(OSError):  # The connection is already closed, and its owner is about to be notified.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         # Only Linux has TCP_USER_TIMEOUT. Other systems apply their own timeout while sent data is unacknowledged.
         for name, value in (
-            ("TCP_KEEPIDLE", after_s),
-            ("TCP_KEEPALIVE", after_s),  # This is the name of TCP_KEEPIDLE on macOS.
-            ("TCP_KEEPINTVL", max(1, after_s // PROBE_COUNT)),
-            ("TCP_KEEPCNT", PROBE_COUNT),
+            ("TCP_KEEPIDLE", idle_s),
+            ("TCP_KEEPALIVE", idle_s),  # This is the name of TCP_KEEPIDLE on macOS.
+            ("TCP_KEEPINTVL", interval_s),
+            ("TCP_KEEPCNT", max(PROBES_PER_IDLE_TIME, (after_s - idle_s) // interval_s)),
             ("TCP_USER_TIMEOUT", after_s * 1_000),
         ):
             option = getattr(socket, name, None)

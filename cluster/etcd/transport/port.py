@@ -1,8 +1,6 @@
 """The etcd port, which serves gRPC and JSON on one socket. The first bytes of a connection decide which of the two it speaks."""
 
 import asyncio
-import socket
-from contextlib import suppress
 from functools import partial
 from typing import cast
 
@@ -13,7 +11,7 @@ from quorate.cluster.etcd.transport.http2 import Http2Connection
 from quorate.cluster.etcd.transport.json_calls import Gateway, HostCheck
 from quorate.cluster.etcd.transport.resources import REQUEST_TIMEOUT_MS, Resources
 from quorate.cluster.wire.budgets import Budgets
-from quorate.cluster.wire.tcp import limit_unsent
+from quorate.cluster.wire.tcp import limit_unsent, set_keepalive
 
 HTTP2_START = b"PRI "
 STOPPING = "the node is stopping"
@@ -107,9 +105,8 @@ class _NewConnection(asyncio.Protocol, Peer):
         self._port._add(self)
         if self._port._is_closed:
             self.close(STOPPING)
-        elif (connected := transport.get_extra_info("socket")) is not None:
-            with suppress(OSError):  # A watch can be silent forever, so only the kernel notices that the client's machine is gone.
-                connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        else:
+            set_keepalive(transport)  # A watch can be silent forever, so only the kernel keeps it known to a firewall.
 
     def data_received(self, data: bytes) -> None:
         self._received += data
