@@ -1,13 +1,14 @@
 """A pool of worker processes, each of which runs one task at a time.
 
 A worker never outlives its parent, no matter how the parent exits, because the worker waits on a pipe whose other end only the parent
-holds. If a worker dies, the resulting error names the task that it was running. Tasks are independent, so a result does not depend on which
-worker produces it.
+holds. If a worker dies, the failure names the task that it was running. Tasks are independent, so a result does not depend on which worker
+produces it.
 """
 
 import signal
 import traceback
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing import get_context
 from multiprocessing.connection import Connection, wait
@@ -48,9 +49,10 @@ class Work(Protocol[TaskIn, ResultOut]):
 
 @dataclass(frozen=True, slots=True)
 class TaskFailure:
-    """The traceback of a task that raised an exception."""
+    """The traceback of a task that raised an exception, or a description of the death of its worker."""
 
     text: str
+    has_died: bool = False
 
 
 class WorkerPool(Generic[Task, TaskResult]):
@@ -66,75 +68,86 @@ class WorkerPool(Generic[Task, TaskResult]):
         return list(self._workers.values())
 
     def __enter__(self) -> Self:
+        try:
+            self._start()
+        except BaseException:
+            self._stop(*self._workers)
+            raise
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None) -> None:
+        self._stop(*self._workers)
+
+    def _start(self) -> None:
+        """Starts the workers that are missing. They are not daemons, because a daemon cannot start processes of its own."""
         # Ctrl-C sends SIGINT to every process in the terminal. SIGINT is blocked while the workers start, so they inherit the blocked
         # signal and only this process handles it.
         ensure_running()  # start multiprocessing's resource tracker first, because starting it unblocks the signal
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
-            self._start()
+            context = get_context("spawn")
+            while len(self._workers) < self._count:
+                ours, theirs = context.Pipe()
+                process = context.Process(target=serve, args=(theirs, self._work), name="worker")
+                process.start()
+                theirs.close()
+                self._workers[ours] = process
+        finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-        except BaseException:
-            self._stop()
-            raise
-        return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None) -> None:
-        self._stop()
-
-    def _start(self) -> None:
-        context = get_context("spawn")
-        for number in range(self._count):
-            ours, theirs = context.Pipe()
-            process = context.Process(target=serve, args=(theirs, self._work), name=f"worker {number}", daemon=True)
-            process.start()
-            theirs.close()
-            self._workers[ours] = process
-
-    def _stop(self) -> None:
-        for channel, process in self._workers.items():
+    def _stop(self, *channels: Connection) -> None:
+        for channel in channels:
             channel.close()
-            process.terminate()
-        for process in self._workers.values():
-            process.join(STOP_S)
+            self._workers[channel].terminate()
+        for channel in channels:
+            (process := self._workers[channel]).join(STOP_S)
             if process.is_alive():
                 process.kill()
                 process.join()
 
     def run(self, tasks: Iterable[Task]) -> Iterator[tuple[Task, TaskResult]]:
-        """Runs the given tasks and yields each one with its result, in order of completion. The iteration ends when all started tasks have
-        finished.
-        """
+        """Runs the given tasks and yields each one with its result, in order of completion. Raises an error for the first that fails."""
         left = iter(tasks)
+        for task, result in self.attempt(lambda: next(left, None)):
+            if isinstance(result, TaskFailure):
+                if result.has_died:
+                    raise WorkerDied(result.text)
+                raise RuntimeError(f"the simulator crashed on {self._work.describe(task)}:\n{result.text}")
+            yield task, result
+
+    def attempt(self, next_task: Callable[[], Task | None]) -> Iterator[tuple[Task, TaskResult | TaskFailure]]:
+        """Yields each task with its result or failure, until all workers are idle and `next_task` returns None.
+
+        The worker of a failed task is replaced, so that the task leaves no state behind.
+        """
         assigned: dict[Connection, Task] = {}
-        for channel in self._workers:
-            self._assign(channel, left, assigned)
-        while assigned:
+        while True:
+            for channel in self._workers:
+                if channel not in assigned and (task := next_task()) is not None:
+                    assigned[channel] = task
+                    with suppress(ConnectionError):  # The death is noticed below.
+                        channel.send(task)
+            if not assigned:
+                return
             ready = wait(list(assigned))
             for channel in [one for one in assigned if one in ready]:
-                try:
-                    result: TaskResult | TaskFailure = channel.recv()
-                except (EOFError, ConnectionError):
-                    self._died(channel, assigned)
-                task = assigned[channel]
-                if isinstance(result, TaskFailure):
-                    raise RuntimeError(f"the simulator crashed on {self._work.describe(task)}:\n{result.text}")
-                self._assign(channel, left, assigned)
+                task = assigned.pop(channel)
+                result = self._receive(channel, task)
                 yield task, result
+                if isinstance(result, TaskFailure):
+                    self._stop(channel)
+                    del self._workers[channel]
+                    self._start()
 
-    def _assign(self, channel: Connection, left: Iterator[Task], assigned: dict[Connection, Task]) -> None:
-        assigned.pop(channel, None)
-        for task in left:
-            assigned[channel] = task
-            try:
-                channel.send(task)
-            except ConnectionError:
-                self._died(channel, assigned)
-            return
-
-    def _died(self, channel: Connection, assigned: dict[Connection, Task]) -> None:
-        process = self._workers[channel]
-        process.join(STOP_S)
-        raise WorkerDied(f"the worker process that ran {self._work.describe(assigned[channel])} died (exit code {process.exitcode})")
+    def _receive(self, channel: Connection, task: Task) -> TaskResult | TaskFailure:
+        try:
+            result: TaskResult | TaskFailure = channel.recv()
+        except (EOFError, OSError):
+            (process := self._workers[channel]).join(STOP_S)
+            return TaskFailure(
+                f"the worker process that ran {self._work.describe(task)} died (exit code {process.exitcode})", has_died=True
+            )
+        return result
 
 
 def serve(channel: Connection, work: Work[Task, TaskResult]) -> None:

@@ -30,7 +30,8 @@ jobs:
           elif [ -n "$AREA" ]; then
             echo .ci/full
           else
-            printf '%s\n' .ci/full .ci/versions scripts/simulate
+            printf '%s\n' .ci/full .ci/versions
+            printf '.ci/seeds %s\n' engines nodes operators programs sagas statements
           fi | jq --null-input --raw-input --raw-output '"scripts=\([inputs])"' >>"$GITHUB_OUTPUT"
 
   full:

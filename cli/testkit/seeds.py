@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 
-from quorate.clock import monotonic
 from quorate.testkit.engine_simulator.ablations import rows_of
 from quorate.testkit.engine_simulator.campaign import Result
 from quorate.testkit.engine_simulator.case import Case, SystemUnderTest
@@ -66,12 +65,3 @@ def run_seed(job: SeedJob, subject: SystemUnderTest, seed: int) -> SeedOutcome:
 def run_in_process(job: SeedJob, seeds: Iterable[int]) -> Iterator[SeedOutcome]:
     """Runs the seeds sequentially in this process."""
     return map(job.begin(), seeds)
-
-
-def until(seconds: float, seeds: Iterable[int]) -> Iterator[int]:
-    """Yields the seeds until `seconds` have elapsed."""
-    end = monotonic() + seconds
-    for seed in seeds:
-        if monotonic() >= end:
-            return
-        yield seed

@@ -146,6 +146,7 @@ def sim(
     from quorate.cli.testkit import simulation_runs
     from quorate.cli.testkit.seeds import SeedJob
     from quorate.testkit.engine_simulator.case import Case
+    from quorate.testkit.seed_runner.command import fresh_seed
 
     job = SeedJob(
         checked_engine(engine),
@@ -169,7 +170,7 @@ def sim(
         reject_options(single, "applies to a single seed and requires --seed")
         if fresh and first_seed is not None:
             raise UsageError("--fresh and --first-seed are mutually exclusive, because --fresh chooses the first seed")
-        first = simulation_runs.fresh_seed() if fresh else first_seed or 0
+        first = fresh_seed() if fresh else first_seed or 0
         if fresh:
             output.error_line(f"first seed: {first}")  # Print this immediately, so that an interrupted run can be repeated.
         simulation_runs.run_many(job, first, seeds or (None if seconds else SEEDS), workers, seconds, small=shrink, json=json)

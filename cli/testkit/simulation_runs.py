@@ -11,8 +11,8 @@ from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.output import Json, ProgressCallback, progress
 from quorate.cli.testkit import seed_summary
 from quorate.cli.testkit.seed_summary import SeedTotals
-from quorate.cli.testkit.seeds import SeedJob, SeedOutcome, run_in_process, until
-from quorate.clock import monotonic, unix_ms
+from quorate.cli.testkit.seeds import SeedJob, SeedOutcome, run_in_process
+from quorate.clock import monotonic
 from quorate.platforms import usable_core_count
 from quorate.testkit.engine_simulator.campaign import Result
 from quorate.testkit.engine_simulator.case import Case
@@ -20,6 +20,7 @@ from quorate.testkit.engine_simulator.shrink import RUNS_MAX, ShrinkResult, shri
 from quorate.testkit.engine_simulator.trace import describe_settings
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.fault_names import recorded
+from quorate.testkit.seed_runner.command import until
 from quorate.testkit.worker_pool import WorkerDied, WorkerPool
 from quorate.text import counted
 
@@ -40,13 +41,6 @@ class ReportOptions:
 
 
 # --- Many seeds ---
-
-
-def fresh_seed() -> int:
-    """Returns the Unix time in milliseconds, for use as the first seed. The simulator runs fewer than one seed per millisecond, so a later
-    invocation never repeats the seeds of an earlier one.
-    """
-    return unix_ms()
 
 
 @contextmanager

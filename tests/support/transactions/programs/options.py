@@ -1,18 +1,28 @@
-"""The command-line options that the campaigns of transaction programs and of durable sagas share."""
+"""What the generators of transaction programs and of durable sagas share on the command line."""
 
-import argparse
-from collections.abc import Sequence
+import gc
+import logging
+from argparse import ArgumentParser
+from dataclasses import dataclass
 
-
-def add_campaign_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--first", type=int, default=0, help="the first seed (default: 0)")
-    parser.add_argument("--count", type=int, default=500, help="the number of seeds (default: 500)")
-    parser.add_argument("--seed", type=int, action="append", help="run only this seed, and print its program; can be repeated")
-    parser.add_argument("--shrink", action="store_true", help="reduce each failing program before printing it")
-    parser.add_argument("--journal", action="store_true", help="also print what each printed program has observed")
-    parser.add_argument("--logs", action="store_true", help="print the warnings of Quorate and SQLAlchemy")
-    parser.add_argument("--json", action="store_true", help="print only the summary, as JSON")
+from quorate.testkit.seed_runner.generator import Generator, Run, option
+from tests.support.generators import parser_of
 
 
-def seeds_of(arguments: argparse.Namespace) -> Sequence[int]:
-    return arguments.seed or range(arguments.first, arguments.first + arguments.count)
+@dataclass
+class ProgramGenerator(Generator[Run]):
+    logs: bool = option(False, "print the warnings of Quorate and SQLAlchemy")
+    journal: bool = option(False, "add to each description what the program has observed")
+
+    def prepare_worker(self) -> None:
+        logging.disable(logging.NOTSET if self.logs else logging.CRITICAL)
+        gc.set_threshold(50_000)
+
+
+def forwarding_parser(name: str) -> ArgumentParser:
+    """Returns the parser of `scripts/simulate NAME`, with the options and defaults of `python -m` on the generator's package."""
+    parser = parser_of(name)
+    parser.add_argument("--first", type=int, default=0, dest="first_seed", help="the same as --first-seed")
+    parser.add_argument("--count", type=int, dest="seeds", help="the same as --seeds")
+    parser.set_defaults(seed_count=500, workers=1, examples=1, json_parts=["summary"])
+    return parser

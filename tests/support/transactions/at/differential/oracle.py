@@ -8,7 +8,6 @@ trigger sets. A refused step leaves nothing behind. The outcome is `mixed` only 
 import asyncio
 import re
 import traceback
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from contextvars import Context
@@ -285,7 +284,6 @@ def accepted_share(verdicts: list[Verdict]) -> float:
     return 1 - sum(len(verdict.refusals) for verdict in verdicts) / sum(len(verdict.case.steps) for verdict in verdicts)
 
 
-def counted(messages: Iterable[str]) -> list[str]:
-    """Counts messages, most frequent first, and ignores the names and numbers in them."""
-    general = Counter(re.sub(r"\"[^\"]*\"|`[^`]*`|\b\w*\d\w*", "_", message.splitlines()[0])[:160] for message in messages)
-    return [f"{count:6} {message}" for message, count in general.most_common()]
+def generalized(message: str) -> str:
+    """Returns the first line of a message without its names and numbers."""
+    return re.sub(r"\"[^\"]*\"|`[^`]*`|\b\w*\d\w*", "_", message.partition("\n")[0])[:160]
