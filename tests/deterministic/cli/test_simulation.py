@@ -10,12 +10,13 @@ from typing import Any
 import pytest
 
 from quorate.cli.testkit import seed_summary, simulation
-from quorate.cli.testkit.seeds import SeedJob, until
+from quorate.cli.testkit.seeds import SeedJob
 from quorate.testkit.engine_simulator.ablations import rows_of
 from quorate.testkit.engine_simulator.campaign import EVENTS
 from quorate.testkit.engine_simulator.case import Case
 from quorate.testkit.engine_simulator.coverage import PHASES, ROLES
 from quorate.testkit.fault_names import ENGINE_FAULTS, recorded
+from quorate.testkit.seed_runner.command import until
 from quorate.testkit.worker_pool import WorkerDied, WorkerPool
 from tests.support.cli.command import Command
 
@@ -77,7 +78,7 @@ def test_a_fresh_run_takes_its_first_seed_from_the_clock_and_reports_it(quorate:
 
 
 def test_a_run_may_be_bounded_by_time(quorate: Command, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.cli.testkit.seeds.monotonic", count().__next__)  # A second passes at each reading.
+    monkeypatch.setattr("quorate.testkit.seed_runner.command.monotonic", count().__next__)  # A second passes at each reading.
 
     ran = quorate("sim", "--for", "3.5", "--workers", "1", "--steps", "50", "--json")
 

@@ -1,6 +1,6 @@
 """Generated operator actions pass, and each of their checks finds a fault that is put into the product."""
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import pytest
 
@@ -11,10 +11,11 @@ from quorate.protocols.shared import election_timer
 from quorate.testkit.engine_simulator.swarm import Slowness
 from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.operations import actions, checks
-from quorate.testkit.node_simulator.operations.__main__ import main
 from quorate.testkit.node_simulator.operations.deployment import LAST_COPY, RECOVERY, SERVICE, TOLERANCE
 from quorate.testkit.node_simulator.operations.files import LOG
-from quorate.testkit.node_simulator.operations.run import Plan, generate, run, shrink
+from quorate.testkit.node_simulator.operations.generator import Operators
+from quorate.testkit.node_simulator.operations.run import PROGRAM, Plan, generate, run, shrink
+from quorate.testkit.seed_runner.command import generator_of, make_parser
 
 PLANS = {
     "copied in two passes": Plan(165, "raft", 3, ("copy-twice",)),
@@ -78,10 +79,11 @@ def test_a_slow_node_that_stays_away_when_it_is_needed_is_found(seed: int, ablat
     assert SERVICE == run(Plan(seed, "raft", 3, ("slow-one",))).rule
 
 
-def test_the_command_describes_an_overstated_tolerance(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    command = Plan(0, "raft", 1, ("trust-status",)).command
+def test_the_report_describes_an_overstated_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = Plan(0, "raft", 1, ("trust-status",))
+    options = make_parser(Operators, PROGRAM).parse_args(plan.command.removeprefix(PROGRAM).split())
     monkeypatch.setattr(checks, "spare", lambda _: 1)
-    monkeypatch.setattr("sys.argv", command.split()[2:])
-    assert 1 == main()
-    output = capsys.readouterr().out
-    assert [] == [part for part in (TOLERANCE, "kill n1", "n1 (intact): down", command, "1 failed: [0]") if part not in output]
+    generator = generator_of(options)
+    [report] = map(generator.describe, generator.run(options.seed))
+    assert (TOLERANCE, asdict(plan)) == (report.failure, report.options)
+    assert [] == [part for part in ("kill n1", "n1 (intact): down") if part not in report.text]
