@@ -37,6 +37,8 @@ NODE_FAULTS = (
 """The faults that the whole-node simulator injects. The `snapshot` fault makes a node compact its log, so that lagging nodes have to catch
 up from a snapshot.
 """
+NETWORK_FAULTS = ("thin links", "regions", "cut client", "idle firewall", "forget connections", "blackout", "wrong mtu")
+"""The faults that the whole-node simulator adds with its packet-level network model."""
 
 _RECORDED_AS = {
     "crash": "kill",

@@ -31,7 +31,7 @@ jobs:
             echo .ci/full
           else
             printf '%s\n' .ci/full .ci/versions
-            printf '.ci/seeds %s\n' engines nodes operators programs sagas statements
+            printf '.ci/seeds %s\n' engines nodes networks operators programs sagas statements
           fi | jq --null-input --raw-input --raw-output '"scripts=\([inputs])"' >>"$GITHUB_OUTPUT"
 
   full:

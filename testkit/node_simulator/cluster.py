@@ -170,7 +170,7 @@ class SimulatedCluster:
     def run_for(self, ns: int) -> None:
         self.run_until(lambda: False, ns)
 
-    def run_until(self, is_over: Callable[[], bool], limit_ns: int) -> bool:
+    def run_until(self, is_over: Callable[[], bool], limit_ns: int, poll_ns: int = POLL_NS) -> bool:
         """Runs until the condition is true or the time limit is reached. Returns whether the condition is true."""
 
         async def wait() -> bool:
@@ -179,7 +179,7 @@ class SimulatedCluster:
                 if self.loop.now_ns >= until:
                     return False
                 woken = self.loop.create_future()
-                self.loop.after(min(POLL_NS, until - self.loop.now_ns), woken.set_result, None)
+                self.loop.after(min(poll_ns, until - self.loop.now_ns), woken.set_result, None)
                 await woken
             return True
 

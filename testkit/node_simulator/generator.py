@@ -8,7 +8,7 @@ from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.verdict import Budget, Validity
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.run import Result, run
-from quorate.testkit.node_simulator.settings import CONSENSUS, swarm
+from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings, network_swarm, swarm
 from quorate.testkit.node_simulator.workload import MODEL
 from quorate.testkit.seed_runner.generator import Generator, Report, option
 
@@ -25,9 +25,12 @@ class Nodes(Generator[Result]):
     engine: EngineName | None = option(None, "the engine of all seeds; otherwise, the seeds take turns over the engines", choices=CONSENSUS)
     without: Sequence[str] = option((), "the kinds of fault to omit", nargs="+", metavar="FAULT")
 
+    def _swarm(self, seed: int, engine: EngineName) -> RunSettings:
+        return swarm(seed, engine)
+
     def run(self, seeds: Sequence[int]) -> Iterator[Result]:
         for seed in seeds:
-            settings = swarm(seed, self.engine or CONSENSUS[seed % len(CONSENSUS)])
+            settings = self._swarm(seed, self.engine or CONSENSUS[seed % len(CONSENSUS)])
             settings = replace(settings, weights={**settings.weights, **dict.fromkeys(self.without, 0)})
             yield run(seed, settings, check=lambda history: check(history, MODEL, BUDGET), trace=self.trace)
 
@@ -52,7 +55,15 @@ class Nodes(Generator[Result]):
         )
 
     def _omitted(self, run: Result) -> tuple[str, ...]:
-        return tuple(name for name, weight in swarm(run.seed).weights.items() if weight and not run.settings.weights[name])
+        return tuple(name for name, weight in self._swarm(run.seed, "raft").weights.items() if weight and not run.settings.weights[name])
+
+
+@dataclass
+class Networks(Nodes):
+    """Runs simulated clusters on thin, lossy and filtered networks, and checks that they keep their leader, leases and requests."""
+
+    def _swarm(self, seed: int, engine: EngineName) -> RunSettings:
+        return network_swarm(seed, engine)
 
 
 def _kind(result: Result) -> str:

@@ -10,7 +10,7 @@ from random import Random
 
 import structlog
 
-from quorate.cluster.config.settings import TICK_MS, DiskConfig, GroupConfig, HttpConfig, Listener, LogConfig, MemberConfig, NodeConfig
+from quorate.cluster.config.settings import TICK_MS, DiskConfig, GroupConfig, HttpConfig, Listener, MemberConfig, NodeConfig
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit
 from quorate.cluster.node.environment import Environment, MakeCore
 from quorate.cluster.node.node import Node
@@ -106,7 +106,7 @@ class Host:
             engine=settings.engine,
             groups={group: GroupConfig() for group in settings.group_names},
             timing=settings.timing,
-            log=LogConfig(segment_mib=1, snapshot_mib=1, keep_mib=0),
+            log=settings.log,
             disk=DiskConfig(reserve_mib=settings.reserve_mib),
         )
 

@@ -15,11 +15,12 @@ from quorate.testkit.engine_simulator.faults.link_choices import LINK_FAULTS, Se
 from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
 from quorate.testkit.engine_simulator.world.clock import DRIFT_MAX_PPM
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
-from quorate.testkit.fault_names import NODE_FAULTS, recorded, resolve
+from quorate.testkit.fault_names import NETWORK_FAULTS, NODE_FAULTS, recorded, resolve
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.divergence import Corruptions
 from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.lost_writes import LostWrites
+from quorate.testkit.node_simulator.network_faults import INJECTORS, heal_network
 
 PAUSE_NS_MAX = 1_500 * MILLISECOND
 STALL_NS_MAX = 6_000 * MILLISECOND
@@ -55,7 +56,7 @@ class Nemesis:
         self._faults: dict[str, Callable[..., bool | None]] = {
             name: partial(self._link_fault, name) if name in LINK_FAULTS else getattr(self, "_" + re.sub("[ -]", "_", name))
             for name in NODE_FAULTS
-        }
+        } | {name: partial(self._network_fault, name) for name in NETWORK_FAULTS}
 
     def start(self) -> None:
         if self._settings.fault_ns and any(self._settings.weights.values()):
@@ -78,7 +79,7 @@ class Nemesis:
         self.injection_count += 1
         self._rng = Random(f"{self._cluster.seed}/strike {self.injection_count}")
         weights = {resolve(word): weight for word, weight in self._settings.weights.items()}
-        name = self._rng.choices(NODE_FAULTS, [weights.get(fault, 0) for fault in NODE_FAULTS])[0]
+        name = self._rng.choices(list(self._faults), [weights.get(fault, 0) for fault in self._faults])[0]
         self._cluster.trace.record("--", name, hashed_as=recorded(name))
         is_asleep = any(replica.is_leader and replica.driver.is_asleep for replica in self._cluster.replicas())
         if self._try_fault(name):
@@ -173,6 +174,18 @@ class Nemesis:
         else:
             self._cut(choice.pairs)
         return bool(choice.pairs)
+
+    def _network_fault(self, fault: str) -> bool:
+        victim = self._running_host()
+        if victim is None:
+            return False
+        self._cluster.trace.record("--", INJECTORS[fault](self._cluster, self._rng, victim.name))
+        self._later(8 * self._settings.repair_ns, self._heal_network)
+        return True
+
+    def _heal_network(self) -> None:
+        if self.on:
+            heal_network(self._cluster)
 
     def _cut(self, pairs: list[Pair]) -> bool:
         self._cluster.cut(pairs)

@@ -10,6 +10,7 @@ The result depends only on the seed and the arguments. A run reports the followi
 - A lease outlives its TTL.
 - A watch misses, duplicates or reorders events.
 - A history is not linearizable.
+- In a run with episodes, a request fails, a leader is deposed or a lease is lost without a reason. See `episodes.py`.
 """
 
 import asyncio
@@ -27,7 +28,9 @@ from quorate.testkit.checkers.verdict import Validity, Verdict
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.divergence import STEP_S
+from quorate.testkit.node_simulator.episodes import Episodes, LivenessViolation
 from quorate.testkit.node_simulator.nemesis import Nemesis
+from quorate.testkit.node_simulator.network_faults import heal_network
 from quorate.testkit.node_simulator.settings import RunSettings, swarm
 from quorate.testkit.node_simulator.workload import GROUP_KEY, LEASE_TTL_S, ClientBehavior, Workload
 
@@ -76,6 +79,8 @@ class Result:
 
     @property
     def replay(self) -> str:
+        if self.settings.packet_level:
+            return f"scripts/simulate networks --engine {self.settings.engine} --seed {self.seed} --trace"
         return f"python -m quorate.testkit.node_simulator --engine {self.settings.engine} --first-seed {self.seed} --seeds 1 --trace"
 
 
@@ -99,17 +104,23 @@ def run(
     with SimulatedCluster(seed, settings, core=core, trace=trace) as cluster:
         workload = Workload(cluster, behavior or ClientBehavior())
         nemesis = Nemesis(cluster, workload.request)
+        episodes = Episodes(cluster, workload)
         result = Result(seed, settings)
         try:
-            _phases(cluster, workload, nemesis)
-        except _Violation as violation:
+            cluster.start()
+            if settings.episodes:
+                episodes.run()
+            else:
+                _run_nemesis(cluster, workload, nemesis)
+            _check_agreement(cluster, workload)
+        except (_Violation, LivenessViolation) as violation:
             result.violation = str(violation)
         result.trace_hash = cluster.trace.hash
         result.virtual_ns = cluster.loop.now_ns
         result.calls = cluster.loop.call_count
         result.frames = cluster.streams.network.sent
         result.operations = workload.counts
-        result.faults, result.faults_while_asleep = nemesis.counts, dict(nemesis.counts_while_asleep)
+        result.faults, result.faults_while_asleep = nemesis.counts | episodes.counts, dict(nemesis.counts_while_asleep)
         result.events = cluster.trace.events
         result.lives = sum(host.life for host in cluster.hosts.values())
         result.history = workload.recorder.history()
@@ -125,14 +136,15 @@ def run(
     return result
 
 
-def _phases(cluster: SimulatedCluster, workload: Workload, nemesis: Nemesis) -> None:
-    cluster.start()
+def _run_nemesis(cluster: SimulatedCluster, workload: Workload, nemesis: Nemesis) -> None:
     workload.start()
     nemesis.start()
     cluster.run_until(lambda: _has_failed(cluster, nemesis), cluster.settings.faults_ns)
     _raise_failures(cluster)
     cluster.trace.record("--", "everything is healed")
     nemesis.stop()
+    if cluster.settings.packet_level:
+        heal_network(cluster)
     cluster.heal()
     before = workload.done("put")
     if not cluster.run_until(lambda: workload.done("put") > before, PROGRESS_NS_MAX):
@@ -143,7 +155,10 @@ def _phases(cluster: SimulatedCluster, workload: Workload, nemesis: Nemesis) -> 
     if not cluster.run_until(lambda: nemesis.corruptions.is_repaired, REBUILD_NS_MAX):
         raise _Violation("progress: a corrupted replica was not rebuilt")
     cluster.run_for(round(3 * LEASE_TTL_S * SECOND))
-    if not cluster.run_until(lambda: cluster.has_converged() and _caught_up(workload), AGREEMENT_NS_MAX):
+
+
+def _check_agreement(cluster: SimulatedCluster, workload: Workload) -> None:
+    if not cluster.run_until(lambda: cluster.has_converged() and workload.watches_have_caught_up(), AGREEMENT_NS_MAX):
         lengths = [len(seen) for seen in workload.seen]
         raise _Violation(
             "agreement: the replicas or watches did not converge; replica states: "
@@ -202,13 +217,6 @@ async def _check_replicas(cluster: SimulatedCluster, client: Client) -> None:
             raise _Violation(f"agreement: the nodes' states differ in group {group}: {report.detail}")
 
 
-def _caught_up(workload: Workload) -> bool:
-    """Returns whether all watches are at the same revision and have seen the last acknowledged write."""
-    newest = max((revision for revision, _ in workload.written), default=0)
-    positions = [seen[-1][0] if seen else 0 for seen in workload.seen]
-    return min(positions) == max(positions) >= newest
-
-
 def _check_watches(workload: Workload) -> None:
     for number, seen in enumerate(workload.seen, 1):
         positions = [(revision, key) for revision, key, _ in seen]
@@ -218,8 +226,8 @@ def _check_watches(workload: Workload) -> None:
         for position, value in workload.written.items():
             if changes.get(position) != value:
                 raise _Violation(
-                    f"watch: the write of {value!r} at (revision, key) {position} was acknowledged, but client {number} saw "
-                    f"{changes.get(position)!r}"
+                    f"watch: the write of {value!r:.80} at (revision, key) {position} was acknowledged, but client {number} saw "
+                    f"{changes.get(position)!r:.80}"
                 )
     if any(seen != workload.seen[0] for seen in workload.seen):
         raise _Violation("watch: the clients should all have seen the same sequence of changes, but at least two saw different sequences")

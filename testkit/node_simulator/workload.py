@@ -14,6 +14,7 @@ from quorate.cluster.client import transaction as txn
 from quorate.cluster.client.client import Client
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.decoding import decode_lease_grant
+from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError
 from quorate.protocols.core import NodeId
@@ -22,11 +23,15 @@ from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, SimulatedTiming
+from quorate.testkit.node_simulator.loop import Process
 
 MODEL = "kv"
 """The model that the histories are checked against."""
 BURST_SHARE = 0.25
 """The probability that a worker starts `RunSettings.burst` operations at once instead of one."""
+LARGE_SHARE = 0.4
+"""The probability that a put has a large value, until `RunSettings.large_count` is used up."""
+LARGE_BYTES = (2_000, 100_000, 500_000, 1 << 20, VALUE_BYTES_MAX, VALUE_BYTES_MAX)
 LEASE_TTL_S = 1.0
 RETRY_DELAY_MS = 100
 
@@ -72,11 +77,23 @@ class Workload:
         """The value of each acknowledged write, keyed by (revision, key)."""
         self.seen: list[list[Change]] = []
         """The changes that each watch has received."""
+        self.errors: list[str] = []
+        """A description of each failed operation on keys."""
+        self.large_left = self._settings.large_count
+
+    def start_watches(self) -> None:
+        """Creates clients that only watch, and leaves their requests to the caller."""
+        for number in range(1, self._settings.clients + 1):
+            self._start_client(f"c{number}")
+
+    def _start_client(self, name: str) -> tuple[Client, Process]:
+        client, process = self._cluster.client(name, exactly_once=self._behavior.exactly_once)
+        process.spawn(self._watch(client))
+        return client, process
 
     def start(self) -> None:
         for number in range(1, self._settings.clients + 1):
-            client, process = self._cluster.client(f"c{number}", exactly_once=self._behavior.exactly_once)
-            process.spawn(self._watch(client))
+            client, process = self._start_client(f"c{number}")
             for worker in range(1, self._settings.workers + 1):
                 process.spawn(self._work(client, f"c{number}.{worker}"))
             process.spawn(self._lease(client, f"c{number}"))
@@ -88,6 +105,12 @@ class Workload:
 
     def done(self, function: str) -> int:
         return self.counts.get(f"{function} ok", 0)
+
+    def watches_have_caught_up(self) -> bool:
+        """Returns whether all watches are at the same revision and have seen the last acknowledged write."""
+        newest = max((revision for revision, _ in self.written), default=0)
+        positions = [seen[-1][0] if seen else 0 for seen in self.seen]
+        return min(positions) == max(positions) >= newest
 
     def _count(self, function: str, outcome: Outcome) -> None:
         name = f"{function} {outcome.value}"
@@ -108,13 +131,13 @@ class Workload:
             if not await self._continues():
                 break
             if others and rng.random() < BURST_SHARE:
-                await asyncio.gather(*(self._operate(each, f"{name}/{number}.{at}", rng) for at, each in enumerate((first, *others))))
+                await asyncio.gather(*(self.operate(each, f"{name}/{number}.{at}", rng) for at, each in enumerate((first, *others))))
             else:
-                await self._operate(first, f"{name}/{number}", rng)
+                await self.operate(first, f"{name}/{number}", rng)
             await sleep(self._timing, rng.randrange(2 * settings.think_ns // MILLISECOND + 1))
         self.running -= 1
 
-    async def _operate(self, recorded: RecordedClient, unique: str, rng: Random) -> None:
+    async def operate(self, recorded: RecordedClient, unique: str, rng: Random) -> None:
         """Performs one random operation. A value that it writes begins with `unique`."""
         settings = self._settings
         acts = {"put": self._put, "cas": self._swap, "delete": self._delete, "txn": self._two_key_transaction}
@@ -134,6 +157,7 @@ class Workload:
                 await acts[act](recorded, key, value, rng)
         except QuorateError as error:
             outcome = Outcome.FAILED if error.definite else Outcome.UNKNOWN
+            self.errors.append(f"the {act} {unique} failed with {error!r}")
         self._count(act, outcome)
 
     async def _work_in_group(self, client: Client, group: str, recorder: Recorder) -> None:
@@ -159,6 +183,9 @@ class Workload:
         await recorded.get(key, consistency=consistency if self._behavior.consistency is None else self._behavior.consistency)
 
     async def _put(self, recorded: RecordedClient, key: str, value: str, rng: Random) -> None:
+        if self.large_left and rng.random() < LARGE_SHARE:
+            self.large_left -= 1
+            value = value.ljust(rng.choice(LARGE_BYTES))
         put = await recorded.put(key, value)
         self.written[put.revision, key.encode()] = value.encode()
 

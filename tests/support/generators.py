@@ -9,6 +9,7 @@ from quorate.testkit.seed_runner.command import main, make_parser
 GENERATORS = {
     "engines": "tests.support.engine_seeds:Engines",
     "nodes": "quorate.testkit.node_simulator.generator:Nodes",
+    "networks": "quorate.testkit.node_simulator.generator:Networks",
     "operators": "quorate.testkit.node_simulator.operations.generator:Operators",
     "programs": "tests.support.transactions.programs.seeds:Programs",
     "sagas": "tests.support.transactions.programs.sagas.seeds:Sagas",

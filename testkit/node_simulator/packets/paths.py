@@ -77,6 +77,7 @@ class Paths:
         self._tracked: dict[int, tuple[NodeId, NodeId, int]] = {}
         """The two machines of each connection, and the time of its last packet."""
         self._forgotten: set[int] = set()
+        self._blackout_end_ns = 0
 
     # Faults
 
@@ -101,8 +102,13 @@ class Paths:
         assert payload_bytes_max < MSS_BYTES, payload_bytes_max
         self._payload_bytes_max.update(dict.fromkeys(pairs, payload_bytes_max))
 
+    def black_out(self, duration_ns: int) -> None:
+        """Silently drops all packets for a while."""
+        self._blackout_end_ns = self._schedule.now + duration_ns
+
     def heal(self) -> None:
-        """Removes all limits, idle timeouts and black holes. A connection that has been forgotten stays so."""
+        """Removes all these faults. A connection that has been forgotten stays so."""
+        self._blackout_end_ns = 0
         for faults in (self._uplinks, self._downlinks, self._payload_bytes_max, self._idle_ns_max):
             faults.clear()
 
@@ -141,7 +147,7 @@ class Paths:
             idle_ns = now_ns - self._tracked[segment.id][2]
             if any(0 < self._idle_ns_max.get(machine, 0) < idle_ns for machine in (source, destination)):
                 self._forgotten.add(segment.id)
-        if segment.id in self._forgotten or self._network.is_cut(source, destination):
+        if segment.id in self._forgotten or now_ns < self._blackout_end_ns or self._network.is_cut(source, destination):
             return True
         self._tracked[segment.id] = source, destination, now_ns
         return 0 < self._payload_bytes_max.get((source, destination), 0) < len(segment.data)
