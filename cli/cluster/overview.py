@@ -57,7 +57,8 @@ def as_json(view: View) -> dict[str, Json]:
     nodes: list[Json] = []
     for node in view.nodes:
         reported: Mapping[str, Json] = asdict(node.reported) if node.reported else {}
-        nodes.append({"node": node.name, "client": node.client, "answers": node.reported is not None, "problem": node.problem, **reported})
+        reachability: Mapping[str, Json] = {"answers": node.reported is not None, "relayed": node.is_relayed, "problem": node.problem}
+        nodes.append({"node": node.name, "client": node.client, **reachability, **reported})
     return {
         "leader": view.leader.name if view.leader else None,
         "answering": view.answering,

@@ -43,7 +43,7 @@ def connect(
             immediately and is never retried.
         spread_reads: Whether to distribute linearizable reads across all nodes in round-robin order instead of sending them to the leader.
         only_given: Whether to disable discovery and contact only `endpoints`. Use this option to query one specific node. Requests that
-            need the leader fail unless the leader is one of the endpoints.
+            need another node, such as the leader, are relayed through the endpoints.
         session_ttl: The time in seconds for which the cluster keeps the session of a client that disappears without closing.
         credentials: The credentials for a cluster that uses TLS. By default, they are read from the environment.
 

@@ -36,6 +36,7 @@ class Administration:
         self._requests = requests
         self._network = requests.network
         self._leader = requests.leader
+        self._relays = requests.leader.relays
 
     async def status(self, node: str | None, deadline_ms: int) -> NodeStatus:
         """Returns the status of the node whose name or address is `node`. If `node` is None, the leader is queried, or any node if there is
@@ -135,11 +136,11 @@ class Administration:
         statuses: dict[str, NodeStatus] = {}
 
         async def query(member: Member | MemberStatus) -> None:
-            if (endpoint := self._network.find(member.name, member.client_address)) is not None:
-                with suppress(QuorateError):  # A node that this client cannot reach must not block a repair.
-                    status = await self.status(join_address(endpoint.host, endpoint.port), until_ms)
-                    if (status.node, status.storage) == (member.name, member.storage):
-                        statuses[member.name] = status
+            self._network.find(member.name, member.client_address)
+            with suppress(QuorateError):  # A node that this client cannot reach must not block a repair.
+                status = await self.status(member.name, until_ms)
+                if (status.node, status.storage) == (member.name, member.storage):
+                    statuses[member.name] = status
 
         new = [change.member] if isinstance(change, AddLearner) else []
         await asyncio.gather(*map(query, new), *map(query, group.members))
@@ -236,25 +237,39 @@ class Administration:
             raise Unavailable(f"{node}: {reason}") from None
 
     async def _connection_to(self, node: str, deadline_ms: int) -> Connection:
-        """Waits for a connection to the node with this name or address."""
-        endpoint = self._find(node)
+        """Waits for a connection to the node with this name or address. The connection to a member may be a relayed one."""
+        member = self._member_at(node)
         while True:
             if self._network.is_closed:
                 raise self._network.closed()
-            connection = endpoint.connection
-            if connection is not None:
+            endpoint = self._find(node, is_member=bool(member))
+            if endpoint is not None and endpoint.connection is not None and endpoint.is_responsive and node != member:
+                return endpoint.connection
+            if member and (connection := self._relays.connection_to(member)) is not None:
                 return connection
-            self._network.open(endpoint)
+            if endpoint is not None:
+                # Until a node has identified itself, the connection may lead to another member, or nowhere.
+                if endpoint.connection is not None and not self._relays.may_reach(member):
+                    return endpoint.connection
+                self._network.open(endpoint)
+            if member:
+                self._relays.reach(member)
             if self._requests.timing.now_ms() >= deadline_ms:
-                raise Unavailable(f"{endpoint} is not responding: {endpoint.problem}")
+                problems = filter(None, (endpoint and endpoint.problem, self._relays.problems.get(member)))
+                raise Unavailable(f"{endpoint or node} is not responding: {'; '.join(problems) or 'no response yet'}")
             await sleep(self._requests.timing, CONNECT_POLL_MS)
 
-    def _find(self, node: str) -> Endpoint:
+    def _member_at(self, node: str) -> str:
+        """Returns the member that has this name, or that alone advertises this address. Returns an empty string if there is none."""
+        names = [name for name, address in self._relays.members.items() if node in (name, address)]
+        return names[0] if len(names) == 1 else ""
+
+    def _find(self, node: str, *, is_member: bool) -> Endpoint | None:
         found = self._network.find(node, None)
         if found is None and ":" in node:
             (host, port), *_ = parse([node], self._network.credentials)
             found = self._network.find(None, join_address(host, port))
-        if found is None:
+        if found is None and not is_member:
             known = ", ".join(str(endpoint) for endpoint in self._network.endpoints)
             raise BadRequest(f"unknown node {node!r}; known nodes: {known}")
         return found

@@ -20,6 +20,7 @@ from quorate.cluster.client.operations.keys import KeyOperations
 from quorate.cluster.client.operations.leases import LeaseOperations
 from quorate.cluster.client.operations.members import MemberOperations
 from quorate.cluster.client.operations.services import ServiceOperations
+from quorate.cluster.client.relays import Relays
 from quorate.cluster.client.sessions import nonce
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
@@ -88,7 +89,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
             immediately and is never retried.
         spread_reads: Whether to distribute linearizable reads across all nodes in round-robin order instead of sending them to the leader.
         only_given: Whether to disable discovery and contact only `endpoints`. Use this option to query one specific node. Requests that
-            need the leader fail unless the leader is one of the endpoints.
+            need another node, such as the leader, are relayed through the endpoints.
         session_ttl: The time in seconds for which the cluster keeps the session of a client that disappears without closing.
         credentials: The credentials for a cluster that uses TLS. By default, they are read from the environment.
         timing: The clock and timers. Tests can pass a `ManualClock`.
@@ -138,12 +139,8 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
         )
         exactly_once, spread_reads = flag("exactly_once", exactly_once, safe=True), flag("spread_reads", spread_reads)
         self._groups: dict[str, Client] = {group: self}
-        self._initialize(
-            SharedState(
-                self._new_network(), to_ms(timeout, "timeout"), exactly_once, spread_reads, to_ms(session_ttl, "session_ttl"), make_nonce
-            ),
-            group,
-        )
+        network, timeout_ms, session_ttl_ms = self._new_network(), to_ms(timeout, "timeout"), to_ms(session_ttl, "session_ttl")
+        self._initialize(SharedState(network, Relays(network), timeout_ms, exactly_once, spread_reads, session_ttl_ms, make_nonce), group)
         call_in_forked_child(self)
         track(self)
 
@@ -217,7 +214,8 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
 
     def _reopen_if_closed(self) -> None:
         if self._network.is_closed:
-            shared = replace(self._shared, network=self._new_network())
+            network = self._new_network()
+            shared = replace(self._shared, network=network, relays=Relays(network))
             shared.network.is_shared = len(self._groups) > 1
             for client in self._groups.values():
                 client._use_network(shared)
@@ -246,7 +244,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
         await asyncio.gather(*(client._end_session() for client in self._groups.values()))
 
     async def _end_session(self) -> None:
-        is_reachable = self._leader.connection is not None and not self._network.is_closed
+        is_reachable = (self._leader.connection is not None or self._leader.is_paused) and not self._network.is_closed
         if is_reachable and self.at_close:
             with suppress(TimeoutError):
                 async with timeout_after(CLOSE_MS_MAX / 1000):

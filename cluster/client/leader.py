@@ -2,15 +2,17 @@
 
 A search accepts only a node that reports itself as the leader, and never a leader of an older term. While there is no leader, requests wait
 in the client. A node holds a repeated status request until it learns of a leader (node/rpc/status_polls.py), so a search costs it only a
-few responses.
+few responses. A leader that the other nodes name but that does not respond is reached through one of them (relays.py).
 """
 
 import asyncio
 from collections.abc import AsyncIterator
+from typing import NamedTuple
 
 from quorate.clock import sleep
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Endpoint, Network
+from quorate.cluster.client.relays import Relays
 from quorate.cluster.client.scheduling import Waiters, backoff_ms
 from quorate.cluster.client.status import NodeStatus, decode_status
 from quorate.cluster.wire.batches import BATCH_PROTOCOL_VERSION, LONG_COUNT_MAX, LONG_PROTOCOL_VERSION
@@ -30,14 +32,26 @@ FORBIDDEN_AFTER_ROUNDS = 5
 """How many times a leader search polls the nodes before it reports Forbidden. A single Forbidden error is not conclusive. It might be left
 over from an earlier search, or come from a node that has not learned about a new user yet.
 """
+EXPLORE_AFTER_MS = 1000
+"""How long a search lasts before the client looks for other nodes behind a load balancer. An ordinary election ends sooner."""
+RESUME_ROUNDS_MAX = 8
+"""For how many iterations of the event loop new requests queue up behind those that a pause has delayed."""
 TERM_POLL_MS = 1000
 """The interval for polling the nodes for their current term. Polling runs only while a caller is iterating over `Leader.terms`."""
+
+
+class _Report(NamedTuple):
+    """A node's report that another node is the leader."""
+
+    source: Connection
+    leader: str
+    leadership_ms: int
 
 
 class Leader:
     """Tracks the leader of one group and holds the connection to it."""
 
-    def __init__(self, network: Network, group: str) -> None:
+    def __init__(self, network: Network, relays: Relays, group: str) -> None:
         self.connection: Connection | None = None
         self.term = 0
         """The highest term that is known to have had a leader. Any leader of a lower term has been replaced. Terms without an elected
@@ -50,16 +64,21 @@ class Leader:
         self._cluster_id = ""
         """The ID of the cluster that `term` and `_leading_term` belong to."""
         self._network = network
+        self.relays = relays
         self._group = group
         self._timing = network.timing
-        self._leader_waiters: Waiters[None] = Waiters("a leader")
-        self._node_waiters: Waiters[None] = Waiters("a node")
+        self._leader_waiters: Waiters[Connection | None] = Waiters("a leader")
+        self._node_waiters: Waiters[Connection | None] = Waiters("a node")
         self._search: asyncio.Task[None] | None = None
         self._round: asyncio.Future[None] | None = None
         self._pending_status: set[Connection] = set()
         self._redirect_count = 0
+        self._report: _Report | None = None
+        self.is_paused = False
+        """True while requests wait for a move to a better connection to the same leader."""
         self._not_hosted_reasons: dict[str, str] = {}
         """Maps each queried node to the reason why it does not host the group. The reason is empty for a node that hosts the group."""
+        relays.senders.append(self)
         network.on_open.append(self._on_open)
         network.on_lost.append(self._on_lost)
         network.on_silent.append(self._on_silent)
@@ -72,6 +91,9 @@ class Leader:
         """
         if (refusal := self._network.refusal) is not None:
             return type(refusal)(refusal.message)
+        if self._report is not None and not self.relays.is_connected(leader := self._report.leader):
+            relaying = self.relays.problems.get(leader, "relaying through another node has not succeeded yet")
+            return Unavailable(f"cannot reach the leader {leader} ({relaying}): {self._network.describe()}")
         what = "no leader" if self._network.is_responsive else "no node can be reached"
         reason = (
             f"; {min(self._not_hosted_reasons.values())}" if self._not_hosted_reasons and all(self._not_hosted_reasons.values()) else ""
@@ -81,7 +103,8 @@ class Leader:
     async def wait(self, deadline_ms: int) -> Connection:
         """Waits for a connection to the leader. Raises Unavailable at the deadline."""
         while self.connection is None:
-            await self._wait(self._leader_waiters, deadline_ms)
+            if (resumed := await self._wait(self._leader_waiters, deadline_ms)) is not None:
+                return resumed
         return self.connection
 
     async def any_node(self, deadline_ms: int) -> Connection:
@@ -90,7 +113,7 @@ class Leader:
             await self._wait(self._node_waiters, deadline_ms)
         return connection
 
-    async def _wait(self, waiters: Waiters[None], deadline_ms: int) -> None:
+    async def _wait(self, waiters: Waiters[Connection | None], deadline_ms: int) -> Connection | None:
         if self._network.is_closed:
             raise self._network.closed()
         if self._timing.now_ms() >= deadline_ms:
@@ -98,7 +121,27 @@ class Leader:
         found = waiters.add(deadline_ms)
         self._network.begin_sweeping()
         self.search()
-        await found
+        return await found
+
+    def pause(self, connection: Connection) -> bool:
+        """Implements `Sender.pause`."""
+        if connection is not self.connection:
+            return False
+        self.connection, self.is_paused = None, True
+        return True
+
+    async def resume(self, connection: Connection) -> None:
+        """Implements `Sender.resume`. The delayed requests are sent before any later one."""
+        for _ in range(RESUME_ROUNDS_MAX):
+            if self._leader_waiters and connection.is_open:
+                self._leader_waiters.resolve(connection)
+                await asyncio.sleep(0)
+        self.is_paused = False
+        if connection.is_open:
+            self.connection = connection
+            self._leader_waiters.resolve(None)
+        else:
+            self.search()
 
     def close(self) -> None:
         """Fails all requests that are waiting for a connection."""
@@ -108,7 +151,7 @@ class Leader:
 
     def search(self) -> None:
         """Starts a background search for the leader unless one is already running."""
-        if self._search is None and not self._network.is_closed:
+        if self._search is None and not (self._network.is_closed or self.is_paused):
             self._search = self._network.tasks.start(self._run_search())
             self._search.add_done_callback(self._on_search_done)
 
@@ -119,6 +162,7 @@ class Leader:
         if connection is not self.connection:
             return
         self.connection = None
+        self._report = _Report(connection, error.leader, 0) if isinstance(error, NotLeader) and error.leader else None
         hint = self._network.find(error.leader, error.address) if isinstance(error, NotLeader) else None
         if hint is not None and hint.connection is not None and hint.connection is not connection and self._redirect_count < REDIRECTS_MAX:
             self._redirect_count += 1
@@ -148,12 +192,15 @@ class Leader:
 
     async def _run_search(self) -> None:
         """Polls every node, with backoff, until a leader is found or no request is waiting for one."""
-        attempt = 0
+        attempt, explore_at_ms = 0, self._timing.now_ms() + EXPLORE_AFTER_MS
         while self.connection is None and (self._leader_waiters or self._node_waiters or attempt == 0):
             for endpoint in list(self._network.endpoints):
                 if attempt >= CONNECT_AFTER_ROUNDS or not self._network.is_responsive:
                     self._network.open(endpoint)
                 self._request_status(endpoint)
+            self._follow_report()
+            if self._timing.now_ms() >= explore_at_ms:
+                self.relays.explore()
             self._round = asyncio.get_running_loop().create_future()
             timer = self._timing.call_later(backoff_ms(attempt, self._network.rng), self._end_round)
             try:
@@ -164,6 +211,10 @@ class Leader:
             if attempt >= FORBIDDEN_AFTER_ROUNDS and isinstance(self._network.refusal, Forbidden):
                 self._leader_waiters.fail(self.no_leader_error)
                 self._node_waiters.fail(self.no_leader_error)
+
+    def _follow_report(self) -> None:
+        if self._report is not None and self._leader_waiters:
+            self.relays.reach(self._report.leader, leadership_ms=self._report.leadership_ms)
 
     def _end_round(self) -> None:
         if self._round is not None and not self._round.done():
@@ -178,6 +229,8 @@ class Leader:
         self._request_status(endpoint)
 
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
+        if self._report is not None and connection in (self.connection, self._report.source):
+            self._report = None
         if connection is self.connection:
             self.connection = None
             self.search()
@@ -235,15 +288,21 @@ class Leader:
             return
         if group.leader:
             self.term = group.term
+            self._report = _Report(connection, group.leader, group.leadership_ms)
+        elif self._report is not None and self._report.source is connection:
+            self._report = None
+        self.relays.learn(status)
         for member in group.members:
             self._network.find(member.name, member.client_address)
         if group.role == "leader":
             self._network.keep_only({member.name for member in group.members})
             self._redirect_count = 0
-            if endpoint.connection is connection and (self.connection is None or group.term > self._leading_term):
+            if endpoint.connection is connection and not self.is_paused and (self.connection is None or group.term > self._leading_term):
                 self._set_leader(connection)
-        elif self._search is not None and (hint := self._network.find(group.leader, group.leader_address)) is not None:
-            self._network.open(hint)
+        elif self._search is not None:
+            if (hint := self._network.find(group.leader, group.leader_address)) is not None:
+                self._network.open(hint)
+            self._follow_report()
 
     def _set_leader(self, connection: Connection) -> None:
         before, self.connection = self.connection, connection

@@ -17,7 +17,7 @@ from quorate.cluster.security.tls.connecting import CLOSED_AFTER_HANDSHAKE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.security.tls.names import is_encrypted
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, NotResolved, Resolve, connect, join_address, resolve
-from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError
+from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.inputs.addresses import endpoints as read_endpoints
 from quorate.tasks import BackgroundTasks
 
@@ -38,6 +38,7 @@ LOGIN_MS_MAX = 5000
 early would only add to its load.
 """
 OTHER_CLUSTER = "belongs to another cluster with the same name: its ID is {}, expected {}"
+CANNOT_RELAY = "runs an earlier release, which cannot relay"
 AVOID_MS = 1000
 """How long the client avoids a node that appears to be partitioned. This applies only to reads that any node can serve."""
 REOPEN_SWEEPS = 40
@@ -75,12 +76,18 @@ class Endpoint:
     spare: "Endpoint | None" = None
     """Holds a second connection to the node, on which lease renewals pass a backlog. It is closed with the first one."""
     is_spare: bool = False
+    is_extra: bool = False
+    """True for a further connection to another endpoint's address (relays.py). It belongs to the network only while it is open."""
+    relayed_to: str = ""
+    """The member to which the node at this address is asked to relay the connection."""
 
     @property
     def address(self) -> str:
         return join_address(self.host, self.port)
 
     def __str__(self) -> str:
+        if self.relayed_to:
+            return f"{self.relayed_to} through {self.address}"
         return f"{self.name} {self.address}" if self.name else self.address
 
 
@@ -120,6 +127,7 @@ class Network:
 
         self.on_open: list[Callable[[Endpoint], None]] = []
         self.on_lost: list[Callable[[Endpoint, Connection], None]] = []
+        self.on_avoid: list[Callable[[], None]] = []
         self.on_notification: list[Callable[[Connection, str, list[object]], None]] = []
         self.on_silent: list[Callable[[Connection], None]] = []
         """Callbacks that run during each periodic timeout check, once for each connection with an outstanding ping."""
@@ -172,7 +180,9 @@ class Network:
         """Returns a second connection to the same address, or None if it cannot be opened in time."""
         for first in self.endpoints:
             if first.connection is connection:
-                spare = first.spare = first.spare or Endpoint(first.host, first.port, given=False, name=first.name, is_spare=True)
+                spare = first.spare = first.spare or Endpoint(
+                    first.host, first.port, given=False, name=first.name, is_spare=True, relayed_to=first.relayed_to
+                )
                 self.open(spare)
                 while spare.connecting and connection.is_open and self.timing.now_ms() < deadline_ms:
                     await sleep(self.timing, SWEEP_MS)
@@ -181,7 +191,7 @@ class Network:
 
     def any_connection(self) -> Connection | None:
         """Returns a connection to a responsive node, in round-robin order. A node that was passed to `avoid` is chosen only if no other
-        node is available.
+        node is available. The same holds for a relayed connection, which is never chosen if the caller has restricted the nodes.
         """
         if self.is_closed:
             return None
@@ -191,15 +201,19 @@ class Network:
             self._last_used = self.rng.randrange(count)
         now_ms = self.timing.now_ms()
         avoided: Connection | None = None
+        relayed: Connection | None = None
         for step in range(1, count + 1):
             endpoint = self.endpoints[(self._last_used + step) % count]
             if endpoint.connection is None or not endpoint.is_responsive:
+                continue
+            if endpoint.relayed_to:
+                relayed = endpoint.connection if self.discovery_enabled and endpoint.avoided_until_ms <= now_ms else relayed
                 continue
             if endpoint.avoided_until_ms <= now_ms:
                 self._last_used = (self._last_used + step) % count
                 return endpoint.connection
             avoided = avoided or endpoint.connection
-        return avoided
+        return relayed or avoided
 
     def avoid(self, connection: Connection) -> None:
         """Makes the client prefer other nodes to the given one for a while. It is called when the given node has failed to serve a request
@@ -208,6 +222,8 @@ class Network:
         for endpoint in self.endpoints:
             if endpoint.connection is connection:
                 endpoint.avoided_until_ms = self.timing.now_ms() + AVOID_MS
+        for call in self.on_avoid:
+            call()
 
     # Discovery
 
@@ -220,10 +236,11 @@ class Network:
         because the node might have moved.
         """
         named = [endpoint for endpoint in self.endpoints if name and endpoint.name == name]
-        known = min(named, key=lambda endpoint: (not endpoint.is_responsive, endpoint.failures), default=None)
-        if not address or (known is not None and not known.failures):
+        known = min(named, key=lambda endpoint: (not endpoint.is_responsive, bool(endpoint.relayed_to), endpoint.failures), default=None)
+        if not address or (known is not None and not known.failures and not known.relayed_to):
             return known
-        return self._find_at(address, name) or known
+        at_address = self._find_at(address, name)
+        return known if known is not None and known.is_responsive else at_address or known
 
     def _find_at(self, address: str, name: str | None) -> Endpoint | None:
         try:
@@ -231,7 +248,7 @@ class Network:
         except (BadRequest, ValueError):
             return None
         for endpoint in self.endpoints:
-            if (endpoint.host, endpoint.port) == (host, port):
+            if (endpoint.host, endpoint.port) == (host, port) and not endpoint.is_extra:
                 endpoint.name = endpoint.name or name or ""
                 return endpoint
         if not self.discovery_enabled or len(self.endpoints) >= ENDPOINTS_MAX:
@@ -244,7 +261,7 @@ class Network:
         """Records the name of the node at this endpoint, and removes other discovered addresses of the same node."""
         endpoint.name, endpoint.is_responsive, endpoint.refusal = name, endpoint.connection is not None, None
         for other in [other for other in self.endpoints if other.name == name and other is not endpoint and not other.given]:
-            if other.connection is None and not other.connecting:
+            if other.connection is None and not other.connecting and not endpoint.relayed_to:
                 self.endpoints.remove(other)
 
     def keep_only(self, names: set[str]) -> None:
@@ -285,9 +302,11 @@ class Network:
 
     def describe(self) -> str:
         """Describes the state of the endpoints for an error message."""
-        responsive = [str(endpoint) for endpoint in self.endpoints if endpoint.is_responsive]
-        silent = [f"{endpoint}: {endpoint.problem}" for endpoint in self.endpoints if not endpoint.is_responsive]
-        count = len(self.endpoints)
+        reached = {endpoint.name for endpoint in self.endpoints if endpoint.is_responsive}
+        best = [each for each in self.endpoints if (self.find(each.name, None) is each if each.name in reached else not each.is_extra)]
+        responsive = [str(endpoint) for endpoint in best if endpoint.is_responsive]
+        silent = [f"{endpoint}: {endpoint.problem}" for endpoint in best if not endpoint.is_responsive]
+        count = len(best)
         text = f"{len(responsive)} of {count} nodes {'is' if len(responsive) == 1 else 'are'} responding"
         if responsive:
             text += f" ({', '.join(responsive)})"
@@ -329,7 +348,7 @@ class Network:
     async def _connect_to(self, endpoint: Endpoint, addresses: Sequence[Address]) -> None:
         """Connects to the resolved addresses, with a timeout."""
         limit_ms = CONNECT_MS_MAX + round(NEXT_ADDRESS_S * 1000) * (len(addresses) - 1)
-        limit_ms += LOGIN_MS_MAX if self.credentials.authority or self.tunnel_to(endpoint.name) else 0
+        limit_ms += LOGIN_MS_MAX if self.credentials.authority or endpoint.relayed_to or self.tunnel_to(endpoint.name) else 0
         connection = Connection(
             on_notification=self._on_notification, on_closed=lambda closed, reason: self._on_closed(endpoint, closed, reason)
         )
@@ -365,14 +384,22 @@ class Network:
             await isolation.redirect(self, connection)
             return
         connector = connector_to(endpoint.host, self.credentials)
-        if connector is None:
-            await self._connect_socket(lambda: connection, addresses)
-            return
-        await connector.connect(lambda: connection, addresses)
-        if not connection.is_open:
+        await (self._connect_socket if connector is None else connector.connect)(lambda: connection, addresses)
+        if connector is not None and not connection.is_open:
             raise ConnectionLost
-        if is_encrypted(connection.transport):
-            await connection.call("login", self.credentials.login(), self.timing.now_ms() + LOGIN_MS_MAX)
+        login = self.credentials.login() if connector is not None and is_encrypted(connection.transport) else None
+        if endpoint.relayed_to:
+            await self._relay(connection, endpoint.relayed_to, login or ("", ""))
+        if login is not None:
+            await connection.call("login", login, self.timing.now_ms() + LOGIN_MS_MAX)
+
+    async def _relay(self, connection: Connection, member: str, login: tuple[str, str]) -> None:
+        try:
+            await connection.call("relay", (member, *login), self.timing.now_ms() + LOGIN_MS_MAX)
+        except BadRequest:
+            raise Unavailable(f"the node {CANNOT_RELAY}") from None
+        except ConnectionLost as error:
+            raise Unavailable(error.message) from None
 
     def _on_connected(self, endpoint: Endpoint, connection: Connection) -> None:
         if self.is_closed or not connection.is_open:

@@ -27,7 +27,9 @@ class Silent(Unavailable):
     """The node accepts connections but does not respond."""
 
 
-def call(address: str, method: str, *params: object, timeout_s: float = TIMEOUT_S, credentials: Credentials | None = None) -> object:
+def call(
+    address: str, method: str, *params: object, timeout_s: float = TIMEOUT_S, credentials: Credentials | None = None, relayed_to: str = ""
+) -> object:
     """Calls an RPC method on one node and blocks until the node responds.
 
     Args:
@@ -36,6 +38,7 @@ def call(address: str, method: str, *params: object, timeout_s: float = TIMEOUT_
         *params: The parameters, which must be serializable with MessagePack.
         timeout_s: The timeout in seconds.
         credentials: The credentials for a node that uses TLS. By default, they are read from the environment.
+        relayed_to: The name of another member, to which the node at `address` relays the call.
 
     Returns:
         The result of the method.
@@ -50,9 +53,12 @@ def call(address: str, method: str, *params: object, timeout_s: float = TIMEOUT_
     connector = connector_to(host, credentials)
     try:
         with (connector.connect_blocking if connector else connect_blocking)(host, int(port), timeout_s) as connection:
-            if isinstance(connection, ssl.SSLSocket):
+            login = credentials.login() if isinstance(connection, ssl.SSLSocket) else None
+            if relayed_to:
+                _request(connection, "relay", (relayed_to, *(login or ("", ""))), deadline)
+            if login is not None:
                 try:
-                    _request(connection, "login", credentials.login(), deadline)
+                    _request(connection, "login", login, deadline)
                 except (EOFError, ConnectionError, ssl.SSLError):
                     raise Unavailable(f"{address} {CLOSED_AFTER_HANDSHAKE}") from None
             return _request(connection, method, params, deadline)

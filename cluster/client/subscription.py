@@ -55,6 +55,7 @@ class Subscription:
     async def __aenter__(self) -> "Subscription":
         self._network.on_notification.append(self._on_notification)
         self._network.on_lost.append(self._on_lost)
+        self._requests.leader.relays.users.append(self._uses)
         try:
             await self._begin(self._requests.timing.now_ms() + self._timeout_ms)
         except BaseException:
@@ -131,6 +132,9 @@ class Subscription:
         self._buffer.append(params[1:])
         self._arrived.set()
 
+    def _uses(self, connection: Connection) -> bool:
+        return connection is self._connection
+
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
         if connection is self._connection:
             self._fail(Unavailable(f"lost the connection to {endpoint}, which was sending the notifications; subscribe again"))
@@ -149,3 +153,4 @@ class Subscription:
         self._unsubscribe()
         self._network.on_notification.remove(self._on_notification)
         self._network.on_lost.remove(self._on_lost)
+        self._requests.leader.relays.users.remove(self._uses)

@@ -25,6 +25,7 @@ class MemberClient(Client):
             addresses.values(), group=group, timeout=timeout_s, credentials=node.credentials, only_given=True, exactly_once=exactly_once
         )
         self._network.tunnel_to = node.peers.tunnel_to
+        self._shared.relays.is_enabled = False
         self._follow_members()
         for replica in self._replicas:
             replica.on_configuration.append(self._follow_members)

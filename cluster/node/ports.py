@@ -15,6 +15,8 @@ from quorate.cluster.http.samples import Sample
 from quorate.cluster.http.server import PATHS, AdminServer, Probe
 from quorate.cluster.node.capacity.open_files import ConnectionLimit
 from quorate.cluster.node.environment import Environment
+from quorate.cluster.node.relays.forwarding import Relay
+from quorate.cluster.node.relays.serving import RelayedClients
 from quorate.cluster.node.security import NodeSecurity, exposure
 from quorate.cluster.node.services import HostingNode, Service, ServicePort, listen_setting, listeners_of_services
 from quorate.cluster.peers.peers import PeerNetwork
@@ -58,6 +60,9 @@ class Ports:
         self.http_guard = HttpGuard()
         self.service_addresses: dict[str, str] = {}
         """The address that each service with a port is bound to, keyed by service name."""
+        new_client = partial(self._new_connection, self._admit, self.meters)
+        self.relayed = RelayedClients(node, new_client, self._refusal_of_relayed, requires_tls=config.tls.mode == "required")
+        self.relay = Relay(node, self.relayed, self._refusal_of_relayed, outbox)
         self._node = node
         self._config = config
         self._resolve = environment.resolve
@@ -137,7 +142,7 @@ class Ports:
             drained.update([each for each in self.connections if each not in drained and each.drain()])
             return len(self.connections.keys() - drained)
 
-        await wait_while(busy_count, timeout_s - GRACE_S)
+        await asyncio.gather(wait_while(busy_count, timeout_s - GRACE_S), self.relay.drain(timeout_s - GRACE_S))
         # Closing a connection on which the client is still sending would reset it, and the client could lose the last responses.
         await wait_while(lambda: busy_count() or self.connections, GRACE_S)
         if busy_count():
@@ -152,6 +157,7 @@ class Ports:
             listener.close()
         for connection in list(self.connections):
             connection.close(STOPPING)
+        self.relay.close()
         await network.close()
         await asyncio.gather(*self._closing, *(port.close() for port in self._service_ports))
         if self._admin is not None:
@@ -252,9 +258,13 @@ class Ports:
     def _on_attached(self, connection: ServerConnection) -> None:
         self.connections[connection] = None
 
-    def _refusal_of_client(self, descriptor: int) -> str:
-        pending_count = sum(map(handshake_count, (self._clients, *self._service_listeners)))
-        if len(self.connections) + sum(port.connection_count() for port in self._service_ports) + pending_count >= CONNECTIONS_MAX:
+    def _refusal_of_relayed(self, descriptor: int) -> str:
+        """Applies the limits to a relayed connection, which takes the place of a connection that has been counted."""
+        return STOPPING if self._clients is None else self._refusal_of_client(descriptor, replaced_count=1)
+
+    def _refusal_of_client(self, descriptor: int, *, replaced_count: int = 0) -> str:
+        count = len(self.connections) + len(self.relay.destinations) + sum(port.connection_count() for port in self._service_ports)
+        if count + sum(map(handshake_count, (self._clients, *self._service_listeners))) - replaced_count >= CONNECTIONS_MAX:
             return self.limit.refuse(f"the limit of {CONNECTIONS_MAX} client connections has been reached")
         return self.limit.refusal("client", descriptor)
 
@@ -263,11 +273,14 @@ class Ports:
             refusal = STOPPING if self._clients is None else ""
         else:
             refusal = self._refusal_of_client(connection.descriptor)
+        self._admit(connection)
+        if refusal:
+            connection.close(f"{self._config.node} cannot accept more clients: {refusal}")
+
+    def _admit(self, connection: ServerConnection) -> None:
         self.connections[connection] = None
         if self._security.access is not None:
             self._security.access.guard(connection)
-        if refusal:
-            connection.close(f"{self._config.node} cannot accept more clients: {refusal}")
 
     def _on_closed(self, connection: ServerConnection) -> None:
         self.connections.pop(connection, None)

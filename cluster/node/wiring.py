@@ -218,6 +218,7 @@ class WiredNode(ServingNode):
         backups = BackupService(self, lambda group: self.config.for_group(group).machine, self._record_backup)
         methods = ClientService(self, self.opened.network).methods() | backups.methods() | self.opened.checks.methods()
         methods |= self.security.methods() | self.opened.upgrade.methods() | self.activity.methods()
+        methods |= self.ports.relay.methods() | self.ports.relayed.methods()
         methods |= faults
         for service in self.services:
             own = service.methods()

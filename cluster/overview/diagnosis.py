@@ -55,6 +55,12 @@ def describe_state(view: View) -> str:
         return f"The nodes run different engines ({listed}). Restart them with the same one; with Compose, set QUORATE_ENGINE for `up`."
     leader = view.leader
     total = len(view.nodes)
+    if unreached := view.unreached_leader:
+        name, followers = unreached
+        return (
+            f"{name} is the leader according to {', '.join(followers)}, but it is not reachable from here, directly or through another "
+            f"node. Check {name} and the network path to its client port. Nodes of earlier releases cannot relay requests."
+        )
     if leader is None or leader.group is None:
         answer = f"{'node' if total == 1 else 'nodes'} {'is' if view.answering == 1 or total == 1 else 'are'} responding"
         by_hand = f"{MANUAL_PROMOTION_ADVICE} " if any(_uses_log_shipping(node) for node in view.nodes) else ""
@@ -71,6 +77,9 @@ def describe_state(view: View) -> str:
         text += f"; it commits without a quorum, and acknowledged writes may be lost if it fails ({LOG_SHIPPING})."
     else:
         text += f"; {_describe_tolerance(view, voters)}."
+    if relayed := [node.name for node in view.nodes if node.is_relayed]:
+        are, them = ("is", "it") if len(relayed) == 1 else ("are", "them")
+        text += f" {', '.join(relayed)} {are} not directly reachable from here, so requests to {them} are relayed through another node."
     if lost:
         text += f" {lost[0]} came back with a different disk: run `quorate member replace {lost[0]}`."
     for node in stopped:

@@ -6,7 +6,9 @@ The functions block until each node has responded or timed out.
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
+from itertools import cycle, islice
 from typing import TYPE_CHECKING
 
 from quorate.clock import monotonic, sleep_blocking
@@ -24,6 +26,8 @@ STATUS_TIMEOUT_S = 1.0
 """The timeout of the status request to each node. All nodes are queried concurrently."""
 SETTLED_WITHIN_S, SETTLING_POLL_S = 2.0, 0.02
 ENDPOINTS_MAX = 64
+RELAY_ATTEMPT_COUNT = 3
+"""The number of concurrent attempts to query a member through other nodes. Behind a load balancer, they reach different nodes."""
 WRONG_NODE = "address leads to another node"
 
 
@@ -56,7 +60,20 @@ def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" =
     strangers = [view for address, view in failed.items() if not _members_at(address, members.values())]
     if len(strangers) <= unmatched_count:
         strangers = []  # The missing members account for these endpoints, and have their rows already.
-    return View(sorted([*strangers, *nodes.values()], key=lambda view: view.name), is_local=False)
+    return View(sorted([*strangers, *_with_relayed([*nodes.values()], credentials)], key=lambda view: view.name), is_local=False)
+
+
+def _with_relayed(views: list[NodeView], credentials: "Credentials | None") -> list[NodeView]:
+    """Queries the members that did not respond through the nodes that did, starting with those that report a working link to them."""
+    relays = [view for view in views if view.reported]
+    attempts: list[tuple[str, str]] = []
+    for view in views:
+        if view.reported is None and view.refusal is None and relays:
+            linked = [each for each in relays if not each.has_lost(view.name)]
+            attempts += [(relay.client, view.name) for relay in islice(cycle(linked or relays), RELAY_ATTEMPT_COUNT)]
+    with ThreadPoolExecutor(max_workers=max(1, len(attempts))) as pool:
+        found = {each.name: each for each in pool.map(lambda attempt: _query_node(credentials, *attempt), attempts) if each.reported}
+    return [replace(found[view.name], client=view.client, is_relayed=True) if view.name in found else view for view in views]
 
 
 def _members_at(address: str, members: "Collection[MemberStatus]") -> list[str]:
@@ -66,13 +83,14 @@ def _members_at(address: str, members: "Collection[MemberStatus]") -> list[str]:
     return [member.name for member in members if member.client_address == address] or (on_host if len(on_host) == 1 < len(members) else [])
 
 
-def _query_node(credentials: "Credentials | None", address: str) -> NodeView:
+def _query_node(credentials: "Credentials | None", address: str, relayed_to: str = "") -> NodeView:
     from quorate.cluster.client.faults import FAULTS_METHOD, PROXY_TIMEOUT_S, FaultReport
-    from quorate.cluster.client.probe import call, status
-    from quorate.cluster.client.status import decode
+    from quorate.cluster.client.probe import call
+    from quorate.cluster.client.status import decode, decode_status
 
+    ask = partial(call, address, credentials=credentials, relayed_to=relayed_to)
     try:
-        reported = status(address, timeout_s=STATUS_TIMEOUT_S, credentials=credentials)
+        reported = decode_status(ask("status", timeout_s=STATUS_TIMEOUT_S))
     except (Forbidden, BadRequest) as error:
         return NodeView("?", address, None, "refuses this user", refusal=error)
     except QuorateError as error:
@@ -80,7 +98,7 @@ def _query_node(credentials: "Credentials | None", address: str) -> NodeView:
     view = NodeView(reported.node, address, reported)
     if reported.reports_faults:
         with suppress(QuorateError):  # `View.faults` names a node whose report is missing.
-            response = call(address, FAULTS_METHOD, timeout_s=STATUS_TIMEOUT_S + PROXY_TIMEOUT_S, credentials=credentials)
+            response = ask(FAULTS_METHOD, timeout_s=STATUS_TIMEOUT_S + PROXY_TIMEOUT_S)
             view.faults = decode(FaultReport, response)
     return view
 

@@ -34,6 +34,8 @@ class NodeView:
     """The name of the group that `group`, `role` and `leads` refer to."""
     refusal: QuorateError | None = None
     faults: "FaultReport | None" = None
+    is_relayed: bool = False
+    """True if the node could be queried only through another node."""
 
     @property
     def group(self) -> "GroupStatus | None":
@@ -48,6 +50,10 @@ class NodeView:
     @property
     def leads(self) -> bool:
         return self.group is not None and self.group.role == "leader"
+
+    def has_lost(self, member: str) -> bool:
+        """Returns True if the node reports that its link to another member does not work."""
+        return self.reported is not None and any(peer.name == member and peer.problem for peer in self.reported.peers)
 
 
 @dataclass(slots=True)
@@ -65,6 +71,16 @@ class View:
     def leader(self) -> NodeView | None:
         leading = [node for node in self.nodes if node.leads]
         return max(leading, key=lambda node: node.group.term if node.group else 0, default=None)
+
+    @property
+    def unreached_leader(self) -> tuple[str, list[str]] | None:
+        """A leader that did not respond, and the nodes that follow it and have a working link to it. It is None if a leader responded."""
+        silent = {node.name for node in self.nodes if node.reported is None and not (self.is_local and node.problem in ("down", "paused"))}
+        following: dict[tuple[int, str], list[str]] = {}
+        for node in self.nodes:
+            if (group := node.group) and group.leader in silent and not node.has_lost(group.leader):
+                following.setdefault((group.term, group.leader), []).append(node.name)
+        return (max(following)[1], following[max(following)]) if following and self.leader is None else None
 
     @property
     def answering(self) -> int:

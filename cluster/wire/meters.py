@@ -19,7 +19,18 @@ NEVER = 1 << 62
 
 WRITE_METHODS = ("propose", "transactions_write", "topics_write")
 READ_METHODS = ("query",)
-MONITORING_METHODS = ("ping", "identity", "status", "status_of", "login", "dashboard_activity")
+MONITORING_METHODS = (
+    "ping",
+    "identity",
+    "status",
+    "status_of",
+    "login",
+    "can_relay",
+    "relay",
+    "serve_relayed",
+    "drain_relayed",
+    "dashboard_activity",
+)
 """The methods that are not counted, so that an idle cluster still appears idle while it is being monitored."""
 UNCOUNTED_METHODS = (*MONITORING_METHODS, "propose_batch")
 """A batch is not counted either, because each of its writes is."""

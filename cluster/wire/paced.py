@@ -147,6 +147,14 @@ class PacedStream(Stream):
         return not self._paused and self._outgoing_size < WRITE_HIGH_WATER and self._unsent.has_room()
 
     @property
+    def has_input(self) -> bool:
+        """True if bytes have arrived that are not decoded yet.
+
+        :meta private:
+        """
+        return bool(self._input)
+
+    @property
     def unsent(self) -> Account:
         """:meta private:"""
         return self._unsent

@@ -8,6 +8,7 @@ from quorate.clock import to_ms
 from quorate.cluster.client.administration import Administration
 from quorate.cluster.client.leader import Leader
 from quorate.cluster.client.network import Network
+from quorate.cluster.client.relays import Relays
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.sessions import SessionKeeper
 from quorate.cluster.client.watches import Watches
@@ -25,6 +26,7 @@ class SharedState:
     """The connections and settings that are shared by all per-group clients of one cluster."""
 
     network: Network
+    relays: Relays
     timeout_ms: int
     """The default timeout of an operation."""
     exactly_once: bool
@@ -48,7 +50,7 @@ class Operations:
         self._shared = shared
         self._network = network = shared.network
         self._timeout_ms = shared.timeout_ms
-        self._leader = Leader(network, group)
+        self._leader = Leader(network, shared.relays, group)
         self._requests = requests = Requests(network, self._leader, group)
         self._sessions = SessionKeeper(
             requests, exactly_once=shared.exactly_once, ttl_ms=shared.session_ttl_ms, make_nonce=shared.make_nonce

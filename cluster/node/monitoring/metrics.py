@@ -27,6 +27,7 @@ METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     ),
     "loop_tasks": ("gauge", "unfinished asyncio tasks"),
     "client_connections": ("gauge", "open client connections"),
+    "relayed_connections": ("gauge", "open client connections that this node relays, or serves through a relay; the label is its role"),
     "connections_refused": ("counter", "connections refused because too few file descriptors were left"),
     "requests": ("counter", "client requests by kind (write, read, other), excluding pings, logins and status requests"),
     "requests_failed": ("counter", "client requests that returned an error, including redirects to the leader"),

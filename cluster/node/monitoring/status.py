@@ -138,6 +138,8 @@ def _readings(node: WiredNode) -> Iterator[metrics.Reading]:
     if running_loop() is not None:
         yield "loop_tasks", {}, len(asyncio.all_tasks())
     yield "client_connections", {}, len(node.ports.connections)
+    yield "relayed_connections", {"role": "relay"}, len(node.ports.relay.destinations)
+    yield "relayed_connections", {"role": "destination"}, len(node.ports.relayed.relay_of)
     yield "connections_refused", {}, node.ports.limit.refused_count
     yield from metrics.request_readings(node.ports.meters)
     yield "last_backup_timestamp_seconds", {}, node.opened.directory.last_backup_unix_ms / 1000

@@ -388,6 +388,17 @@ class ConnectedCaller(BoundCaller):
 
     async def log_in(self, user: str, secret: str) -> str:
         """Logs in and returns the user name. If `secret` is empty, only the certificate is used."""
+        await self._check_secret(user, secret)
+        if self.principal is None:
+            self._bind_user("login")
+        return self.login.user
+
+    async def authenticate(self, method: str, user: str, secret: str) -> None:
+        """Works like `log_in` for a connection that will be relayed, and that counts towards the user's limit at its destination."""
+        await self._check_secret(user, secret)
+        self._control.authorize(self._request(method), ANY_USER)
+
+    async def _check_secret(self, user: str, secret: str) -> None:
         if self._is_logging_in:
             raise Overloaded("a login is already in progress on this connection")
         if secret:
@@ -397,9 +408,6 @@ class ConnectedCaller(BoundCaller):
             finally:
                 self._is_logging_in = False
             self.has_unknown_secret = not self.login.user
-        if self.principal is None:
-            self._bind_user("login")
-        return self.login.user
 
     def end(self, because: str) -> None:
         """Logs the user out and closes the connection. Requests that have already arrived are treated as anonymous."""

@@ -1,0 +1,235 @@
+"""Reaches the members that the client cannot connect to, through the nodes that it can (cluster/node/relays).
+
+A relayed connection is the connection of one more endpoint of the network, so requests need no code of their own. It is opened only after
+the direct path has had its chance, and after a connected node has confirmed that the member is alive. An ordinary failover therefore opens
+none. The client keeps trying the direct path, and moves back only while no request is in flight, so that none overtakes an earlier one.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Protocol
+
+from quorate.backoff import Backoff
+from quorate.clock import sleep
+from quorate.cluster.client.connection import Connection
+from quorate.cluster.client.network import CANNOT_RELAY, Endpoint, Network
+from quorate.cluster.client.status import NodeStatus
+from quorate.errors import BadRequest, QuorateError
+
+HEAD_START_MS = 250
+"""How long a direct attempt may hang before a relay is tried beside it. RFC 8305 recommends this delay between two paths."""
+CROWDED_HEAD_START_MS, CROWDED_MS = 1_500, 5_000
+"""The longest head start during the first seconds of a leadership. All clients connect at once then, and relays would add to the load."""
+CHECK_MS_MAX = 3_000
+"""The timeout for asking whether a node can relay. The node's own handshake with the member times out first."""
+ATTEMPT_MS = 1_000
+"""How long a connection attempt may hang before another starts beside it. A load balancer can choose a node that does not respond."""
+RETRY_BACKOFF_MS = Backoff(40, 2_000, jitter=0.5)
+"""The backoff between the attempts to reach one member, or to find another node behind a load balancer."""
+DIRECT_BACKOFF_MS = Backoff(1_000, 8_000, jitter=0.5)
+"""The backoff between the attempts to restore the direct path. Behind a load balancer they fail for as long as the client runs."""
+REVIEW_MS = 500
+"""The interval at which the client checks whether it still needs an extra connection."""
+PAUSE_MS_MAX = 250
+"""How long new requests may wait for the earlier ones when the client moves to a better connection. It then tries again later."""
+POLL_MS = 10
+"""The interval for checking whether a connection has been opened or has become idle."""
+
+
+class Sender(Protocol):
+    """Whatever sends requests on one chosen connection, namely the `Leader` of a group."""
+
+    def pause(self, connection: Connection) -> bool:
+        """If `connection` is the chosen one, makes new requests wait and returns True."""
+
+    async def resume(self, connection: Connection) -> None:
+        """Ends the pause, with this connection to the same node."""
+
+
+class Relays:
+    """Opens and closes the extra endpoints of one network."""
+
+    def __init__(self, network: Network) -> None:
+        self._network = network
+        self._timing = network.timing
+        self.is_enabled = True
+        self.members: dict[str, str] = {}
+        """The client address that each member advertises."""
+        self.problems: dict[str, str] = {}
+        """The reason why the latest attempt to reach a member through another node failed."""
+        self.senders: list[Sender] = []
+        self.users: list[Callable[[Connection], bool]] = []
+        """For each subscription, a test for its connection. It cannot move without an error, so it keeps an extra connection open."""
+        self._members_of: dict[str, dict[str, str]] = {}
+        self._busy: set[str] = set()
+        """The members with an attempt in progress or in backoff. The empty name stands for any node behind a load balancer."""
+        self._failure_counts: Counter[str] = Counter()
+        self._has_relayed = False
+        network.on_open.append(self._on_open)
+        network.on_lost.append(self._on_lost)
+        network.on_avoid.append(self.explore)
+
+    def learn(self, status: NodeStatus) -> None:
+        for name, group in status.groups.items():
+            if group.members:
+                self._members_of[name] = {member.name: member.client_address for member in group.members}
+        self.members = {name: address for members in self._members_of.values() for name, address in members.items()}
+
+    def reach(self, member: str, *, leadership_ms: int = CROWDED_MS) -> None:
+        """Starts connecting to a member by any path, unless it is connected. Call this for as long as the member is needed."""
+        if self.is_enabled and member not in self._busy and not self._network.is_closed and not self.is_connected(member):
+            is_crowded = leadership_ms < CROWDED_MS and not self._has_relayed
+            head_start_ms = self._network.rng.randint(CROWDED_HEAD_START_MS // 2, CROWDED_HEAD_START_MS) if is_crowded else HEAD_START_MS
+            self._busy.add(member)
+            self._network.tasks.start(self._reach(member, head_start_ms))
+
+    def explore(self) -> None:
+        """Opens another connection to an address that may be a load balancer's, because the nodes that it has led to cannot help."""
+        if self.is_enabled and "" not in self._busy and not self._network.is_closed and (balanced := list(self._balanced())):
+            self._busy.add("")
+            self._network.tasks.start(self._explore(self._network.rng.choice(balanced)))
+
+    def _balanced(self) -> Iterator[Endpoint]:
+        """Yields the given endpoints that may lead to a different node each time."""
+        given, advertised = [each for each in self._network.endpoints if each.given], list(self.members.values())
+        if not advertised or len({each.name or each.address for each in given}) < len(advertised):
+            yield from (each for each in given if each.is_responsive and advertised.count(each.address) != 1)
+
+    def may_reach(self, member: str) -> bool:
+        """Returns True for a member unless relaying to it has failed."""
+        return self.is_enabled and member in self.members and member not in self.problems
+
+    def connection_to(self, member: str) -> Connection | None:
+        """Returns the connection for a request to one member. A series of requests, such as a backup, stays on its connection."""
+        now_ms = self._timing.now_ms()
+        for each in self._network.endpoints:
+            if each.name == member and each.is_responsive and each.connection and each.connection.keep_open_until_ms > now_ms:
+                return each.connection
+        return found.connection if (found := self._connected(member)) else None
+
+    def is_connected(self, member: str) -> bool:
+        return self._connected(member) is not None
+
+    def _connected(self, member: str) -> Endpoint | None:
+        found = self._network.find(member, None)
+        return found if found is not None and found.is_responsive else None
+
+    def _direct(self, member: str) -> list[Endpoint]:
+        """Returns the endpoints that may lead to a member without a relay. One that has never responded may be any member's."""
+        return [each for each in self._network.endpoints if not each.is_extra and each.name in (member, "")]
+
+    # Opening
+
+    async def _reach(self, member: str, head_start_ms: int) -> None:
+        await self._try_directly(member, self._timing.now_ms() + head_start_ms)
+        if not self.is_connected(member):
+            problem = await self._try_relay(member)
+            if not self.is_connected(member):
+                self.problems[member] = problem
+        await self._end_attempt(member, has_failed=not self.is_connected(member))
+
+    async def _explore(self, balanced: Endpoint) -> None:
+        endpoint = Endpoint(balanced.host, balanced.port, given=False, is_extra=True)
+        await self._open(endpoint)
+        await self._end_attempt("", has_failed=self._connected(endpoint.name) is not endpoint)
+
+    async def _end_attempt(self, member: str, *, has_failed: bool) -> None:
+        if has_failed:
+            self._failure_counts[member] += 1
+            delay_ms = RETRY_BACKOFF_MS.delay(self._failure_counts[member] - 1)
+            await sleep(self._timing, round(RETRY_BACKOFF_MS.jittered(delay_ms, self._network.rng)))
+        else:
+            del self._failure_counts[member]
+            self.problems.pop(member, None)
+        self._busy.remove(member)
+
+    async def _try_directly(self, member: str, until_ms: int) -> None:
+        """Waits until the member responds, a new attempt has failed at each of its addresses, or the time is up."""
+        failures = {each: each.failures for each in self._direct(member)}
+        while not self.is_connected(member) and self._timing.now_ms() < until_ms:
+            if not (untried := [each for each, count in failures.items() if each.failures <= count and not each.is_responsive]):
+                return
+            for endpoint in untried:
+                self._network.open(endpoint)
+            await sleep(self._timing, POLL_MS)
+
+    async def _try_relay(self, member: str) -> str:
+        """Opens a relayed connection through the first node that can reach the member. Returns the reason if that fails."""
+        relays = [each for each in self._network.endpoints if each.is_responsive and not each.relayed_to]
+        self._network.rng.shuffle(relays)
+        answers = {self._network.tasks.spawn(self._objection_of(relay, member)): relay for relay in relays}
+        objections: list[str] = []
+        while answers and not self.is_connected(member):
+            await asyncio.wait(answers, return_when=asyncio.FIRST_COMPLETED)
+            answer = next(each for each in answers if each.done())
+            relay = answers.pop(answer)
+            if not (objection := answer.result()) and not self.is_connected(member):
+                self._has_relayed = True
+                endpoint = Endpoint(relay.host, relay.port, given=False, name=member, is_extra=True, relayed_to=member)
+                await self._open(endpoint)
+                objection = f"relaying through {relay.address} failed: {endpoint.problem}"
+            objections.append(objection)
+        return "; ".join(sorted(set(objections))) or "no other node is responding"
+
+    async def _objection_of(self, relay: Endpoint, member: str) -> str:
+        """Returns the reason why a node cannot relay to a member, or an empty string if it can."""
+        if relay.connection is None:
+            return f"{relay.name}: {relay.problem}"
+        self._network.begin_sweeping()
+        try:
+            await relay.connection.call("can_relay", (member,), self._timing.now_ms() + CHECK_MS_MAX)
+        except BadRequest:
+            return f"{relay.name} {CANNOT_RELAY}"
+        except QuorateError as error:
+            return error.message if error.definite else f"{relay.name} did not respond"
+        return ""
+
+    async def _open(self, endpoint: Endpoint) -> None:
+        until_ms = self._timing.now_ms() + ATTEMPT_MS
+        self._network.open(endpoint)
+        while (endpoint.connecting or endpoint.connection) and not endpoint.is_responsive and self._timing.now_ms() < until_ms:
+            await sleep(self._timing, POLL_MS)
+
+    def _on_open(self, endpoint: Endpoint) -> None:
+        if endpoint.is_extra and endpoint.connection is not None:
+            self._network.endpoints.append(endpoint)
+            self._network.tasks.start(self._keep_while_needed(endpoint, endpoint.connection))
+
+    def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
+        if endpoint.is_extra and endpoint in self._network.endpoints:
+            self._network.endpoints.remove(endpoint)
+
+    # Returning to the direct path
+
+    async def _keep_while_needed(self, endpoint: Endpoint, connection: Connection) -> None:
+        """Looks for a better connection to the node of an extra endpoint, and closes the extra one once nothing depends on it."""
+        attempt, due_ms = 0, 0
+        while True:
+            await sleep(self._timing, REVIEW_MS)
+            if not connection.is_open:
+                return
+            better = self._connected(endpoint.name)
+            if is_due := self._timing.now_ms() >= due_ms:
+                due_ms = self._timing.now_ms() + round(DIRECT_BACKOFF_MS.jittered(DIRECT_BACKOFF_MS.delay(attempt), self._network.rng))
+                attempt += 1
+            if better is endpoint or better is None or better.connection is None:
+                for direct in self._direct(endpoint.name) if is_due else ():
+                    self._network.open(direct)
+            elif (is_due or not connection.in_flight) and await self._move(connection, better.connection) and self._is_unused(endpoint):
+                connection.close("the node is connected by a better path")
+
+    async def _move(self, old: Connection, new: Connection) -> bool:
+        """Moves the requests of all groups to another connection. Returns False if those in flight did not finish in time."""
+        paused = [sender for sender in self.senders if sender.pause(old)]
+        until_ms = self._timing.now_ms() + PAUSE_MS_MAX
+        while paused and old.in_flight and self._timing.now_ms() < until_ms:
+            await sleep(self._timing, POLL_MS)
+        is_idle = not old.in_flight
+        await asyncio.gather(*(sender.resume(new if is_idle else old) for sender in paused))
+        return is_idle
+
+    def _is_unused(self, endpoint: Endpoint) -> bool:
+        connections = [each.connection for each in (endpoint, endpoint.spare) if each and each.connection]
+        now_ms = self._timing.now_ms()
+        return not any(each.in_flight or each.keep_open_until_ms > now_ms or any(uses(each) for uses in self.users) for each in connections)
