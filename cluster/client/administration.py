@@ -247,15 +247,14 @@ class Administration:
                 return endpoint.connection
             if member and (connection := self._relays.connection_to(member)) is not None:
                 return connection
-            if endpoint is not None:
-                # Until a node has identified itself, the connection may lead to another member, or nowhere.
-                if endpoint.connection is not None and not self._relays.may_reach(member):
-                    return endpoint.connection
-                self._network.open(endpoint)
             if member:
                 self._relays.reach(member)
+            if endpoint is not None:
+                if endpoint.connection is not None and not (member and self._relays.is_worth_waiting(member, endpoint)):
+                    return endpoint.connection
+                self._network.open(endpoint)
             if self._requests.timing.now_ms() >= deadline_ms:
-                problems = filter(None, (endpoint and endpoint.problem, self._relays.problems.get(member)))
+                problems = filter(None, (endpoint.problem if endpoint else "", self._relays.problems.get(member)))
                 raise Unavailable(f"{endpoint or node} is not responding: {'; '.join(problems) or 'no response yet'}")
             await sleep(self._requests.timing, CONNECT_POLL_MS)
 

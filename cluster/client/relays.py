@@ -7,7 +7,7 @@ none. The client keeps trying the direct path, and moves back only while no requ
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Protocol
 
 from quorate.backoff import Backoff
@@ -86,19 +86,20 @@ class Relays:
 
     def explore(self) -> None:
         """Opens another connection to an address that may be a load balancer's, because the nodes that it has led to cannot help."""
-        if self.is_enabled and "" not in self._busy and not self._network.is_closed and (balanced := list(self._balanced())):
+        if not self.is_enabled or "" in self._busy or self._network.is_closed:
+            return
+        if balanced := [each for each in self._network.endpoints if each.is_responsive and self._may_be_balanced(each)]:
             self._busy.add("")
             self._network.tasks.start(self._explore(self._network.rng.choice(balanced)))
 
-    def _balanced(self) -> Iterator[Endpoint]:
-        """Yields the given endpoints that may lead to a different node each time."""
-        given, advertised = [each for each in self._network.endpoints if each.given], list(self.members.values())
-        if not advertised or len({each.name or each.address for each in given}) < len(advertised):
-            yield from (each for each in given if each.is_responsive and advertised.count(each.address) != 1)
+    def _may_be_balanced(self, endpoint: Endpoint) -> bool:
+        """Returns True for a given address that is not one member's own, unless the caller has given an address for each member."""
+        given, advertised = {each.name or each.address for each in self._network.endpoints if each.given}, list(self.members.values())
+        return endpoint.given and advertised.count(endpoint.address) != 1 and not 0 < len(advertised) <= len(given)
 
-    def may_reach(self, member: str) -> bool:
-        """Returns True for a member unless relaying to it has failed."""
-        return self.is_enabled and member in self.members and member not in self.problems
+    def is_worth_waiting(self, member: str, unidentified: Endpoint) -> bool:
+        """Returns True if a connection that has not responded yet may lead to another member, or if a relay may still do better."""
+        return self.is_enabled and (member not in self.problems or self._may_be_balanced(unidentified))
 
     def connection_to(self, member: str) -> Connection | None:
         """Returns the connection for a request to one member. A series of requests, such as a backup, stays on its connection."""

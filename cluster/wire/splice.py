@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from quorate.cluster.wire.budgets import Budgets
 from quorate.cluster.wire.paced import PacedStream
-from quorate.cluster.wire.rpc import CLIENT_KEEPALIVE_S, Outbox, Stream
+from quorate.cluster.wire.rpc import Outbox, Stream
 from quorate.cluster.wire.tcp import limit_unsent, set_keepalive
 
 
@@ -47,7 +47,7 @@ class _End(PacedStream):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        set_keepalive(transport, CLIENT_KEEPALIVE_S)
+        set_keepalive(transport)
         limit_unsent(transport)
 
     def data_received(self, data: bytes) -> None:

@@ -19,7 +19,7 @@ from quorate.cluster.wire.draining import STOPPING, wait_while
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY
 from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection
 from quorate.cluster.wire.splice import Splice
-from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable
+from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.tasks import timeout_after
 
 HANDSHAKES_MAX = 16
@@ -118,7 +118,7 @@ class Relay:
         """Returns the function that opens a tunnel to a member, or raises the reason why no connection can be relayed to it."""
         name, peers = self._node.name, self._node.peers
         if not self._is_member(member):
-            raise Forbidden(f"{name} relays only to members, and knows no member {member!r:.70}")
+            raise Unavailable(f"{name} relays only to members, and knows no member {member!r:.70}")
         if not peers.is_up(member):
             raise Unavailable(f"{name} is not connected to {member}")
         if peers.links[member].protocol < RELAY_PROTOCOL_VERSION or (tunnel := peers.tunnel_to(member)) is None:

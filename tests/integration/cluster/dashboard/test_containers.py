@@ -61,7 +61,9 @@ async def answering_on_page(node):
 
 
 async def problems(*endpoints):
-    return [(node.name, node.problem) for node in (await asyncio.to_thread(view_endpoints, endpoints)).nodes]
+    return [
+        (node.name, "relayed" if node.is_relayed else node.problem) for node in (await asyncio.to_thread(view_endpoints, endpoints)).nodes
+    ]
 
 
 @pytest.mark.parametrize("only_routes", [False, pytest.param(True, marks=pytest.mark.full)])
@@ -74,7 +76,7 @@ async def test_every_page_works_and_shows_each_node_once(tmp_path, only_routes):
         async with aiohttp.request("POST", f"http://{nodes['n3'].ports.http_address}/transactions", json={}) as begun:
             assert (await begun.json())["gid"] in await page(nodes["n1"], "/transactions")
         assert [("n1", ""), ("n2", ""), ("n3", "")] == await problems(*clients.values())
-        assert [("n1", polling.WRONG_NODE), ("n2", ""), ("n3", "down")] == await problems(clients["n2"])
+        assert [("n1", "relayed"), ("n2", ""), ("n3", "relayed")] == await problems(clients["n2"])
 
         nodes["n1"].stop()
         await until(lambda: not nodes["n3"].peers.is_up("n1"))

@@ -50,6 +50,10 @@ TABLE = [
     (ANYBODY, ("propose_batch", "default", b"")),  # Each write of a batch is checked; see test_batch_permissions.py.
     (USERS, ("login", "", "")),
     (USERS, ("identity",)),
+    (USERS, ("can_relay", "n1")),
+    (USERS, ("relay", "n1", "", "")),
+    (None, ("serve_relayed", "127.0.0.1", 1, False, b"")),
+    (None, ("drain_relayed",)),
     (USERS, ("status_of", "default")),
     (USERS, ("access_catch_up",)),
     (USERS, ("etcd_url",)),
@@ -138,7 +142,7 @@ TABLE = [
     (NONE, write(c.prepare("b", 1, [(b"app/x", 0)], [], []))),
     (NONE, write(c.prepare("b", 1, [], [(b"app/", b"app0", 0, 0)], []))),
 ]
-"""The users who are admitted, besides administrators."""
+"""The users who are admitted, besides administrators. None stands for a method that only tunnels may call."""
 
 
 async def is_admitted(call, request):
@@ -161,7 +165,8 @@ async def test_each_method_admits_only_users_with_its_permissions(tmp_path, monk
 
         assert set(unknown.value.message.partition("the available methods are ")[2].split(", ")) == {request[0] for _, request in TABLE}
         for allowed, request in TABLE:
-            assert allowed | {"ada"} == {name for name, call in lines.items() if await is_admitted(call, request)}, request
+            admitted = {name for name, call in lines.items() if await is_admitted(call, request)}
+            assert (set() if allowed is None else allowed | {"ada"}) == admitted, request
 
 
 def changed(value, rng):
