@@ -83,15 +83,15 @@ class Scene:
         await asyncio.sleep(end_s - time.monotonic())
         return seconds
 
-    async def median_put(self, client: Client, size_bytes: int, *, count: int) -> float:
+    async def put_repeatedly(self, client: Client, size_bytes: int, *, count: int, summary: Callable[[list[float]], float]) -> float:
         times = []
         for _ in range(count):
             times.append(await self.put(client, size_bytes))
             await asyncio.sleep(SETTLE_S)
-        return median(times)
+        return summary(times)
 
     def _term(self) -> int:
-        return max(map(self.system.term, NODES))
+        return max(map(self.system.term, self.system.processes))
 
 
 async def thin_followers(scene: Scene) -> float:
@@ -99,7 +99,7 @@ async def thin_followers(scene: Scene) -> float:
     await scene.hold_leases()
     for node in FOLLOWERS:
         scene.hosts.throttle(node, mbit_per_s=8)
-    return await scene.outlast_leases(scene.median_put(client, LARGEST_BYTES, count=3))
+    return await scene.outlast_leases(scene.put_repeatedly(client, LARGEST_BYTES, count=3, summary=median))
 
 
 async def lossy_regions(scene: Scene) -> float:
@@ -107,7 +107,7 @@ async def lossy_regions(scene: Scene) -> float:
     await scene.hold_leases()
     scene.hosts.lose("n2", [LEADER, APPLICATION, "n3"], percent=1)
     scene.hosts.lose("n3", [LEADER, APPLICATION], percent=1)
-    return await scene.outlast_leases(scene.median_put(client, MIB, count=5))
+    return await scene.outlast_leases(scene.put_repeatedly(client, MIB, count=5, summary=median))
 
 
 async def unreachable_leader(scene: Scene) -> float:
@@ -157,7 +157,7 @@ async def mtu_black_hole(scene: Scene) -> float:
     await scene.hold_leases()
     client = await scene.client()
     scene.hosts.limit_packet_size(LEADER, FOLLOWERS, size_bytes=1400)
-    return await scene.outlast_leases(scene.put(client, 4 * KIB))
+    return await scene.outlast_leases(scene.put_repeatedly(client, 4 * KIB, count=8, summary=max))
 
 
 async def thin_client(scene: Scene) -> float:
@@ -173,14 +173,13 @@ async def thin_client(scene: Scene) -> float:
 async def thin_snapshot(scene: Scene) -> float:
     cluster, client = scene.system, await scene.client()
     assert isinstance(cluster, Quorate)
-    cluster.processes["n3"].kill()
-    cluster.processes["n3"].wait()
+    cluster.kill_node("n3")
     missed_index = cluster.metric(LEADER, "quorate_applied_index") + 1
-    for size_bytes in (MIB, MIB + 1, MIB + 2):
+    for size_bytes in (400 * KIB, 401 * KIB, 402 * KIB):
         await scene.put(client, size_bytes)
-    await _until(lambda: cluster.metric(LEADER, "quorate_snapshot_index") > missed_index)
+    await _until(lambda: cluster.metric(LEADER, "quorate_snapshot_index") >= missed_index)
     await scene.hold_leases()
-    scene.hosts.throttle("n3", mbit_per_s=4)
+    scene.hosts.throttle("n3", mbit_per_s=1.5)  # One chunk of the snapshot takes longer than the election timeout.
     began_s, index = time.monotonic(), cluster.metric(LEADER, "quorate_applied_index")
     cluster.start_node("n3")
     await _until(lambda: cluster.metric("n3", "quorate_applied_index") >= index)

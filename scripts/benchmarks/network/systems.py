@@ -83,6 +83,11 @@ class System(ABC):
     def start_node(self, node: str) -> None:
         self.processes[node] = self.hosts.spawn(node, self.command(node))
 
+    def kill_node(self, node: str) -> None:
+        process = self.processes.pop(node)
+        process.kill()
+        process.wait()
+
     def http(self, node: str, path: str, body: object = None) -> str:
         """Sends a request from the node's own host, where no fault applies. Raises OSError unless the request succeeds."""
         where = {"host": self.hosts.addresses[node], "port": self.http_port, "timeout": RESPONSE_TIMEOUT_S}

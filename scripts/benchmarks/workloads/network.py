@@ -6,12 +6,12 @@
   idle-watch              a write and its event, on an etcd watch that was idle for longer than a firewall remembers connections
   blackout                the longest time until a write succeeds, after all packets were dropped for 4, 7 and 14 s
   forgotten-connections   the first write after a firewall has forgotten all connections
-  mtu-black-hole          a put of 4 KiB, after the leader's links to its followers have begun to drop packets over 1,400 bytes
+  mtu-black-hole          the longest of eight puts of 4 KiB, while the first leader's links to its peers drop packets over 1,400 bytes
 
 These run only on request:
 
   thin-client             a put and a read of 1.4 MiB by a client at 2 Mbit/s, which holds a lease of 4 s
-  thin-snapshot           the restart of a follower at 4 Mbit/s that needs a snapshot of 3 MiB (not for etcd)
+  thin-snapshot           the restart of a follower at 1.5 Mbit/s that needs a snapshot (not for etcd)
   load-balancer           a put of 1.4 MiB through one address that leads to each node in turn
   forwarded-port          the same through one address that leads to a follower
 
