@@ -19,7 +19,7 @@ from quorate.tasks import run_to_completion
 from quorate.testkit.chaos import recording
 from quorate.testkit.chaos.checks import resource_growth, snapshot_checks
 from quorate.testkit.chaos.checks.checking import run_checkers
-from quorate.testkit.chaos.checks.liveness import isolated_faults, required_intervals, responsive_fault_intervals, stalls
+from quorate.testkit.chaos.checks.liveness import elections, isolated_faults, required_intervals, responsive_fault_intervals, stalls
 from quorate.testkit.chaos.checks.verdict import Evidence, judge
 from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
 from quorate.testkit.chaos.fault_plan import FaultPlan
@@ -361,9 +361,12 @@ class ChaosRun:
         found, meter, names, bands = self._observed, self._workload.meter, self._cluster.names, self._bands
         phases = {phase.name: (phase.start_ms, phase.end_ms) for phase in found.phases}
         during = responsive_fault_intervals(names, bands, self._fault_plan.severing, self._phase_interval("faults"))
-        deadline_ms = self._options.scenario.expect.recover_within * self._cluster.election_timeout_ms
+        expect = self._options.scenario.expect
+        deadline_ms = expect.recover_within * self._cluster.election_timeout_ms
         writes = [seen for seen in meter if seen.is_write]
         asked, answered = sorted(seen.called_ms for seen in writes), [seen.returned_ms for seen in writes if seen.outcome is Outcome.OK]
+        failed = tuple(seen.called_ms for seen in writes if seen.outcome is not Outcome.OK)
+        faulty = self._phase_interval("faults")[0], self._phase_interval("last answers")[1]
         return Evidence(
             checks=found.checks,
             bands=bands,
@@ -377,6 +380,9 @@ class ChaosRun:
             hot_key=self._options.scenario.load.hot > 0,
             stalls=tuple(stalls(asked, answered, required_intervals(names, bands, phases), deadline_ms)),
             deadline_ms=deadline_ms,
+            elections_ms=tuple(elections(recording.roles(self._observer), faulty)) if expect.stable_leader else (),
+            # Other workloads have operations that may fail on a healthy cluster, and an interruption cancels the writes in progress.
+            failed_writes_ms=failed if expect.writes_succeed and self._options.workload == KEYS and not found.troubles else (),
             endings=found.endings,
             converged=found.converged,
             unconverged=found.unconverged,

@@ -53,6 +53,8 @@ class Load:
     """
     stale_reads: bool = False
     """If True, each client reads the local state of its assigned node, which may be out of date. Use True only for control runs."""
+    large_value_bytes: int = 0
+    """If this is not 0, the default workload has a further client, which writes a value of this size every few seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +99,10 @@ class Expectations:
     """If True, nodes that were down or partitioned must catch up from a snapshot. If any such node does not, the run is INCONCLUSIVE."""
     control: bool = False
     """If True, the scenario is a negative control. Its run must end as VIOLATED, which shows that the checkers detect violations."""
+    stable_leader: bool = False
+    """If True, an election during the faults is a violation."""
+    writes_succeed: bool = False
+    """If True, a write of the default workload that fails or times out is a violation."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,8 @@ CLIENTS_MAX = 1_000
 RATE_MAX = 100_000
 KEYS_MAX = 10_000
 VALUE_BYTES_MAX = 65_536
+LARGE_VALUE_BYTES_MAX = 1_500_000
+"""The largest value that leaves room for its key in a request."""
 SUFFIX = ".yaml"
 LOAD_FIELDS = (
     "clients",
@@ -55,13 +57,14 @@ LOAD_FIELDS = (
     "swaps",
     "lease_reads",
     "value_bytes",
+    "large_value_bytes",
     "timeout",
     "exactly_once",
     "stale_reads",
 )
 STEP_FIELDS = ("fault", "at", "after", "every", "for")
 RANDOM_FIELDS = ("faults", "every", "for", "stable", "together")
-EXPECT_FIELDS = ("recover_within", "converge_within", "snapshots", "control")
+EXPECT_FIELDS = ("recover_within", "converge_within", "snapshots", "control", "stable_leader", "writes_succeed")
 FIELDS = ("name", "doc", "engine", "cluster", "duration", "load", "schedule", "random", "expect")
 
 
@@ -160,6 +163,7 @@ def _load(node: YamlValue) -> Load:
         "swaps": lambda at: at.read(units.share),
         "lease_reads": lambda at: at.read(units.share),
         "value_bytes": lambda at: at.integer(16, VALUE_BYTES_MAX),
+        "large_value_bytes": lambda at: at.integer(0, LARGE_VALUE_BYTES_MAX),
         "timeout": _seconds,
         "exactly_once": YamlValue.flag,
         "stale_reads": YamlValue.flag,
@@ -281,4 +285,6 @@ def _expectations(node: YamlValue) -> Expectations:
         converge_within_s=_seconds(given["converge_within"]) if "converge_within" in given else default.converge_within_s,
         snapshots=given["snapshots"].flag() if "snapshots" in given else default.snapshots,
         control=given["control"].flag() if "control" in given else default.control,
+        stable_leader=given["stable_leader"].flag() if "stable_leader" in given else default.stable_leader,
+        writes_succeed=given["writes_succeed"].flag() if "writes_succeed" in given else default.writes_succeed,
     )

@@ -20,6 +20,8 @@ HEADER_BYTES = 4
 
 The receiver always detects corruption in these bytes. Corruption in later bytes could change the group name in the frame instead.
 """
+PACKET_BYTES_MIN, PACKETS_PER_S_MAX = 1460, 100
+"""A link with a bandwidth limit carries Ethernet's packets, or larger ones if there would be too many to time."""
 
 _OPEN = Rule()
 
@@ -145,6 +147,11 @@ def _forged(bits: int, data: bytes) -> bytes:
     changed = bytearray(payload)
     changed[bits % len(changed)] ^= 1 << (bits >> 32) % 8
     return msgpack.packb([kind, method, [about, crc32(changed), bytes(changed)]])
+
+
+def packet_bytes(bytes_per_s: int) -> int:
+    """Returns the size of the pieces in which a link with this bandwidth delivers a frame."""
+    return max(PACKET_BYTES_MIN, bytes_per_s // PACKETS_PER_S_MAX)
 
 
 def slices(key: int, frame: int, slicer: Slicer, data: bytes) -> list[bytes]:

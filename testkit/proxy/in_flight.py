@@ -34,6 +34,8 @@ class FrameInFlight:
     """The effects of the fault that decided how this copy is delivered. That fault may have ended by the time of the delivery."""
     is_reordered: bool = False
     """True if the fault held this copy back so that later frames would overtake it."""
+    trickles: bool = False
+    """True if a bandwidth limit spreads the frame over several packets. `due_ns` is then the arrival time of the first one."""
 
     def lose(self) -> None:
         """Records that this copy will not arrive."""

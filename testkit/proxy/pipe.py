@@ -4,6 +4,7 @@ A pipe decides how each frame is delivered, keeps the frames in flight in a heap
 
 - A pipe applies backpressure. It stops reading from the source when the heap is full or the sink is not writable.
 - A delay does not limit bandwidth, because any number of frames can be in flight, up to `HELD_BYTES_MAX`.
+- Under a bandwidth limit, a large frame arrives in packets, so that the receiver sees it advance as it would on a real link.
 - In stream mode, data is never reordered or lost, no matter how the faults change. While the link is cut, the closing of a connection is
   delayed too.
 - An event counts among the `effects` of a fault only if that fault caused it. Chaos runs rely on these counts as evidence.
@@ -15,9 +16,9 @@ from heapq import heapify, heappop, heappush
 from typing import Protocol
 
 from quorate.clock import Cancellable, PreciseTiming
-from quorate.testkit.engine_simulator.world.directed_link import LOST, DirectedLink
+from quorate.testkit.engine_simulator.world.directed_link import LOST, NS_PER_S, DirectedLink
 from quorate.testkit.engine_simulator.world.policy import decide, link_key
-from quorate.testkit.proxy.fault import Fault, damaged, slices, tears_at
+from quorate.testkit.proxy.fault import Fault, damaged, packet_bytes, slices, tears_at
 from quorate.testkit.proxy.framing import Frame
 from quorate.testkit.proxy.in_flight import FrameInFlight
 from quorate.testkit.proxy.link import Link
@@ -298,9 +299,13 @@ class Pipe:
             counts.delayed += 1
             effects["delayed"] += 1
         sequence = next(self.link.sequences)
+        rate = fault.rule.bytes_per_s
+        trickle_ns = (len(data) - packet_bytes(rate)) * NS_PER_S // rate if rate else 0
         for index, delay_ns in enumerate(delays_ns):
             is_reordered = reorder_ns > 0 and index == 0
-            self._enter(FrameInFlight(number, frame, data, now_ns, now_ns + delay_ns, torn, sequence, effects, is_reordered))
+            trickles = 0 < trickle_ns < delay_ns  # A frame whose type the limit excludes has a shorter delay.
+            due_ns = now_ns + delay_ns - (trickle_ns if trickles else 0)
+            self._enter(FrameInFlight(number, frame, data, now_ns, due_ns, torn, sequence, effects, is_reordered, trickles))
 
     def _reorder_ns(self, number: int) -> int:
         """Returns the part of a frame's delay that is due to reordering."""
@@ -367,18 +372,23 @@ class Pipe:
             return False
         if frame_copy.frame.tapped_frame is not None:
             frame_copy.frame.tapped_frame.arrived(now_ns)
-        if fault.slicer is None:
+        rate = fault.rule.bytes_per_s if frame_copy.trickles else 0
+        if fault.slicer is not None:
+            pieces = slices(self._policy.key, frame_copy.number, fault.slicer, data)
+            if len(pieces) > 1:
+                counts.sliced += 1
+                self.link.effects["sliced"] += 1
+        elif rate:
+            pieces = [data[at : at + packet_bytes(rate)] for at in range(0, len(data), packet_bytes(rate))]
+        else:
             out.append(data)
             return True
-        pieces = slices(self._policy.key, frame_copy.number, fault.slicer, data)
-        if len(pieces) > 1:
-            counts.sliced += 1
-            self.link.effects["sliced"] += 1
         at_ns = now_ns
-        for piece in pieces:
+        for index, piece in enumerate(pieces):
+            if index:
+                at_ns += max(fault.slicer.delay_ns if fault.slicer else 0, len(piece) * NS_PER_S // rate if rate else 0)
             self._pieces.append((at_ns, piece))
             self.queued_bytes += len(piece)
-            at_ns += fault.slicer.delay_ns
         return True
 
     def _write_pieces(self, now_ns: int, out: list[bytes]) -> None:

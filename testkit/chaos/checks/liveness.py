@@ -25,6 +25,12 @@ def has_healthy_majority(nodes: Sequence[str], faulty: Iterable[str], impaired: 
     return any(not any(frozenset(pair) in cut for pair in combinations(chosen, 2)) for chosen in combinations(healthy, len(nodes) // 2 + 1))
 
 
+def is_reachable(nodes: Sequence[str], faulty: Iterable[str], impaired: Iterable[str]) -> bool:
+    """Returns True if clients reach every node, or reach a node that can relay to any leader because no fault affects it or its links."""
+    ends = {end for link in impaired for end in link.split(">")}
+    return CLIENT not in ends or bool(set(nodes) - ends - set(faulty))
+
+
 def split_at_faults(nodes: Sequence[str], bands: Sequence[FaultBand], within: Interval) -> Iterator[tuple[Interval, bool, bool]]:
     """Splits a period (`within`) at the start and end of every fault.
 
@@ -37,8 +43,7 @@ def split_at_faults(nodes: Sequence[str], bands: Sequence[FaultBand], within: In
         active = [band for band in bands if band.start_ms <= low and ends[band.id] >= high]
         faulty = [name for band in active for name in band.nodes]
         impaired = [link for band in active for link in band.links]
-        is_reachable = not any(CLIENT in link.split(">") for link in impaired)
-        yield (low, high), bool(active), is_reachable and has_healthy_majority(nodes, faulty, impaired)
+        yield (low, high), bool(active), is_reachable(nodes, faulty, impaired) and has_healthy_majority(nodes, faulty, impaired)
 
 
 def healthy_intervals(nodes: Sequence[str], bands: Sequence[FaultBand], within: Interval) -> list[Interval]:
@@ -102,6 +107,17 @@ def stalls(
             since = next(islice(requested_ms, bisect_left(requested_ms, one), None), other)
             if other - since > deadline_ms:
                 found.append((since, other))
+    return found
+
+
+def elections(timelines: Mapping[str, Sequence[RoleSpan]], within: Interval) -> list[float]:
+    """Returns the times in a period (`within`) at which a node was first seen in a term that was higher than all earlier ones."""
+    start, end = within
+    found, highest = [], 0
+    for at_ms, term in sorted((span.start_ms, span.term) for spans in timelines.values() for span in spans):
+        if term > highest and start < at_ms <= end:
+            found.append(at_ms)
+        highest = max(highest, term)
     return found
 
 

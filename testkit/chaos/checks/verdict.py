@@ -43,6 +43,10 @@ class Evidence:
     stalls: tuple[tuple[float, float], ...] = ()
     """The (start, end) in ms of each period in which no write was acknowledged despite a healthy majority."""
     deadline_ms: float = 0.0
+    elections_ms: tuple[float, ...] = ()
+    """The times of the elections that the scenario forbids."""
+    failed_writes_ms: tuple[float, ...] = ()
+    """The start times of the unsuccessful writes, if the scenario forbids them."""
     converged: Mapping[str, ReplicaDigest] = field(default_factory=dict)
     unconverged: str = ""
     """The reason why the nodes did not all apply the log up to the same index before the timeout."""
@@ -103,6 +107,12 @@ def _violations(evidence: Evidence) -> Iterator[str]:
             f"No write was acknowledged for {(end - start) / 1_000:.1f} s starting at {start / 1_000:.1f} s, although a "
             f"majority was healthy and connected. The limit is {evidence.deadline_ms / 1_000:.1f} s."
         )
+    for times_ms, expected, found in (
+        (evidence.elections_ms, "a stable leader", "Elections"),
+        (evidence.failed_writes_ms, "every write to succeed", "Failed or timed-out writes"),
+    ):
+        if times_ms:
+            yield f"The scenario expects {expected}. {found}: {len(times_ms):,}, starting at {min(times_ms) / 1_000:.1f} s."
 
 
 def _unknowns(evidence: Evidence) -> Iterator[str]:

@@ -13,11 +13,13 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from contextlib import suppress
 from random import Random
 
 from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError
+from quorate.tasks import timeout_after
 from quorate.testkit.chaos.checks.compaction import Compactor
 from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads.leftovers import delete_keys, new_run_id, remove, run_prefix
@@ -40,6 +42,8 @@ operation, because a failure to connect ends the run.
 """
 READ_S = 1.0
 """The timeout of a read. It is shorter than the timeout of a write, because an abandoned read has no effect."""
+LARGE_PAUSE_S = 2.0
+"""The pause after each large value, in which the other clients have the links to themselves."""
 
 
 class KeysWorkload(ClientTasks):
@@ -89,6 +93,8 @@ class KeysWorkload(ClientTasks):
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
         if self.owns_cluster:
             yield self.compactor.work(self._driver.stopping)
+        if self._load.large_value_bytes:
+            yield self._write_large_values()
         count = len(self._addresses)
         for number in range(self._load.clients):
             if number == len(self._workers):
@@ -98,6 +104,20 @@ class KeysWorkload(ClientTasks):
                 self._workers.append(_Worker(number, pair, self._load, self.meter, self._clock, rng, self.prefix))
             worker = self._workers[number]
             yield worker.work(self.turns(worker.rng))
+
+    async def _write_large_values(self) -> None:
+        """Writes values that are measured but not recorded, because they would make the history too large to check."""
+        value = Random(self._seed).randbytes(self._load.large_value_bytes)
+        while not self._driver.stopping.is_set():
+            called_ns, outcome = self._clock.now_ns(), Outcome.OK
+            try:
+                await self._clients[0].put(f"{self.prefix}large", value)
+            except QuorateError as error:
+                outcome = Outcome.FAILED if error.definite else Outcome.UNKNOWN
+            self.meter.add(called_ns, self._clock.now_ns(), outcome, is_write=True)
+            with suppress(TimeoutError):
+                async with timeout_after(LARGE_PAUSE_S):
+                    await self._driver.stopping.wait()
 
     @property
     def keys(self) -> list[str]:

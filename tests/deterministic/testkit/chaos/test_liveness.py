@@ -5,6 +5,7 @@ from itertools import pairwise, permutations
 import pytest
 
 from quorate.testkit.chaos.checks.liveness import (
+    elections,
     fault_impacts,
     has_healthy_majority,
     healthy_intervals,
@@ -70,8 +71,24 @@ def test_the_timeline_is_split_wherever_a_fault_begins_or_ends() -> None:
     ] == list(split_at_faults(THREE, bands, (0, 50)))
 
 
-def test_liveness_is_not_required_of_nodes_that_clients_cannot_reach() -> None:
-    assert [((0, 9), True, False)] == list(split_at_faults(THREE, [band("1", 0, 9, links=("client>n1", "client>n2"))], (0, 9)))
+@pytest.mark.parametrize(
+    ("nodes", "links", "is_required"),
+    [
+        ((), ("client>n1", "n2>client"), True),
+        ((), ("client>n1", "client>n2", "n3>client"), False),
+        (("n3",), ("client>n1", "client>n2"), False),
+        ((), ("client>n1", "client>n2", "n3>n1"), False),
+    ],
+)
+def test_liveness_is_required_while_clients_reach_a_node_that_can_relay(nodes, links, is_required: bool) -> None:
+    assert [((0, 9), True, is_required)] == list(split_at_faults(THREE, [band("1", 0, 9, nodes=nodes, links=links)], (0, 9)))
+
+
+def test_each_new_term_in_a_period_is_one_election_whichever_nodes_see_it() -> None:
+    terms = {"n1": [(0, 1), (5, 2), (20, 3), (30, 0), (32, 3), (60, 5)], "n2": [(0, 1), (12, 2), (21, 3), (40, 4)]}
+    timelines = {name: [RoleSpan(at, at + 1, "follower", term) for at, term in seen] for name, seen in terms.items()}
+
+    assert [20, 40] == elections(timelines, (10, 50))
 
 
 ASKED = range(0, 100_000, 100)

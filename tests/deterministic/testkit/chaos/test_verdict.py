@@ -70,6 +70,12 @@ def test_notes_accompany_every_verdict_without_changing_it(change: dict[str, Any
             V,
             "No write was acknowledged for 12.5 s starting at 2.0 s, although a majority was healthy and connected. The limit is 10.0 s.",
         ),
+        ({"elections_ms": (3_000.0, 4_000.0)}, V, "The scenario expects a stable leader. Elections: 2, starting at 3.0 s."),
+        (
+            {"failed_writes_ms": (5_000.0, 2_500.0)},
+            V,
+            "The scenario expects every write to succeed. Failed or timed-out writes: 2, starting at 2.5 s.",
+        ),
         ({"checks": (OPEN,)}, U, "kv: the time limit of 60 s ran out."),
         ({"checks": ()}, U, "No history was checked."),
         ({"converged": {}}, U, "The final states were not compared."),

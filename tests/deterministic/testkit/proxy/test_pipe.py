@@ -1,6 +1,7 @@
 """What one direction of one connection does to its frames, moment by moment."""
 
 import zlib
+from itertools import pairwise
 
 import msgpack
 import pytest
@@ -114,6 +115,19 @@ def test_a_saturated_link_drops_messages_and_applies_backpressure_to_a_stream() 
     assert 20 == held.link.counts.delivered
     assert held.source.reading
     assert 0 == held.pipe.queued_bytes == held.pipe.queued_frames
+
+
+@pytest.mark.parametrize("mode", Mode)
+def test_a_large_frame_arrives_gradually_on_a_thin_link_and_ends_when_the_bandwidth_allows(mode: Mode) -> None:
+    line = Line(Fault(Rule(bytes_per_s=100_000, stream=mode is Mode.STREAM)), mode=mode)
+    messages = Append(1, 0, 1, 0, 1, b"x" * 200_000), Append(1, 1, 1, 0, 1, b"y")
+    line.send(*messages)
+    line.timing.pass_ms(3_000)
+
+    assert b"".join(map(packed, messages)) == b"".join(data for _, data in line.sink.written)
+    assert max(later - earlier for earlier, later in pairwise([0, *line.times()])) < 20
+    assert 2_000 < line.times()[-1] < 2_010
+    assert 0 == line.pipe.queued_bytes
 
 
 def test_data_in_flight_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
