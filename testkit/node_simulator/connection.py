@@ -127,6 +127,10 @@ class StreamEnd(asyncio.Transport):
         protocol.connection_made(self)
         self.resume_reading()
 
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        assert isinstance(protocol, asyncio.Protocol), protocol
+        self.protocol = protocol
+
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._closing or self._lost or not data:
             return
