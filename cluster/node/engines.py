@@ -4,6 +4,7 @@ Each engine has an adapter function that returns the engine's core factory and o
 importing all engines would slow down every start.
 """
 
+import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from importlib import import_module
@@ -57,6 +58,7 @@ def _log_options(config: NodeConfig) -> dict[str, Any]:
         "heartbeat_ticks": config.timing.heartbeat_ms // TICK_MS,
         "entry_bytes_max": ENVELOPED_BYTES_MAX,
         "margin_bytes": config.log.keep_mib << 20,
+        "transfer_ticks_max": sys.maxsize,  # The replica reports a transfer that stalls, and one that advances may take any time.
     }
 
 

@@ -35,7 +35,7 @@ from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.errors import ProtocolError
 from quorate.logs import logger
 from quorate.protocols.core import COUNTER_MAX, Configuration, InvalidMessage, Message, NodeId, Recovered
-from quorate.protocols.shared.leader_based import LeaderBasedCore
+from quorate.protocols.shared.leader_based import LeaderBasedCore, NodeCore
 from quorate.protocols.shared.sleeping import SleepReport, SleepReports
 from quorate.tasks import timeout_after
 
@@ -95,6 +95,7 @@ class GroupHost:
         the group has applied a version marker or a snapshot.
         """
         self._network, self._on_call, self._on_version = network, on_call, on_version
+        network.on_reachable = self._on_reachable
         election_ticks = self._config.timing.election_timeout_ms // TICK_MS
         self._sleep_reports = SleepReports(election_ticks, self._scheduler.read_running_ticks, partial(network.send, DEFAULT_GROUP))
         if self._config.engine not in UNSAFE:
@@ -141,6 +142,9 @@ class GroupHost:
         core = environment.make_core(
             config, initial, Random(environment.rng.getrandbits(64)), directory.incarnation, replace(recovered, storage=directory.storage)
         )
+        is_in_transit = partial(self._network.is_in_transit, group)
+        if isinstance(core, NodeCore):
+            core.state.is_in_transit = is_in_transit
         if isinstance(core, LeaderBasedCore):
             core.reads.is_lease_respected = self._network.is_lease_respected
         inner = make_machine(config.machine)
@@ -164,6 +168,7 @@ class GroupHost:
             # incarnation.
             environment.rng.randint(1, COUNTER_MAX // 2),
         )
+        replica.is_in_transit = is_in_transit
         entries = recovered.entries
         await work.attach(replica, recovered.snapshot, sum(len(entry.data) for entry in entries), entries[-1].index if entries else 0)
         replica.on_configuration.append(lambda: self._on_configuration(replica))
@@ -269,6 +274,11 @@ class GroupHost:
         self._sleep_reports.forget(peer)
         for replica in self._groups.values():
             replica.driver.unreachable(peer)
+
+    def _on_reachable(self) -> None:
+        for replica in self._groups.values():
+            if isinstance(core := replica.core, LeaderBasedCore) and core.leader is None:
+                replica.driver.feed(core.elections.peer_reachable)
 
     def _on_log_failed(self, problem: LogFailed) -> None:
         """Stops all replicas after the shared log has failed, because no replica can persist anything without the log."""

@@ -150,6 +150,7 @@ class WiredNode(ServingNode):
             refusal=partial(self.ports.limit.refusal, "peer"),
             witness=witness,
             log_sequence=lambda: journal.sequence,
+            patience_s=config.timing.election_timeout_ms / 1000,
         )
         self.peers = network
         network.set_listed({name: member.peer for name, member in config.members.items()})

@@ -1,6 +1,7 @@
 """The outbound connection from a node to a peer.
 
-The dialing node sends `Hello`, and the peer responds with `Welcome`. After this handshake, only the dialing node sends messages.
+The dialing node sends `Hello`, and the peer responds with `Welcome`. After this handshake, the dialing node sends its messages, and the
+peer sends only reports and urgent messages that bypass a backlog (delivery.py).
 """
 
 import asyncio
@@ -30,7 +31,7 @@ WRITE_BYTES_MAX = 1 << 20
 
 
 class PeerOutbound(Stream):
-    """An outbound peer connection. It sends `Hello` and waits for `Welcome`, and from then on is used only for sending."""
+    """An outbound peer connection. It sends `Hello` and waits for `Welcome`, and then passes the peer's frames to `on_reverse_frame`."""
 
     def __init__(
         self,
@@ -45,6 +46,7 @@ class PeerOutbound(Stream):
         self._destination = destination
         self._history = history
         self._method = method
+        self.on_reverse_frame: Callable[[object], None] = lambda frame: None
         loop = asyncio.get_running_loop()
         self.welcomed: asyncio.Future[Welcome] = loop.create_future()
         self.ended: asyncio.Future[None] = loop.create_future()
@@ -69,8 +71,11 @@ class PeerOutbound(Stream):
         if self._outgoing:
             asyncio.get_running_loop().call_soon(self.flush)
 
+    def pause_writing(self) -> None:
+        self._paused = True  # Reading continues, because the peer's reports and heartbeats matter most when the link is full.
+
     def resume_writing(self) -> None:
-        super().resume_writing()
+        self._paused = False
         asyncio.get_running_loop().call_soon(self.flush)
 
     def _on_frame(self, frame: object) -> None:
@@ -78,7 +83,7 @@ class PeerOutbound(Stream):
             case [2, "ping", [int(number)]]:
                 self.send(pack((NOTIFICATION, "pong", (number,))))
             case _ if self.welcomed.done():
-                raise ProtocolError(f"received an unexpected frame on an outbound connection to a peer: {frame!r:.100}")
+                self.on_reverse_frame(frame)
             case [1, 0, None, list(row)]:
                 self.welcomed.set_result(from_row(Welcome, row))
             case [1, 0, error, None]:

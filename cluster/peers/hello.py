@@ -32,6 +32,7 @@ OLDEST_PROTOCOL_VERSION = 6
 WITNESS_PROTOCOL_VERSION = TUNNEL_PROTOCOL_VERSION = 8
 SLEEP_PROTOCOL_VERSION = 9
 RELAY_PROTOCOL_VERSION = 10
+DELIVERY_PROTOCOL_VERSION = 10
 
 ANY_NODE = ""
 """The `destination` of a `Hello` that is sent only to find out which node is at an address."""

@@ -6,23 +6,24 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import NoReturn, Protocol
 
+from quorate.cluster.peers.delivery import REPORT_S
 from quorate.cluster.peers.dialing import HELLO_S_MAX, PEER_TIMEOUT_S
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import unpack_heartbeats
-from quorate.cluster.peers.hello import ANY_NODE, Hello, from_row, to_row
+from quorate.cluster.peers.hello import ANY_NODE, DELIVERY_PROTOCOL_VERSION, Hello, from_row, to_row
 from quorate.cluster.peers.rivals import Pings, are_rivals
 from quorate.cluster.peers.witness import Witness
 from quorate.cluster.storage.high_water import Mark, decode_marks
 from quorate.cluster.storage.storage_ids import is_former
 from quorate.cluster.wire.codec import decode
-from quorate.cluster.wire.rpc import PEER_FRAME_MAX, RESPONSE, Stream, pack
+from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, RESPONSE, Stream, pack
 from quorate.cluster.wire.tcp import descriptor, set_keepalive
 from quorate.errors import BadRequest, ProtocolError, to_wire
 from quorate.logs import logger
 from quorate.protocols.core import Message, NodeId
 
 FRAME_TIMEOUT_S = 4.0
-"""The timeout for receiving one frame. The largest frames are snapshot chunks and full batches."""
+"""The interval over which an incomplete frame must arrive at the minimum rate."""
 READ_BYTES_MAX = 512 << 10
 """The amount of data after which a connection waits for the next iteration of the event loop. libuv would read 8 MB at once."""
 
@@ -47,6 +48,8 @@ class Receiver(Protocol):
     def hellos(self) -> dict[NodeId, Hello]: ...
     def announced(self) -> dict[NodeId, str]: ...
     def on_hello(self, hello: Hello) -> None: ...
+    def on_unheard_by(self, peer: NodeId) -> None: ...
+    def on_stuck(self, peer: NodeId) -> None: ...
     def on_refused(self, peer: NodeId, reason: str) -> None: ...
     def on_inbound_closed(self, connection: "PeerInbound") -> None: ...
 
@@ -66,6 +69,9 @@ class PeerInbound(Stream):
         """The position of the peer's log in its latest message."""
         self._pings = Pings()
         self._read_bytes = 0
+        self._position = 0
+        """The latest position that the peer has asked about (delivery.py)."""
+        self._report_timer: asyncio.TimerHandle | None = None
         self._contest: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -80,11 +86,20 @@ class PeerInbound(Stream):
 
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
-        self._read_bytes += len(data)
-        if self._read_bytes >= READ_BYTES_MAX and self.is_open:
-            self._read_bytes = 0
+        if self._received_bytes > self._frame_begins_at:
+            self._report_soon()
+        if self._received_bytes - self._read_bytes >= READ_BYTES_MAX and self.is_open:
+            self._read_bytes = self._received_bytes
             self.transport.pause_reading()
             asyncio.get_running_loop().call_soon(self._continue_reading)
+
+    def _report_soon(self) -> None:
+        if self._report_timer is None and self.hello is not None and self.hello.protocol >= DELIVERY_PROTOCOL_VERSION:
+            self._report_timer = asyncio.get_running_loop().call_later(REPORT_S, self._report)
+
+    def _report(self) -> None:
+        self._report_timer = None
+        self.send(pack((NOTIFICATION, "arrived", (self._position,))))
 
     def _continue_reading(self) -> None:
         if self.is_open:
@@ -128,6 +143,13 @@ class PeerInbound(Stream):
             case [2, "mark", [bytes(mark)]]:
                 self._sequence = max(self._sequence, decode_marks(mark, self.hello.storage)[0].sequence)
                 self.report_position()
+            case [2, "position", [int(position), bool(is_unheard)]]:
+                self._position = max(self._position, position)
+                self._report_soon()
+                if is_unheard:
+                    self._network.on_unheard_by(self.hello.source)
+            case [2, "stuck", _]:
+                self._network.on_stuck(self.hello.source)
             case [2, "pong", [int(number)]]:
                 self._pings.on_pong(number)
             case [2, "clock", list(times)]:
@@ -138,6 +160,10 @@ class PeerInbound(Stream):
                 self._network.on_slow_disk(self.hello.source, delay_ms)
             case _:
                 raise ProtocolError(f"expected a peer message on this connection, got {frame!r:.100}")
+
+    def receive_urgent(self, frame: object) -> None:
+        """Handles a frame that the same peer has sent on the other connection, with the checks of this one."""
+        self._on_frame(frame)
 
     def _on_corrupt(self, source: NodeId, what: str) -> NoReturn:
         self._network.corrupt_count += 1

@@ -5,6 +5,9 @@ A node sends on the connection that it opened, and receives on the connection th
 (heartbeats.py). Since protocol 8, a message has the position of the sender's log as a fourth element, which is XORed into its checksum
 (witness.py). Delivery is best effort. Sending on a full or closed link never blocks. Instead, the message is dropped and counted.
 
+Liveness never waits behind data. While a link has a backlog (delivery.py), heartbeats, votes and other urgent messages are sent in the idle
+direction of the connection that the peer opened.
+
 A link tries the known addresses of its peer one after another. This is safe because the handshake verifies the peer's cluster, name and
 storage id.
 
@@ -18,10 +21,11 @@ from functools import partial
 from random import Random
 
 from quorate.backoff import Backoff
+from quorate.cluster.peers.delivery import Delivery
 from quorate.cluster.peers.dialing import PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message
-from quorate.cluster.peers.hello import TUNNEL_PROTOCOL_VERSION, WITNESS_PROTOCOL_VERSION, Hello
+from quorate.cluster.peers.hello import ANY_NODE, DELIVERY_PROTOCOL_VERSION, TUNNEL_PROTOCOL_VERSION, WITNESS_PROTOCOL_VERSION, Hello
 from quorate.cluster.peers.inbound import PeerInbound
 from quorate.cluster.peers.witness import Witness
 from quorate.cluster.security.tls.listening import Port
@@ -44,6 +48,10 @@ REDIAL_BACKOFF_S = Backoff(0.02, 0.5, jitter=0.5)
 """The backoff between connection attempts. The backoff is skipped when the peer connects to this node."""
 REFUSED_BACKOFF_S = 2.0
 """The delay before reconnecting after a rejected handshake. Rejections usually persist until an operator intervenes."""
+STUCK_BACKOFF_S = 1.0
+"""The delay before reconnecting a link that was stuck. If this node leads, its followers elect another leader meanwhile. On a new
+connection, its heartbeats would pass again until the next large packet.
+"""
 SLOW_DISK_PROTOCOL = 8
 """The first peer protocol with the notification "slow_disk". An older peer would close the connection."""
 UNANSWERED_MAX = 2
@@ -65,6 +73,11 @@ class PeerLink:
         self.address = addresses[0]
         """The address that the link is connected to, is currently trying, or will try next."""
         self._stream: PeerOutbound | None = None
+        self.delivery: Delivery | None = None
+        """What has arrived on the open connection. It is None while the link is down, or if the peer's release sends no reports."""
+        self.inbound: PeerInbound | None = None
+        """The latest connection that the peer has opened."""
+        self._is_stuck = False
         self.heartbeats = HeartbeatBatch(network.outbox, self.send)
         self._dial_now = asyncio.Event()
         self.dropped_count = 0
@@ -81,15 +94,59 @@ class PeerLink:
     def is_up(self) -> bool:
         return self._stream is not None
 
-    def send(self, frame: bytes) -> None:
-        stream = self._stream
-        self._network.encoded_bytes += len(frame)
-        if stream is None or stream.unsent_size > self._queue_max:
-            self.dropped_count += 1
-        else:
-            self._network.frame_count += 1
-            self._network.byte_count += len(frame)
+    def send(self, frame: bytes, group: str = "", message: Message | None = None) -> None:
+        """Sends a frame. It is urgent unless it contains a `message` that is not."""
+        stream, delivery, network, size = self._stream, self.delivery, self._network, len(frame)
+        network.encoded_bytes += size
+        if stream is not None and delivery is not None and delivery.sent_bytes + size < delivery.routine_bytes_max:
+            delivery.sent_bytes += size
             stream.send(frame)
+        elif not self._send_beside_backlog(frame, group, message):
+            self.dropped_count += 1
+            return
+        network.frame_count += 1
+        network.byte_count += size
+
+    def _send_beside_backlog(self, frame: bytes, group: str, message: Message | None) -> bool:
+        stream, delivery, bypass = self._stream, self.delivery, self.inbound
+        is_urgent = message is None or message.is_urgent
+        if is_urgent and delivery and delivery.has_backlog and bypass and bypass.is_open and bypass.unsent_size <= self._queue_max:
+            bypass.send(frame)
+            return True
+        if stream is None or stream.unsent_size > self._queue_max:
+            return False
+        stream.send(frame)
+        if delivery is not None:
+            delivery.sent_bytes += len(frame)
+            delivery.on_sent("" if is_urgent else group)
+        return True
+
+    def _on_reverse_frame(self, storage: str, frame: object) -> None:
+        match frame:
+            case [2, "arrived", [int(position)]] if self.delivery is not None:
+                self.delivery.on_report(position)
+            # Only the peer's own connection has passed the checks of its identity and history.
+            case _ if (inbound := self.inbound) and inbound.is_open and inbound.hello and inbound.hello.storage == storage:
+                inbound.receive_urgent(frame)
+
+    def received_bytes(self) -> int:
+        return (self._stream.received_bytes if self._stream else 0) + (self.inbound.received_bytes if self.inbound else 0)
+
+    async def query(self) -> bool:
+        try:
+            stream, _ = await say_hello(self._network.identity, ANY_NODE, self.address, resolve=self._network.resolve)
+        except (OSError, QuorateError):
+            return False
+        stream.abort("query complete")
+        return True
+
+    def replace(self, *, is_stuck: bool) -> None:
+        reason = "data does not arrive although the peer is up; check the MTU and the firewall" if is_stuck else "a new connection works"
+        logger().warning("replacing a silent connection", peer=self.peer, reason=reason)
+        if is_stuck and self.inbound is not None:
+            self.inbound.send(pack((NOTIFICATION, "stuck", ())))
+        self._is_stuck = is_stuck
+        self.drop(reason)
 
     def dial_now(self) -> None:
         self._dial_now.set()
@@ -104,6 +161,9 @@ class PeerLink:
         while True:
             backoff = await self._try_addresses(backoff)
             self.address = self.addresses[0]
+            if self._is_stuck:
+                self._is_stuck = False
+                await asyncio.sleep(STUCK_BACKOFF_S)
             self._dial_now.clear()
             try:
                 async with timeout_after(REDIAL_BACKOFF_S.jittered(backoff, self._network.rng)):
@@ -147,11 +207,17 @@ class PeerLink:
             self._network.identity.check_welcome(self.peer, welcome)
             self.refusal, self.unanswered_count = "", 0
             self._stream, self.protocol, self.announced_mark = stream, welcome.protocol, b""
+            if welcome.protocol >= DELIVERY_PROTOCOL_VERSION:
+                self.delivery = Delivery(self, stream.send, network.patience_s)
+                stream.on_reverse_frame = partial(self._on_reverse_frame, welcome.storage)
             self._network.on_link(self.peer, True)
             self._network.on_reported_addresses(welcome.connected)
             await stream.ended
         finally:
             was_up, self._stream = self._stream is not None, None
+            if self.delivery is not None:
+                self.delivery.close()
+                self.delivery = None
             stream.abort("the link was closed")
             if was_up:
                 self._network.on_link(self.peer, False)
@@ -175,13 +241,15 @@ class PeerNetwork:
         refusal: Callable[[int], str] = lambda descriptor: "",
         witness: Witness | None = None,
         log_sequence: Callable[[], int] = lambda: 0,
+        patience_s: float = 1.0,
     ) -> None:
         """Creates the network without opening any connections.
 
         `refusal` takes a socket's file descriptor. It returns the reason for refusing the connection, or an empty string to accept the
-        connection.
+        connection. `patience_s` is the election timeout. A shorter silence replaces no connection, because that can start an election.
         """
         self.identity = identity
+        self.patience_s = patience_s
         self.refusal = refusal
         self.coalesces = coalesces
         self._routes = routes or {}
@@ -192,6 +260,8 @@ class PeerNetwork:
         self.link_queue_max = link_queue_max
         self.on_message = on_message
         self._on_lost = on_lost
+        self.on_reachable: Callable[[], None] = lambda: None
+        """Called when both connections with a peer have become open."""
         self.on_low_disk: Callable[[NodeId], None] = lambda peer: None
         self.witness = witness
         self.log_sequence = log_sequence
@@ -334,6 +404,11 @@ class PeerNetwork:
                 return
             link.task.cancel()
         self.links[peer] = PeerLink(self, peer, addresses)
+        self._pair(self.links[peer])
+
+    def _pair(self, link: PeerLink) -> None:
+        """Gives a link the latest connection from its peer."""
+        link.inbound = next((each for each in reversed(self.inbound) if each.hello and each.hello.source == link.peer), None)
 
     def _forget(self, peer: NodeId) -> None:
         self.links.pop(peer).task.cancel()
@@ -432,12 +507,17 @@ class PeerNetwork:
             link.heartbeats.add(group, message)
             return
         if link.protocol < WITNESS_PROTOCOL_VERSION:
-            link.send(pack_message(group, message))
+            link.send(pack_message(group, message), group, message)
             return
         if message is not self._last_message or group != self._last_group:
             self._last_frame = pack_message(group, message, self.log_sequence())
             self._last_message, self._last_group = message, group
-        link.send(self._last_frame)
+        link.send(self._last_frame, group, message)
+
+    def is_in_transit(self, group: str, peer: NodeId) -> bool:
+        """Returns True if messages of the group are part of a backlog on the way to the peer, or have only just arrived."""
+        link = self.links.get(peer)
+        return link is not None and link.delivery is not None and link.delivery.is_in_transit(group)
 
     def exchange_marks(self, own: bytes) -> None:
         """Announces this node's high-water mark, and passes the latest positions of the peers to the witness."""
@@ -470,12 +550,27 @@ class PeerNetwork:
         if hello.source in self.links or len(self.links) < len(self._wanted) + NONMEMBERS_MAX:
             self._last_hellos[hello.source] = hello
             self._update_link(hello.source, has_connected=True)
-            self.links[hello.source].dial_now()
+            link = self.links[hello.source]
+            link.dial_now()
+            self._pair(link)
+            if link.is_up:
+                self.on_reachable()
             self.on_peer_hello()
+
+    def on_unheard_by(self, peer: NodeId) -> None:
+        """Tests the link to a peer that has received nothing from this node for a while."""
+        if (link := self.links.get(peer)) and link.delivery:
+            link.delivery.ask()
+
+    def on_stuck(self, peer: NodeId) -> None:
+        """Treats a peer as lost, because it reports that its data does not get through."""
+        self._on_lost(peer)
 
     def on_inbound_closed(self, connection: PeerInbound) -> None:
         self.inbound.pop(connection, None)
         source = connection.hello.source if connection.hello is not None else None
+        if source in self.links:
+            self._pair(self.links[source])
         # A peer that returns after a silent partition has a newer connection, and still needs responses.
         stays = any(other.hello is not None and other.hello.source == source for other in self.inbound)
         link = self.links.get(source) if source is not None and not stays else None
@@ -490,6 +585,8 @@ class PeerNetwork:
         self._log.info("peer connected" if up else "peer lost", peer=peer)
         if not up:
             self._on_lost(peer)
+        elif peer in self.links and self.links[peer].inbound is not None:
+            self.on_reachable()
 
     def on_refused(self, peer: NodeId, reason: str) -> None:
         self._log.warning("peer refused", peer=peer, reason=reason)

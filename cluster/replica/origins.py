@@ -5,12 +5,15 @@ can therefore represent a request and all earlier requests, so deadlines do not 
 """
 
 from collections import deque
+from collections.abc import Callable
 from typing import Protocol
 
 from quorate.protocols.core import COUNTER_MAX, Token, origin
 
 PROPOSAL_MS_MAX = 30_000
 """The time after which a proposal that was neither committed nor refused is reported as uncertain. Clients time out long before this."""
+TRANSFER_MS_MAX = 600_000
+"""The same limit while entries are on their way over a slow link. A client's retry would add the same data to that link."""
 DEPOSED_MS = 200
 """How long a deposed leader keeps waiting for its pending proposals.
 
@@ -89,13 +92,15 @@ class Deadlines:
         """Records that this node has lost leadership. `newest` is the token of the last request that the node proposed as the leader."""
         self._deposed = self.passed_ms + DEPOSED_MS, newest
 
-    def take_overdue(self) -> Token | None:
+    def take_overdue(self, is_transferring: Callable[[], bool] = bool) -> Token | None:
         """Returns the token of the newest request that is older than `PROPOSAL_MS_MAX`, or None if there is no such request.
 
         Each token is returned only once.
         """
         overdue = None
         while self._newest and self._newest[0][0] < self.passed_ms - PROPOSAL_MS_MAX:
+            if is_transferring() and self._newest[0][0] >= self.passed_ms - TRANSFER_MS_MAX:
+                break
             overdue = self._newest.popleft()[1]
         return overdue
 

@@ -142,6 +142,8 @@ class RequestHandler:
         self.core = core
         self.expedite_commits: Callable[[NodeId], None] = getattr(core, "expedite_commits", lambda peer: None)
         """Is called for each write that a follower forwards, because the follower responds only when it has applied the write."""
+        self.is_in_transit: Callable[[NodeId], bool] = lambda peer: False
+        """Returns True if messages of this group are still on their way to a peer over a slow link."""
         self.snapshots = snapshots
         self._life = LifeCycle(node)
         self.suspension_count = 0
@@ -512,7 +514,7 @@ class RequestHandler:
             return
         deadlines = self._deadlines
         deadlines.advance(now_ms, self._origins.newest)
-        if (overdue := deadlines.take_overdue()) is not None:
+        if (overdue := deadlines.take_overdue(self._is_transferring)) is not None:
             self._fail_requests_until(overdue, f"timed out after {PROPOSAL_MS_MAX // 1000} s; the request may still be committed")
         if (deposed := deadlines.take_deposed()) is not None:
             # A leadership transfer is expected to depose this node, so it does not fail here. The core reports the outcome of the transfer
@@ -522,6 +524,9 @@ class RequestHandler:
                 deposed, f"{self.node} is no longer the leader; the request may still be committed", spared=self._transfers
             )
         self.snapshots.check_deadlines(deadlines.passed_ms)
+
+    def _is_transferring(self) -> bool:
+        return bool(self._waiting) and any(map(self.is_in_transit, self.core.configuration.voters))
 
     def _idle_ms(self) -> float:
         return self._next_due_ms() - self._clock.now_ms() if self.current_leadership.is_leader else inf

@@ -5,7 +5,7 @@ request if the chunk is lost, and continues where it left off if the same snapsh
 
 Both sides verify the checksum, and neither accesses its disk in the event loop.
 
-The receiver requests several chunks ahead, within one window for all groups that a peer sends. Heartbeats share the connection, so the
+The receiver requests several chunks ahead, within one window for all groups that a peer sends. Entries share the connection, so the
 window grows only until the chunks begin to queue up.
 """
 
@@ -23,14 +23,14 @@ from quorate.cluster.storage.background import DiskQueue
 from quorate.cluster.storage.errors import REPLACE_ADVICE, DamagedSnapshot, StorageError
 from quorate.cluster.storage.snapshots import SnapshotReceiver, SnapshotStore, check_checksum
 from quorate.logs import logger
-from quorate.protocols.core import Message, NodeId, Snapshot, Transport, message
+from quorate.protocols.core import Message, NodeId, Snapshot, Transport, UrgentMessage, message
 
 CHUNK_BYTES = 256 << 10
 """The size of every chunk but the last. It is part of the protocol, because the receiver calculates offsets from it."""
 WINDOW_CHUNKS_MAX = 32
 """The maximum number of chunks that a node has requested from one peer and not yet written. They fill a quarter of a link's queue."""
 QUEUE_DELAY_S_MAX = 0.1
-"""The time that a chunk, and therefore a heartbeat, may wait behind other chunks before the window shrinks."""
+"""The time that a chunk, and therefore an entry, may wait behind other chunks before the window shrinks."""
 PULL_RETRY_MS, PULL_RETRY_MS_MAX = 500, 4_000
 """The bounds of the time after which a chunk is considered lost and is requested again."""
 STALL_TIMEOUT_MS = 10_000
@@ -45,14 +45,14 @@ REJECTED_DELAYS_MS = (0, 2_000, 4_000, 8_000, 15_000, 30_000, 60_000)
 
 
 @message(900)
-class Offer(Message):
+class Offer(UrgentMessage):
     """Offers a snapshot to the receiver."""
 
     snapshot: Snapshot
 
 
 @message(901)
-class Pull(Message):
+class Pull(UrgentMessage):
     """Requests the chunk at this offset from the sender."""
 
     id: str
@@ -69,7 +69,7 @@ class Chunk(Message):
 
 
 @message(903)
-class Taken(Message):
+class Taken(UrgentMessage):
     """Reports the outcome of a transfer to the sender. `ok` is True if the snapshot was verified and stored durably, and False if it is
     unusable.
     """
@@ -85,6 +85,10 @@ class _Outgoing:
     offered_ms: int
     reading: set[int] = field(default_factory=set)
     """The offsets of the chunks that are being read."""
+    pulled_ms: int = 0
+    """The time at which the receiver last requested a chunk that was in transit."""
+    sent_end: int = 0
+    """The offset after the last chunk that was sent."""
     checksum: xxh3_64 = field(default_factory=xxh3_64)
     verified_bytes: int = 0
     """The length of the prefix in `checksum`. Only the receiver verifies a resumed transfer, and it starts over if that fails."""
@@ -103,6 +107,8 @@ class _Incoming:
     progress_ms: int
     active_ms: int
     """The time at which the wait for the next chunk began."""
+    offered_ms: int = 0
+    """The time of the latest repeated offer. The sender repeats it while a chunk is in transit, and gives up if the transfer stalls."""
     receiver: SnapshotReceiver | None = None
     is_busy: bool = True
     """True while the file is being opened or finished."""
@@ -148,7 +154,7 @@ class _Window:
         if delay_s > self._link_delay_s + QUEUE_DELAY_S_MAX:
             self._size = max(1, self._size - 1)
         else:
-            # On a slow link, two requests at once would leave no room for a heartbeat between their chunks.
+            # On a slow link, two requests at once would leave no room for an entry between their chunks.
             self.loop.call_later(delay_s / 2, self._grow)
 
     def _grow(self) -> None:
@@ -266,6 +272,8 @@ class SnapshotTransfers:
             self._cancel_requests(incoming)
             incoming.sender = sender
             self._continue(incoming)
+        elif incoming.snapshot.id == snapshot.id:
+            incoming.offered_ms = self._now_ms
 
     def _should_switch(self, incoming: _Incoming, offered: Snapshot) -> bool:
         if incoming.is_busy or incoming.writing_count or incoming.snapshot.id == offered.id:
@@ -331,6 +339,9 @@ class SnapshotTransfers:
             return
         if pull.offset in outgoing.reading or len(outgoing.reading) >= WINDOW_CHUNKS_MAX:
             return
+        if pull.offset < outgoing.sent_end and self._replica.is_in_transit(sender):
+            outgoing.pulled_ms = self._now_ms
+            return
         if pull.id in self._store.damaged_ids or not 0 <= pull.offset < outgoing.snapshot.size:
             self._end_outgoing(sender, ok=False)
             return
@@ -338,7 +349,7 @@ class SnapshotTransfers:
 
         def on_read(data: bytes) -> None:
             outgoing.reading.remove(pull.offset)
-            outgoing.progress_ms = self._now_ms
+            outgoing.progress_ms, outgoing.sent_end = self._now_ms, pull.offset + len(data)
             self.sent_chunk_count += 1
             self._transport.send(sender, Chunk(pull.id, pull.offset, data))
 
@@ -364,16 +375,20 @@ class SnapshotTransfers:
 
     def _on_chunk(self, sender: NodeId, chunk: Chunk) -> None:
         incoming = self._incoming
-        if incoming is None or incoming.snapshot.id != chunk.id or not incoming.requests or self._replica.driver.stopped:
+        if incoming is None or incoming.snapshot.id != chunk.id or incoming.is_busy or self._replica.driver.stopped:
             return
         incoming.active_ms = self._now_ms
         if (receiver := incoming.receiver) is None or incoming.offset != chunk.offset:
             return
-        window, request = self._windows[incoming.sender], incoming.requests.popleft()
-        if chunk.offset >= incoming.repeated_offset:
+        window = self._windows[incoming.sender]
+        if not incoming.requests:  # The request had timed out, but the chunk was only late.
+            window.used_count += 1
+        elif (request := incoming.requests.popleft()) and chunk.offset >= incoming.repeated_offset:
             window.on_arrived(request)
         incoming.offset, incoming.timeout_count = chunk.offset + len(chunk.data), 0
         incoming.writing_count += 1
+        if incoming.requested_offset >= incoming.snapshot.size:
+            window.waiting.pop(incoming, None)
 
         def write() -> None:
             if receiver.offset == chunk.offset:  # Otherwise an earlier write has failed.
@@ -428,7 +443,7 @@ class SnapshotTransfers:
         for peer, outgoing in list(self._outgoing.items()):
             if outgoing.reading:
                 continue
-            if now_ms - outgoing.progress_ms > STALL_TIMEOUT_MS:
+            if now_ms - max(outgoing.progress_ms, outgoing.pulled_ms) > STALL_TIMEOUT_MS:
                 self._end_outgoing(peer, ok=False)
             elif now_ms - max(outgoing.progress_ms, outgoing.offered_ms) > PULL_RETRY_MS:
                 # The offer was lost, or the receiver has restarted.
@@ -438,7 +453,7 @@ class SnapshotTransfers:
         if incoming is None or incoming.is_busy or incoming.writing_count:
             return
         window = self._windows[incoming.sender]
-        if now_ms - incoming.progress_ms > STALL_TIMEOUT_MS:
+        if now_ms - max(incoming.progress_ms, incoming.offered_ms) > STALL_TIMEOUT_MS:
             self._stop_receiving()
         elif incoming.requests and now_ms - incoming.active_ms > window.timeout_ms:
             incoming.timeout_count += 1

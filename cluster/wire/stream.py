@@ -29,6 +29,8 @@ FEED_BYTES_MAX = 1 << 20
 """The maximum amount of data that is fed to the decoder at once. The decoder's size limit applies to all of its buffered data, so with more
 data it would mistake many small frames for one oversized frame.
 """
+BYTES_PER_S_MIN = 8 << 10
+"""The rate below which a transfer counts as stalled, 64 kbit/s. Above it, no timeout of a connection ends a transfer."""
 BUSY_ID = -3
 """The ID of a response to no request, with which a node reports that the client's requests wait for their turn. Older clients ignore it."""
 TLS_RECORD = b"\x16\x03"
@@ -106,6 +108,14 @@ class Stream(asyncio.Protocol):
         return self._transport.get_write_buffer_size() + self._outgoing_size
 
     @property
+    def received_bytes(self) -> int:
+        """The number of bytes that have arrived on this connection.
+
+        :meta private:
+        """
+        return self._received_bytes
+
+    @property
     def peer_name(self) -> str:
         return peer_name(self._transport)
 
@@ -147,20 +157,21 @@ class Stream(asyncio.Protocol):
     def _on_oversized_frame(self) -> None:
         self.close(f"received a frame larger than {self._frame_size_max} bytes")
 
-    def end_if_unfinished(self, within_s: float, unfinished_at: int = -1) -> None:
+    def end_if_unfinished(self, within_s: float, unfinished_at: int = -1, received_before: int = 0) -> None:
         """Checks every `within_s` seconds for an incomplete frame, and aborts the connection if the same frame is incomplete in two
-        consecutive checks.
+        consecutive checks, and has grown at less than BYTES_PER_S_MIN.
 
         This detects a frame whose length was corrupted in transit. The decoder would otherwise treat all later data as part of that frame,
         and the connection would appear healthy.
         """
         assert self._loop is not None, "not connected yet"
-        begins_at = self._received_bytes if self._unpacker is None else self._unpacker.tell()
-        missing = self._received_bytes - begins_at
-        if missing and begins_at == unfinished_at:
-            self.abort(f"a frame is still incomplete after {within_s:g} s ({missing} bytes received); its length field may be corrupt")
+        begins_at, received = self._frame_begins_at, self._received_bytes
+        if begins_at == unfinished_at and received - received_before < within_s * BYTES_PER_S_MIN:
+            rate = f"less than {BYTES_PER_S_MIN} bytes per second"
+            self.abort(f"a frame arrives at {rate} ({received - begins_at} bytes so far); its length field may be corrupt")
             return
-        self._unfinished_timer = self._loop.call_later(within_s, self.end_if_unfinished, within_s, begins_at if missing else -1)
+        unfinished_at = begins_at if received > begins_at else -1
+        self._unfinished_timer = self._loop.call_later(within_s, self.end_if_unfinished, within_s, unfinished_at, received)
 
     def _on_frame(self, frame: object) -> None:
         raise NotImplementedError

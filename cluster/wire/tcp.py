@@ -11,10 +11,11 @@ import asyncio
 import re
 import socket
 import threading
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TypeVar, cast
+from functools import partial
+from typing import Generic, TypeVar, cast
 
 from aiohappyeyeballs import start_connection
 
@@ -24,6 +25,10 @@ from quorate.tasks import timeout_after
 
 NEXT_ADDRESS_S = 0.25
 """The delay before trying a host's next address while the previous attempt is still pending (RFC 8305, section 8)."""
+NEXT_ATTEMPT_S, ATTEMPTS_MAX = 0.3, 3
+"""The delay before another connection attempt starts beside those that have had no answer, and their maximum number. The kernel repeats a
+lost SYN only after one, three and seven seconds, which would prolong an outage.
+"""
 LOOKUP_S_MAX = 5.0
 """The timeout of a DNS lookup. After a timeout, the next connection attempt starts a new lookup, because the name might become resolvable
 long before the system resolver gives up.
@@ -45,6 +50,7 @@ SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 Address = tuple[socket.AddressFamily, socket.SocketKind, int, str, SocketAddress]
 """An entry in the result of `socket.getaddrinfo`."""
 Resolve = Callable[[str, int], Awaitable[Sequence[Address]]]
+T = TypeVar("T")
 AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.BaseProtocol)
 Connect = Callable[[Callable[[], AnyProtocol], Sequence[Address]], Awaitable[tuple[asyncio.Transport, AnyProtocol]]]
 """The signature of `connect`. A function with this signature can replace `connect`, for example to connect a client to its nodes without
@@ -150,17 +156,61 @@ async def hosts_to_listen_on(host: str, resolve: Resolve = resolve) -> list[str]
 async def connect(make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]) -> tuple[asyncio.Transport, AnyProtocol]:
     """Connects to the first address that accepts a connection. Raises OSError if none does. The caller must apply a timeout."""
     loop = asyncio.get_running_loop()
-    if len(addresses) == 1:
-        return await loop.create_connection(make_protocol, _host_of(addresses[0]), addresses[0][4][1])
-    return await loop.create_connection(make_protocol, sock=await connect_socket(addresses))
+    if len(addresses) != 1:
+        return await loop.create_connection(make_protocol, sock=await connect_socket(addresses))
+    made: list[tuple[asyncio.Transport, AnyProtocol]] = []
+    attempt = partial(loop.create_connection, lambda: _FirstConnection(make_protocol, made), _host_of(addresses[0]), addresses[0][4][1])
+    await _first_attempt_to_end(attempt, lambda unused: unused[0].abort())
+    return made[0]
+
+
+class _FirstConnection(asyncio.Protocol, Generic[AnyProtocol]):
+    """Passes the first of several concurrent connections to the real protocol, and closes the others."""
+
+    def __init__(self, make_protocol: Callable[[], AnyProtocol], made: list[tuple[asyncio.Transport, AnyProtocol]]) -> None:
+        self._make_protocol = make_protocol
+        self._made = made
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        if self._made:
+            transport.close()
+            return
+        protocol = self._make_protocol()
+        self._made.append((cast(asyncio.Transport, transport), protocol))
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
 
 
 async def connect_socket(addresses: Sequence[Address]) -> socket.socket:
     """Connects to the first address that accepts a connection, and returns the connected socket. Raises OSError if no address accepts."""
     try:
-        return await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
+        return await _first_attempt_to_end(partial(start_connection, addresses, happy_eyeballs_delay=NEXT_ADDRESS_S), socket.socket.close)
     except RuntimeError as error:  # uvloop raises RuntimeError here.
         raise OSError(str(error)) from None
+
+
+async def _first_attempt_to_end(attempt: Callable[[], Coroutine[object, object, T]], discard: Callable[[T], None]) -> T:
+    """Starts an attempt every NEXT_ATTEMPT_S, and returns the outcome of the first one that ends. `discard` closes any other result."""
+
+    def on_abandoned(task: "asyncio.Task[T]") -> None:
+        if not task.cancelled() and task.exception() is None:
+            discard(task.result())
+
+    def abandon(task: "asyncio.Task[T]") -> None:
+        task.cancel()
+        task.add_done_callback(on_abandoned)
+
+    attempts: list[asyncio.Task[T]] = []
+    try:
+        while not any(each.done() for each in attempts):
+            if len(attempts) == ATTEMPTS_MAX:
+                abandon(attempts.pop(1))  # The first attempt stays, because it is the one to succeed if the path is merely long.
+            attempts.append(asyncio.create_task(attempt()))
+            await asyncio.wait(attempts, timeout=NEXT_ATTEMPT_S, return_when=asyncio.FIRST_COMPLETED)
+        return attempts.pop([each.done() for each in attempts].index(True)).result()
+    finally:
+        while attempts:
+            abandon(attempts.pop())
 
 
 def connect_blocking(host: str, port: int, timeout_s: float) -> socket.socket:

@@ -21,7 +21,7 @@ from quorate.protocols.core.interface import (
     Transfer,
 )
 from quorate.protocols.core.machine import MeasuredMachine, MemoryUse, RenumberedMachine, ShrinkingMachine, StateMachine, VersionedMachine
-from quorate.protocols.core.messages import TAGS, InvalidMessage, Message, message
+from quorate.protocols.core.messages import TAGS, InvalidMessage, Message, UrgentMessage, message
 from quorate.protocols.core.ports import Clock, Recovered, Storage, Transport
 from quorate.protocols.core.values import (
     COUNTER_BITS,
@@ -104,6 +104,7 @@ __all__ = [
     "Token",
     "Transfer",
     "Transport",
+    "UrgentMessage",
     "VersionedMachine",
     "first_term",
     "message",

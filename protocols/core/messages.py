@@ -22,6 +22,22 @@ class Message:
     is_heartbeat: ClassVar[bool] = False
     """True if an idle group sends this message periodically. The heartbeats of many groups may be combined into one frame."""
 
+    @property
+    def is_urgent(self) -> bool:
+        """True if the message may overtake earlier ones that are waiting on a slow link. Heartbeats are urgent."""
+        return self.is_heartbeat
+
+
+class UrgentMessage(Message):
+    """The base class of the small messages on which liveness depends, such as votes. They never wait behind entries or snapshots."""
+
+    __slots__ = ()
+
+    @property
+    def is_urgent(self) -> bool:
+        """Always True."""
+        return True
+
 
 class InvalidMessage(ValueError):
     """Raised for a message that no correct peer would send, given the receiver's state. The connection to the sender must be closed."""

@@ -274,7 +274,7 @@ class Coordinator:
             self.since = None
         elif self.since is None:
             self.since = state.timer
-        elif state.timer - self.since >= state.fast_options.recovery_ticks:
+        elif state.timer - self.since >= state.fast_options.recovery_ticks and not self._awaits_transfer():
             state.note("votes_lost", slot=me.opened + 1)
             self._back_off()
             self._close(me)
@@ -284,6 +284,11 @@ class Coordinator:
                 state.note("collides_too_often", chosen=self.steady)
                 self._back_off()
             self._close(me)
+
+    def _awaits_transfer(self) -> bool:
+        """Returns True if votes are missing because values are still on their way to a classic quorum. Recovery would send them again."""
+        voters = self.state.present.voters
+        return 2 * sum(map(self.state.is_in_transit, voters)) >= len(voters)
 
     def _back_off(self) -> None:
         """Falls back to classic rounds for a while (2.4). The backoff grows with the number of consecutive failed fast rounds."""

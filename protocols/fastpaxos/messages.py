@@ -5,7 +5,7 @@ See Lamport, "Fast Paxos" (2006), section 2. A fast round is identified by its `
 within the ballot.
 """
 
-from quorate.protocols.core import Message, message
+from quorate.protocols.core import Message, UrgentMessage, message
 
 
 @message(200)
@@ -49,7 +49,7 @@ class Values(Message):
 
 
 @message(203)
-class Voted(Message):
+class Voted(UrgentMessage):
     """Phase 2b of a fast round. It lists the sender's durable votes as one value ID per slot, starting at slot `first`.
 
     An ID of 0 means that the sender has not voted in that slot, and will not do so in this round.
@@ -88,7 +88,7 @@ class Closed(Message):
 
 
 @message(206)
-class FastHeartbeatReply(Message):
+class FastHeartbeatReply(UrgentMessage):
     """A heartbeat reply that has the fields of `HeartbeatReply` in Multi-Paxos and two more. `stage` is the number of a fast round, and
     `tail` is the highest slot in which the sender has voted in that round.
 

@@ -83,12 +83,13 @@ class Proposer:
             return [token for token in fresh if token in self.pending]
         due: list[Token] = []
         lost = state.fast_rules.may_propose_again(state.commit, stage.first)
+        is_in_transit = any(map(state.is_in_transit, state.present.voters))
         for token, pending in list(self.pending.items()):
             if state.timer - pending.since >= GIVE_UP_TIMEOUTS * state.options.election_ticks:
                 self._drop(token)
                 state.note("value_given_up", origin=token)
             elif pending.sent_for == current:
-                if state.timer - pending.sent_at >= state.fast_options.repropose_ticks:
+                if state.timer - pending.sent_at >= state.fast_options.repropose_ticks and not is_in_transit:
                     due.append(token)
             elif pending.sent_for is None or lost:
                 if pending.sent_for is not None:

@@ -43,6 +43,7 @@ class FastVoting:
         self._last_vote_before_restart = max((vote for vote in cast if vote[0] == state.ballot), default=(0, 0, 0))
         """The local acceptor's last fast vote before the restart, as (ballot, round number, highest slot)."""
         self._announced_at = 0
+        self._answered_close: Close | None = None
 
     @property
     def stage(self) -> Stage | None:
@@ -173,6 +174,9 @@ class FastVoting:
         state, log = self.state, self.state.log
         if not self.close(message) or not state.rules.can_report(message.first, log.base):
             return
+        if message == self._answered_close and state.is_in_transit(sender):
+            return
+        self._answered_close = message
         last = max(log.last, message.first - 1)
         votes, through = pack_votes(lambda slot: self.cast(message.stage, slot), message.first, last, state.options.accept_bytes_max)
         state.send_after_sync(sender, Closed(message.ballot, message.stage, message.first, through, last, votes))

@@ -77,9 +77,10 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
         """Responds to a fetch if there are new records, a new high watermark or a new heartbeat round. Returns True if a
         response was sent.
         """
-        state, log = self.state, self.state.log
+        state, log, peer = self.state, self.state.log, me.peers[name]
         records = b""
-        if fetch.offset < log.last and fetch.room > 0:
+        if fetch.offset < log.last and fetch.room > 0 and not (fetch.offset == peer.served_offset and state.is_in_transit(name)):
+            peer.served_offset = fetch.offset
             first = fetch.offset + 1
             wanted = min(state.options.fetch_bytes_max, fetch.room)
             found = shared.get((first, wanted))

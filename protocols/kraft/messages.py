@@ -7,11 +7,11 @@ Fetch).
 An offset here is the index of the last entry that it covers. In Kafka, it is the index after that entry.
 """
 
-from quorate.protocols.core import Message, NodeId, message
+from quorate.protocols.core import Message, NodeId, UrgentMessage, message
 
 
 @message(100)
-class Fetch(Message):
+class Fetch(UrgentMessage):
     """A request for the records after (`offset`, `last_epoch`).
 
     `durable` is the offset up to which the follower's log is on disk, and `high_watermark` is the latest commit index that the follower
@@ -41,9 +41,14 @@ class Fetched(Message):
     round: int
     records: bytes
 
+    @property
+    def is_urgent(self) -> bool:
+        """A response without records is this engine's heartbeat."""
+        return not self.records
+
 
 @message(102)
-class Diverging(Message):
+class Diverging(UrgentMessage):
     """Reports that the leader's log does not contain (`offset`, `last_epoch`).
 
     `end_offset` is the last position at which the logs might match. It is the end of the epoch `diverging_epoch` in the leader's log.
@@ -59,7 +64,7 @@ class Diverging(Message):
 
 
 @message(103)
-class SnapshotId(Message):
+class SnapshotId(UrgentMessage):
     """Reports that the requested records have been compacted, and names the snapshot that replaces them. That snapshot ends at `index`."""
 
     epoch: int
@@ -70,7 +75,7 @@ class SnapshotId(Message):
 
 
 @message(104)
-class FetchSnapshot(Message):
+class FetchSnapshot(UrgentMessage):
     """A request to transfer the named snapshot. If a newer snapshot has replaced it, the leader sends the newer one."""
 
     epoch: int
@@ -78,14 +83,14 @@ class FetchSnapshot(Message):
 
 
 @message(105)
-class BeginQuorumEpoch(Message):
+class BeginQuorumEpoch(UrgentMessage):
     """Announces the leader of an epoch and tells the receiver to fetch from it. The first fetch is the acknowledgement."""
 
     epoch: int
 
 
 @message(106)
-class EndQuorumEpoch(Message):
+class EndQuorumEpoch(UrgentMessage):
     """Announces that the leader is resigning or transferring leadership. The first node in `preferred` starts an election immediately."""
 
     epoch: int
@@ -93,7 +98,7 @@ class EndQuorumEpoch(Message):
 
 
 @message(107)
-class Fenced(Message):
+class Fenced(UrgentMessage):
     """Rejects a fetch that reached a node other than the leader, or a message whose epoch is stale. `epoch` is the sender's
     current epoch.
     """

@@ -38,6 +38,8 @@ class Fetcher:
     """True if the follower is assumed to know the leader, because it has fetched in this epoch and no message has been lost since then."""
     begin_at: int = 0
     """The timer tick from which BeginQuorumEpoch may be sent again."""
+    served_offset: int = -1
+    """The offset of the latest fetch that was answered with records."""
     announced_snapshot: int = 0
     """The last index of the snapshot that was most recently announced to the follower."""
     transfer: SnapshotTransfer = field(default_factory=SnapshotTransfer)

@@ -1,6 +1,6 @@
 """The messages of log shipping and the numbering of generations. Log shipping uses the wire tags 250 to 299. A tag is never reused."""
 
-from quorate.protocols.core import NUMBER_MAX, Message, NodeId, message
+from quorate.protocols.core import NUMBER_MAX, Message, NodeId, UrgentMessage, message
 
 GENERATION_STEP = 1000
 """The multiplier in a generation number, which is the number of promotions * `GENERATION_STEP` + the primary's member ID.
@@ -46,7 +46,7 @@ class Ship(Message):
 
 
 @message(252)
-class Shipped(Message):
+class Shipped(UrgentMessage):
     """Acknowledges that the replica's log is durable and matches the primary's log up to `match`. `round` is the latest heartbeat round
     that the replica has seen.
     """
@@ -73,7 +73,7 @@ class Mismatch(Message):
 
 
 @message(254)
-class Heartbeat(Message):
+class Heartbeat(UrgentMessage):
     """The primary's heartbeat. `commit` never exceeds what the receiver has acknowledged, so the receiver can adopt it without checking its
     log.
     """
@@ -84,7 +84,7 @@ class Heartbeat(Message):
 
 
 @message(255)
-class HeartbeatReply(Message):
+class HeartbeatReply(UrgentMessage):
     """The reply to a heartbeat. `last` is the replica's last index, durable or not. The primary uses it only to detect lost entries."""
 
     generation: int

@@ -28,6 +28,8 @@ Heartbeats are sent in numbered rounds. The field `round` holds that number, and
     Promise (acceptor -> proposer)
         Sent once the promise is durable. `votes` lists (slot, ballot, value) for the slots `first` to `through`. `last` is the acceptor's
         highest slot with a vote, and `commit` is its commit index.
+    Reporting (acceptor -> proposer)
+        Sent in every heartbeat interval while a large `Promise` for `ballot` is in transit, so that the proposer keeps waiting for it.
     Preempted (acceptor -> proposer)
         Rejects the ballot `asked`, because the acceptor has promised a higher ballot or has compacted the requested slots.
     Accept (leader -> all nodes)

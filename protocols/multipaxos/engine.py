@@ -24,6 +24,7 @@ from quorate.protocols.multipaxos.messages import (
     Prepare,
     Promise,
     Promised,
+    Reporting,
     TakeOver,
     next_ballot,
 )
@@ -95,8 +96,21 @@ class MultiPaxos(LeaderBasedCore[Leader]):
             if self.leading.has_lost_quorum(state.role) and state.timer >= self.elections.grace_until:
                 state.note("quorum_lost")
                 self._become_follower(state.ballot, None)
+        elif isinstance(state.role, Follower) and self._is_reporting(state.role):
+            self.elections.on_report_progress()
+            self.elections.await_outcome()
         elif timed_out:
             self._on_timeout()
+
+    def _is_reporting(self, me: Follower) -> bool:
+        """Returns True, and tells the proposer, while this node's promise is in transit. A new ballot would need the same report again."""
+        state = self.state
+        if me.promised_to is None or not state.is_in_transit(me.promised_to):
+            return False
+        if state.timer >= me.reporting_at:
+            me.reporting_at = state.timer + state.options.heartbeat_ticks
+            state.send(me.promised_to, Reporting(state.ballot))
+        return True
 
     def receive(self, sender: NodeId, message: Message) -> None:
         """Dispatches a message according to the node's role."""
@@ -117,6 +131,9 @@ class MultiPaxos(LeaderBasedCore[Leader]):
                     self._on_promises(me)
             case Leader() as me, Promise() if message.ballot == state.ballot:
                 self.prepares.on_promise(me.phase, sender, message, hand_over=False)
+            case Preparing(), Reporting() if message.ballot == state.ballot:
+                self.elections.on_report_progress()
+                self.elections.await_outcome()
             case _, Preempted():
                 self._on_preempted(sender, message)
             case _, Ask():
@@ -131,7 +148,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
                 self.reads.on_read_index(sender, message)
             case _, ReadIndexReply():
                 self.reads.on_read_index_reply(message)
-            case _, Accepted() | HeartbeatReply() | Promise() | TakeOver():
+            case _, Accepted() | HeartbeatReply() | Promise() | Reporting() | TakeOver():
                 pass  # A late reply that was meant for a previous role or ballot.
             case _:
                 state.note("message_unknown", sender=sender, type=type(message).__name__)
@@ -186,6 +203,8 @@ class MultiPaxos(LeaderBasedCore[Leader]):
                 self.elections.on_report_progress()
             if not isinstance(state.role, Follower) or state.role.leader is None:
                 self.elections.await_outcome()
+                if isinstance(state.role, Follower):
+                    state.role.promised_to = sender
             self.acceptor.promise(sender, message)
 
     def _on_preempted(self, sender: NodeId, message: Preempted) -> None:

@@ -105,6 +105,9 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
             self.state.note("follower_lost_log", peer=sender, last=message.last)
             return
         if peer.shows_gap(message.round, message.last):
+            if self.state.is_in_transit(sender):
+                peer.end_check()
+                return
             self.state.note("accept_lost", peer=sender, last=message.last, next=peer.next)
             peer.become_probe(max(peer.match + 1, min(message.last + 1, peer.next)))
         if peer.lost_ack(message.round) is not None:

@@ -6,7 +6,7 @@ A ballot is the pair (round, numeric ID of the owning node), packed into one int
 ballot.
 """
 
-from quorate.protocols.core import NUMBER_MAX, Message, message
+from quorate.protocols.core import NUMBER_MAX, Message, UrgentMessage, message
 
 NUMBER_BITS = NUMBER_MAX.bit_length()
 
@@ -31,7 +31,7 @@ class Promised(Message):
 
 
 @message(151)
-class Ask(Message):
+class Ask(UrgentMessage):
     """A pre-vote, which asks whether the receiver would promise a higher ballot. It changes no state and commits the receiver to nothing.
 
     `asked` identifies the request, and `commit` is the sender's commit index.
@@ -42,7 +42,7 @@ class Ask(Message):
 
 
 @message(152)
-class AskReply(Message):
+class AskReply(UrgentMessage):
     """The response to `Ask`. `ballot` is the ballot that the responder has promised, so the requester must use a higher one."""
 
     ballot: int
@@ -51,7 +51,7 @@ class AskReply(Message):
 
 
 @message(153)
-class Prepare(Message):
+class Prepare(UrgentMessage):
     """The phase 1a request for all slots from `first` on. `hand_over` is True if the leader has dropped its lease and asked the sender to
     take over.
     """
@@ -77,7 +77,7 @@ class Promise(Message):
 
 
 @message(155)
-class Preempted(Message):
+class Preempted(UrgentMessage):
     """Rejects a ballot, because the sender has promised a higher one or has compacted the slots that the proposer is missing.
 
     `asked` is the rejected ballot, and `ballot` is the sender's promise.
@@ -100,7 +100,7 @@ class Accept(Message):
 
 
 @message(157)
-class Accepted(Message):
+class Accepted(UrgentMessage):
     """Phase 2b: reports that each slot up to `upto` either has the sender's durable vote in this ballot or is known to be decided.
 
     `beyond` lists further ranges of slots with such a vote, as (first slot, last slot) pairs. `round` is the latest heartbeat round that
@@ -143,7 +143,7 @@ class HeartbeatReply(Message):
 
 
 @message(160)
-class Chosen(Message):
+class Chosen(UrgentMessage):
     """Announces that the acknowledged slots up to `index` are chosen. It has no reply, because the next heartbeat repeats the index."""
 
     ballot: int
@@ -151,7 +151,14 @@ class Chosen(Message):
 
 
 @message(161)
-class TakeOver(Message):
+class TakeOver(UrgentMessage):
     """Tells the target of a leadership transfer to prepare its own ballot immediately."""
+
+    ballot: int
+
+
+@message(162)
+class Reporting(UrgentMessage):
+    """Tells the proposer of `ballot` that a `Promise` is on its way over a slow link. It exists since peer protocol 10."""
 
     ballot: int

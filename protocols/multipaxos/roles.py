@@ -20,6 +20,10 @@ class Follower:
     beyond: list[tuple[int, int]] = field(default_factory=list)
     """The ranges of slots that were accepted out of order in the current batch of inputs, as (first slot, last slot)."""
     round: int = 0
+    promised_to: NodeId | None = None
+    """The proposer to which this node has sent a promise while it knew no leader."""
+    reporting_at: int = 0
+    """The timer tick from which `Reporting` may be sent again."""
 
 
 @dataclass(slots=True)

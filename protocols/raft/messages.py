@@ -4,7 +4,7 @@ The election messages (tags 1 to 5) are in protocols/shared/voting/ballots, and 
 See Ongaro & Ousterhout 2014, figure 2, and Ongaro's thesis, section 3.10 (TimeoutNow).
 """
 
-from quorate.protocols.core import Message, message
+from quorate.protocols.core import Message, UrgentMessage, message
 from quorate.protocols.shared.voting.ballots import HardState as HardState
 from quorate.protocols.shared.voting.ballots import PreVote as PreVote
 from quorate.protocols.shared.voting.ballots import PreVoteReply as PreVoteReply
@@ -27,7 +27,7 @@ class Append(Message):
 
 
 @message(7)
-class Appended(Message):
+class Appended(UrgentMessage):
     """Acknowledges that the follower's log is durable and matches the leader's log up to `match`. `round` is the latest heartbeat round
     that the follower has seen.
     """
@@ -38,7 +38,7 @@ class Appended(Message):
 
 
 @message(8)
-class Rejected(Message):
+class Rejected(UrgentMessage):
     """Reports that the follower's log does not match at `previous_index`.
 
     `conflict_term` is the follower's term at that index, or 0 if its log is shorter. `conflict_index` is the first index of that term.
@@ -72,7 +72,7 @@ class HeartbeatReply(Message):
 
 
 @message(11)
-class Commit(Message):
+class Commit(UrgentMessage):
     """Announces that the acknowledged entries up to `index` are committed. It has no reply, because the next heartbeat repeats
     the index.
     """
@@ -82,7 +82,7 @@ class Commit(Message):
 
 
 @message(12)
-class TimeoutNow(Message):
+class TimeoutNow(UrgentMessage):
     """Tells the target of a leadership transfer to start an election immediately."""
 
     term: int

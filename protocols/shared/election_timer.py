@@ -239,6 +239,11 @@ class ElectionTimer(ABC):
         self.since = self.state.timer
         self.timeout = min(left, self.promises.remaining_ticks + self.quick_delay())
 
+    def peer_reachable(self) -> None:
+        """Schedules an early attempt if this node is waiting out a full timeout because its earlier attempts have reached nobody."""
+        if self.heard is None and self.awaited_since is None and not self.quick_tries:
+            self.leader_lost()
+
     def is_sticky(self) -> bool:
         """Returns True if this node is the leader or has heard from a leader recently."""
         state = self.state

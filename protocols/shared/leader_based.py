@@ -13,6 +13,9 @@ class LeaderTimeout(Protocol):
     def leader_heard(self) -> None:
         """Restarts the time for which a follower waits for its leader."""
 
+    def peer_reachable(self) -> None:
+        """Hastens the election of a node without a leader, because a connection to a peer has been restored."""
+
 
 class NodeCore:
     """The base class with the properties that the `Core` implementations of all leader-based engines share."""

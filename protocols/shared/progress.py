@@ -246,6 +246,10 @@ class Peer:
             return last < self.mark_next - 1
         return self.state == PROBE and self.probing and round_ > self.probe_round
 
+    def end_check(self) -> None:
+        """Abandons the current check for lost appends, because its heartbeat has overtaken them."""
+        self.mark_round = 0
+
     def lost_ack(self, round_: int) -> int | None:
         """Returns the index of an entry whose acknowledgement is overdue, or None. This also ends the current check for lost appends.
 

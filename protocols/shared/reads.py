@@ -14,19 +14,19 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from quorate.protocols.core import COUNTER_BITS, Message, NodeId, ReadReady, Reason, Token, message
+from quorate.protocols.core import COUNTER_BITS, NodeId, ReadReady, Reason, Token, UrgentMessage, message
 from quorate.protocols.shared.leadership import ElectedState, Leadership
 
 
 @message(13)
-class ReadIndex(Message):
+class ReadIndex(UrgentMessage):
     """A request for the index that a read must wait for. `id` is unique across restarts of the requesting node."""
 
     id: int
 
 
 @message(14)
-class ReadIndexReply(Message):
+class ReadIndexReply(UrgentMessage):
     """The response to `ReadIndex`. `index` is -1 if the responding node is not the leader."""
 
     id: int

@@ -18,7 +18,7 @@ from enum import Enum, auto
 from hashlib import blake2b
 from typing import Any, Protocol
 
-from quorate.protocols.core import Effects, Idling, Message, NodeId, Status, message
+from quorate.protocols.core import Effects, Idling, Message, NodeId, Status, UrgentMessage, message
 from quorate.protocols.shared.leader_based import LeaderBasedCore
 from quorate.protocols.shared.leadership import ElectedState, Leadership
 
@@ -29,7 +29,7 @@ SILENT_INTERVALS = 2.5
 
 
 @message(15)
-class SleepReport(Message):
+class SleepReport(UrgentMessage):
     """Lists the positions of a node's idle replicas, one per line.
 
     `digest` identifies the list, and `known` is the digest of the receiver's list as the sender has it. `positions` is left empty once the

@@ -6,7 +6,7 @@ handler reads its fields. Each engine adds its own hard state and its own log.
 
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
@@ -119,6 +119,10 @@ class NodeState(ABC, Generic[Role]):
         Timers use this clock, so that a local stall is not mistaken for a silent peer.
         """
         self.out = Effects(1)
+        self.is_in_transit: Callable[[NodeId], bool] = lambda peer: False
+        """The host's report that earlier messages to a peer are still on their way over a slow link. They are then late rather than lost,
+        although urgent messages overtake them. This is only a hint, which must not affect safety.
+        """
 
     @property
     @abstractmethod

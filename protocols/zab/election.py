@@ -71,6 +71,10 @@ class Elections:
         if isinstance(me := self.state.role, Follower):
             me.heard = self.state.timer
 
+    def peer_reachable(self) -> None:
+        if isinstance(me := self.state.role, Looking):
+            me.notify_at = self.state.timer
+
     def reset_timeouts(self) -> None:
         self.round_trips.clear()
         self.backoff.reset()

@@ -197,7 +197,8 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
             if peer.channel is None:
                 continue
             for frame in peer.channel.overdue(state.timer):
-                state.send(name, frame.message)
+                if not state.is_in_transit(name):
+                    state.send(name, frame.message)
             if me.phase != DISCOVERY:
                 self._feed(me, name, peer, shared, votes=name in voters)
                 if (

@@ -6,7 +6,7 @@ other direction. See Junqueira, Reed & Serafini, DSN 2011, section V. The electi
 
 from dataclasses import field
 
-from quorate.protocols.core import Message, NodeId, message
+from quorate.protocols.core import Message, NodeId, UrgentMessage, message
 from quorate.protocols.core.values import OPTIONAL_TRAILING
 
 LOOKING, FOLLOWING, LEADING = 0, 1, 2
@@ -27,7 +27,7 @@ class Epochs(Message):
 
 
 @message(51)
-class Notification(Message):
+class Notification(UrgentMessage):
     """Announces the sender's vote or, if the sender is not in an election, the leader that it follows.
 
     `stamp` is a timestamp from the sender's clock, and `echo` is the last timestamp that the sender received from the recipient.
@@ -52,7 +52,7 @@ class Notification(Message):
 
 
 @message(52)
-class FollowerInfo(Message):
+class FollowerInfo(UrgentMessage):
     """Opens a FIFO channel to the given `incarnation` of the leader, and reports the follower's accepted epoch."""
 
     link: int
@@ -63,7 +63,7 @@ class FollowerInfo(Message):
 
 
 @message(53)
-class LeaderInfo(Message):
+class LeaderInfo(UrgentMessage):
     """Proposes a new epoch, which is later than any epoch that a quorum has accepted."""
 
     link: int
@@ -73,7 +73,7 @@ class LeaderInfo(Message):
 
 
 @message(54)
-class AckEpoch(Message):
+class AckEpoch(UrgentMessage):
     """Acknowledges an epoch and reports the follower's history. `counts` is False if the follower had already accepted the same epoch from
     another leader.
     """
@@ -135,7 +135,7 @@ class NewLeader(Message):
 
 
 @message(59)
-class AckNewLeader(Message):
+class AckNewLeader(UrgentMessage):
     """Acknowledges that the follower has durably made this epoch its current one, and that its log is durable up to `index`."""
 
     link: int
@@ -169,7 +169,7 @@ class Proposal(Message):
 
 
 @message(62)
-class Ack(Message):
+class Ack(UrgentMessage):
     """Acknowledges that all proposals up to `index` are durable on the follower."""
 
     link: int
@@ -241,7 +241,7 @@ class Pong(Message):
 
 
 @message(68)
-class Closed(Message):
+class Closed(UrgentMessage):
     """Reports that the connection numbered `link` is unknown or has been closed."""
 
     link: int

@@ -11,7 +11,7 @@ from itertools import count
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.errors import QuorateError, Unavailable
-from quorate.protocols.core import Message, NodeId, Snapshot, message
+from quorate.protocols.core import Message, NodeId, Snapshot, UrgentMessage, message
 from quorate.tasks import timeout_after
 
 FIRST_PROTOCOL = 8
@@ -52,7 +52,7 @@ class SnapshotRequest(Message):
 
 
 @message(943)
-class ChunkRequest(Message):
+class ChunkRequest(UrgentMessage):
     """Requests the data of a snapshot, starting at this offset."""
 
     id: int
@@ -75,6 +75,10 @@ class CallReply(Message):
     data: bytes | None
     problem: str
 
+    @property
+    def is_urgent(self) -> bool:
+        return not self.data
+
 
 Request = HashRequest | Verdict | SnapshotRequest | ChunkRequest | PadRequest
 
@@ -90,6 +94,8 @@ class PeerCalls:
         self._inboxes: dict[tuple[NodeId, int], asyncio.Queue[CallReply]] = {}
         self._served: dict[tuple[str, NodeId, int], tuple[Request, CallReply]] = {}
         """The latest slow request by group, caller and tag, and its reply. Requests that complete immediately are idempotent."""
+        self._chunks_sent: dict[tuple[str, NodeId], int] = {}
+        """The ID of the latest `ChunkRequest` that was answered, by group and caller."""
 
     def new_id(self) -> int:
         return next(self._ids)
@@ -109,8 +115,9 @@ class PeerCalls:
                         while (reply := await self._inboxes[to, request.id].get()).data is None:
                             silent_count = 0
                 except TimeoutError:
-                    silent_count += 1
-                    self._send(group, to, request)
+                    if request.is_urgent or not self._network.is_in_transit(group, to):
+                        silent_count += 1
+                        self._send(group, to, request)
                     continue
                 if reply.problem:
                     raise Unavailable(reply.problem)
@@ -139,6 +146,9 @@ class PeerCalls:
                 inbox.put_nowait(message)
             return
         assert isinstance(message, Request), message
+        if self._chunks_sent.get((group, sender)) == message.id and self._network.is_in_transit(group, sender):
+            self._send(group, sender, CallReply(message.id, None, ""))
+            return
         known, reply = self._served.get((group, sender, message.tag), (None, None))
         if reply is None or known != message:
             try:
@@ -163,4 +173,5 @@ class PeerCalls:
             self._served[key] = request, reply
             if isinstance(request, ChunkRequest):  # A chunk is too large to keep, and can be read again.
                 del self._served[key]
+                self._chunks_sent[group, sender] = request.id
         self._send(group, sender, reply)

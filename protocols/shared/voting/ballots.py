@@ -4,7 +4,7 @@ See Ongaro & Ousterhout 2014, figure 2, and Ongaro's thesis, sections 4.2.3 and 
 messages with the same rules, so KRaft uses these too, with epochs as terms and end offsets as last indexes.
 """
 
-from quorate.protocols.core import Message, NodeId, message
+from quorate.protocols.core import Message, NodeId, UrgentMessage, message
 
 
 @message(1)
@@ -16,7 +16,7 @@ class HardState(Message):
 
 
 @message(2)
-class PreVote(Message):
+class PreVote(UrgentMessage):
     """Asks whether the receiver would vote for the sender in term + 1. It changes no state and commits the receiver to nothing."""
 
     term: int
@@ -26,7 +26,7 @@ class PreVote(Message):
 
 
 @message(3)
-class PreVoteReply(Message):
+class PreVoteReply(UrgentMessage):
     """The response to `PreVote`. `asked` is the term of the request, and `term` is the responder's own term."""
 
     term: int
@@ -35,7 +35,7 @@ class PreVoteReply(Message):
 
 
 @message(4)
-class Vote(Message):
+class Vote(UrgentMessage):
     """A request for a vote in `term`. `hand_over` is True if the leader has dropped its lease and asked the sender to take over."""
 
     term: int
@@ -45,6 +45,6 @@ class Vote(Message):
 
 
 @message(5)
-class VoteReply(Message):
+class VoteReply(UrgentMessage):
     term: int
     granted: bool
