@@ -50,6 +50,8 @@ SHORT_READ_S = 0.001
 
 _HEAVY_S = LIGHT_S * (1 << CLASS_COUNT - 2)
 _NEW, _NODE = CLASS_COUNT, CLASS_COUNT + 1
+URGENT = _NODE + 1
+"""The class of the tunnels on which other nodes forward lease renewals. They never leave it, and are served as their requests arrive."""
 
 
 class Share:
@@ -94,7 +96,7 @@ class Scheduler:
         self.work_s = work_s
         self.on_busy: Callable[[], None] = lambda: None
         self._shares: dict[Hashable, Share] = {}
-        self._classes = [_Class() for _ in range(_NODE + 1)]
+        self._classes = [_Class() for _ in range(URGENT + 1)]
         self._waiting: list[_Class] = []
         self._virtual_s = self._backlog_since_s = 0.0
         self._numbers = count()
@@ -195,6 +197,8 @@ class Scheduler:
         now_s = self._began_s = self.work_s()
         if share.rank < 2:  # Splitting a burst would split its log record. One that takes longer than this changes the class.
             return now_s + _HEAVY_S if self._inline_s < LIGHT_TURN_S_MAX else 0.0
+        if share.rank == URGENT:
+            return now_s + TURN_S_MAX
         if self._inline_s >= TURN_S_MAX or self._classes[share.rank].shares or self._is_outweighed(share.rank, now_s):
             return 0.0
         return now_s + TURN_S_MAX - self._inline_s
@@ -252,7 +256,7 @@ class Scheduler:
 
     def _record(self, share: Share, used_s: float, now_s: float) -> None:
         share.lead_s = used_s
-        if not share.is_connection:
+        if not share.is_connection or share.rank == URGENT:
             return
         busy_s, usual_s = share.busy_s + used_s, share.usual_s
         if share.jobs:

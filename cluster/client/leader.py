@@ -271,6 +271,7 @@ class Leader:
         if status.cluster != self.cluster:
             self._network.reject(endpoint, f"belongs to cluster {status.cluster}, not {self.cluster}")
             return
+        connection.protocol = status.protocol
         connection.accepts_batches = status.protocol >= BATCH_PROTOCOL_VERSION
         if status.protocol >= LONG_PROTOCOL_VERSION and status.upgrade_finished:  # Until then, the node would split a long batch.
             connection.batch_count_max = LONG_COUNT_MAX

@@ -13,7 +13,7 @@ from contextlib import suppress
 from types import TracebackType
 
 from quorate.clock import Cancellable, sleep
-from quorate.cluster.client.connection import ConnectionLost, DeadlinePassed, NotSent
+from quorate.cluster.client.renewals import Renewal
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.writes import Writes
 from quorate.cluster.kv_api import commands
@@ -129,12 +129,13 @@ class Lease:
         except LeaseNotFound:
             return 0
 
-    async def _keep_alive(self, deadline_ms: int) -> int:
+    async def _keep_alive(self, deadline_ms: int, *, is_idle: bool = False) -> int:
         detect_fork()
-        sent_ms, serial = self._requests.timing.now_ms(), self._renewed_count
+        serial = self._renewed_count
         self._nonce = self._nonce or self._writes.rng.getrandbits(62) + (1 << 62)
         try:
-            left_ms = await renew(self._requests, self.id, deadline_ms, serial, self._nonce)
+            renewal = Renewal(self._requests, self.id, deadline_ms, serial, self._nonce)
+            sent_ms, left_ms = await renewal.run(needed_by_ms=self._expires_ms, is_idle=is_idle)
         except LeaseNotFound:
             if serial < self._renewed_count:  # A concurrent renewal by this process has overtaken this one.
                 return await self._keep_alive(deadline_ms)
@@ -153,7 +154,7 @@ class Lease:
             await sleep(timing, min(interval_ms, max(0, sent_ms + interval_ms - timing.now_ms())))
             sent_ms = timing.now_ms()
             try:
-                await self._keep_alive(self._expires_ms)
+                await self._keep_alive(self._expires_ms, is_idle=True)
             except QuorateError:
                 continue  # Keep retrying until the lease expires.
 
@@ -177,21 +178,6 @@ class Lease:
             self._expiry.cancel()
         if self._renewal_task is not None and self._renewal_task is not asyncio.current_task():
             self._renewal_task.cancel()
-
-
-async def renew(requests: Requests, id: int, deadline_ms: int, *ownership: int) -> int:
-    """Sends a keep-alive to the leader and returns the remaining TTL in milliseconds, measured from the time when the keep-alive was sent.
-    Raises LeaseNotFound if the lease has expired or was revoked.
-    """
-    try:
-        left_ms = await requests.to_leader("keep_alive", (requests.group, id, *ownership), deadline_ms, is_urgent=True)
-    except BadRequest:
-        if not ownership:
-            raise
-        return await renew(requests, id, deadline_ms)  # A node of an earlier release takes no serial number and nonce.
-    except (DeadlinePassed, ConnectionLost, NotSent):
-        raise requests.timeout_error() from None
-    return left_ms if type(left_ms) is int else 0
 
 
 class LeaseRequest:
@@ -239,5 +225,8 @@ class LeaseRequest:
         reply = await self._writes.propose(commands.encode(commands.lease_grant(self._ttl_ms, id=self._id)), sent_ms + self._timeout_ms)
         id, ttl_ms = decode_lease_grant(reply)
         lease = Lease(id, ttl_ms, sent_ms=sent_ms, requests=self._requests, writes=self._writes, timeout_ms=self._timeout_ms)
+        if lease.left_ms < ttl_ms // 2:  # The leader counts the TTL from the end of a slow grant, but only a renewal can prove that.
+            with suppress(QuorateError):
+                await lease._keep_alive(sent_ms + self._timeout_ms)
         lease._start_renewing()
         return lease

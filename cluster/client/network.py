@@ -184,8 +184,9 @@ class Network:
                     first.host, first.port, given=False, name=first.name, is_spare=True, relayed_to=first.relayed_to
                 )
                 self.open(spare)
+                pause_ms = 1
                 while spare.connecting and connection.is_open and self.timing.now_ms() < deadline_ms:
-                    await sleep(self.timing, SWEEP_MS)
+                    await sleep(self.timing, pause_ms := min(2 * pause_ms, SWEEP_MS))
                 return spare.connection if connection.is_open else None
         return None
 

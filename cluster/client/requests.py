@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import cast
 
 from quorate.clock import sleep
-from quorate.cluster.client.connection import BACKLOG_COUNT, Connection, ConnectionLost, DeadlinePassed, NotSent
+from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.leader import Leader
 from quorate.cluster.client.network import Network
 from quorate.cluster.client.scheduling import backoff_ms
@@ -73,7 +73,7 @@ class Requests:
             connection: Connection | None = None
             try:
                 connection = self.leader.connection or await self.leader.wait(deadline_ms)
-                if is_urgent and (connection.is_full or connection.in_flight >= BACKLOG_COUNT):
+                if is_urgent and connection.is_congested:
                     with suppress(QuorateError):  # Behind a load balancer, the spare connection can lead to another node.
                         if spare := await self.network.spare_for(connection, (self.timing.now_ms() + deadline_ms) // 2):
                             return await self.send(spare, method, params, deadline_ms)

@@ -27,7 +27,7 @@ from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.scheduling import Waiters
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.protocols.shared.session_table import NONCE_BYTES
-from quorate.protocols.shared.sessions import RESULTS_MAX, Status, close, in_session, open_session, opened, plain, touch
+from quorate.protocols.shared.sessions import RESULTS_MAX, TOUCH, Status, close, in_session, open_session, opened, plain, touch
 
 OPEN_MS_MAX = 5_000
 """The minimum timeout of an attempt to open a session. If the attempt times out, a caller whose own deadline has not passed starts another
@@ -280,7 +280,7 @@ class SessionKeeper:
                 self.expired(session)
 
     async def _propose(self, envelope: bytes, deadline_ms: int) -> bytes:
-        reply = await self._requests.to_leader("propose", (self._requests.group, envelope), deadline_ms)
+        reply = await self._requests.to_leader("propose", (self._requests.group, envelope), deadline_ms, is_urgent=envelope[0] == TOUCH)
         return reply if type(reply) is bytes else b""
 
     def _timeout_error(self) -> QuorateError:

@@ -4,8 +4,8 @@ The position of a watch consists of the last complete revision and the number of
 advances only as events enter the buffer, so the watch can resume on any node without gaps or duplicates. If the required history has been
 compacted, the caller gets Compacted. Events are never skipped silently.
 
-A partitioned node keeps its connections open but sends nothing. The client therefore polls the status of the nodes that serve its watches.
-If a node reports "not ready" twice in a row, the client moves its watches to another node.
+A partitioned node keeps its connections open but sends no events. A node therefore sends heartbeats to its watchers while it is ready. The
+client polls its status only while they are missing, and moves its watches to another node after two bad signs in a row.
 """
 
 import asyncio
@@ -33,19 +33,19 @@ it once the caller has read the buffered events.
 """
 BUFFER_BYTES_MAX = 16 << 20
 """The maximum size of the events that are buffered for a slow caller."""
+HEARTBEAT_PROTOCOL_VERSION = 10
+"""The protocol version from which a node sends heartbeats to its watchers."""
 STATUS_POLL_MS = 1_500
-"""The interval for polling the status of the nodes that serve watches. The client moves its watches off a partitioned node after about two
-intervals.
-"""
+"""The interval for polling the status of a node that sends no heartbeats, and the time by which a heartbeat may be late."""
 POLL_MS_PER_CLIENT, POLL_MS_MAX = 2, 10_000
-"""The interval grows with the number of clients of a ready node, which then answers at most 500 polls per second for 5,000 clients."""
+"""A node of an earlier release sends no heartbeats. The interval grows with its clients, so that 5,000 send 500 polls per second."""
 WATCHES_PER_TURN = 100
 """The number of watches that a client starts on one node before it turns to the next node. Watches on the same connection share their
-notifications and the status polling, whereas the many watches of a large client should not all burden one node.
+notifications and heartbeats, whereas the many watches of a large client should not all burden one node.
 """
 UNREADY_COUNT_MAX = 2
-"""The number of consecutive "not ready" reports after which the client moves its watches to another node. A single report is not enough,
-because a brief election should not move every watch.
+"""The number of consecutive bad signs, a missing heartbeat or a "not ready" report, after which the client moves its watches to another
+node. One is not enough, because a brief election should not move every watch.
 """
 
 
@@ -253,6 +253,8 @@ class Watches:
         """The connections whose node has been asked to send a batch only once for all watches."""
         self._is_polling = False
         self._unready: dict[Connection, int] = {}
+        self._trusted_until_ms: dict[Connection, int] = {}
+        """The time at which the next heartbeat on each connection is overdue."""
         self._network.on_notification.append(self._on_notification)
         self._network.on_lost.append(self._on_lost)
 
@@ -306,8 +308,9 @@ class Watches:
         watch.connection = connection
         # Register the watch first, because events can arrive in the same packet as the response.
         self._active[id] = watch
+        wants_heartbeats = (True,) if connection.protocol >= HEARTBEAT_PROTOCOL_VERSION else ()
         try:
-            first = await self._requests.send(connection, "watch", (self._requests.group, id, request), deadline_ms)
+            first = await self._requests.send(connection, "watch", (self._requests.group, id, request, *wants_heartbeats), deadline_ms)
         except BaseException:
             self.unsubscribe(watch)
             raise
@@ -329,6 +332,9 @@ class Watches:
                 self._on_events(connection, [id], payload)
             case "watch_events_shared", [list() as ids, bytes() as payload, *_]:
                 self._on_events(connection, ids, payload)
+            case "watch_heartbeat", [self._requests.group, int(interval_ms), *_]:
+                self._trusted_until_ms[connection] = self.timing.now_ms() + min(interval_ms, POLL_MS_MAX) + STATUS_POLL_MS
+                self._unready.pop(connection, None)
             case "watch_end", [int(id), error, *_]:
                 watch = self._active.get(id)
                 if watch is not None and watch.connection is connection:
@@ -352,6 +358,7 @@ class Watches:
 
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
         self._sharing.discard(connection)
+        self._trusted_until_ms.pop(connection, None)
         self._unready.pop(connection, None)
         self._resume_elsewhere(connection)
 
@@ -366,13 +373,13 @@ class Watches:
     # Detection of partitioned nodes
 
     async def _check_nodes(self) -> None:
-        client_count = 0
+        pause_ms = STATUS_POLL_MS
         while self._active:
-            await sleep(self.timing, min(max(STATUS_POLL_MS, POLL_MS_PER_CLIENT * client_count), POLL_MS_MAX))
+            await sleep(self.timing, pause_ms)
             # One spare node is enough until the serving one fails. Thousands of clients should not keep dialing a node that is down.
             if len(self._network.open_connections()) < 2 or any(self._unready.values()):
                 self._network.open_all()
-            client_count = min([await self._check_node(connection) for connection in self._serving()], default=0)
+            pause_ms = min([await self._check_node(connection) for connection in self._serving()], default=STATUS_POLL_MS)
         self._is_polling = False
         self._unready.clear()
 
@@ -380,17 +387,24 @@ class Watches:
         return dict.fromkeys(watch.connection for watch in list(self._active.values()) if watch.connection is not None)
 
     async def _check_node(self, connection: Connection) -> int:
-        """Moves the watches off a node that stays unready. Returns the node's number of clients if it is ready, and otherwise 0."""
+        """Moves the watches off a node that stays unready. Returns the time in milliseconds until the node needs another check."""
+        if (left_ms := self._trusted_until_ms.get(connection, 0) - self.timing.now_ms()) > 0:
+            return left_ms
+        if self._trusted_until_ms.pop(connection, None) is not None:
+            self._unready[connection] = 1
         try:
             deadline_ms = self.timing.now_ms() + STATUS_POLL_MS
             reply = await self._requests.send(connection, "status_of", (self._requests.group,), deadline_ms)
         except ConnectionLost:
-            return 0
+            return STATUS_POLL_MS
         except QuorateError:
+            if connection.is_congested:  # The response is behind a transfer, which would start again on another node.
+                return STATUS_POLL_MS
             reply = None
         if isinstance(reply, dict) and reply.get("ready") is True:
             self._unready[connection] = 0
-            return count if type(count := reply.get("client_count")) is int else 0
+            client_count = count if type(count := reply.get("client_count")) is int else 0
+            return min(max(STATUS_POLL_MS, POLL_MS_PER_CLIENT * client_count), POLL_MS_MAX)
         self._unready[connection] = self._unready.get(connection, 0) + 1
         if self._unready[connection] >= UNREADY_COUNT_MAX and len(self._network.open_connections()) > 1:
             self._unready[connection] = 0
@@ -398,4 +412,4 @@ class Watches:
             # Forget this node as the leader, so that watches that require the leader do not return to it.
             self._requests.leader.refused(connection)
             self._resume_elsewhere(connection)
-        return 0
+        return STATUS_POLL_MS

@@ -1,9 +1,10 @@
 """etcd's Lease service. The leases are those of the key-value service, with TTLs in whole seconds."""
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
 from itertools import compress
-from typing import Any, cast
+from typing import cast
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call
@@ -13,20 +14,17 @@ from quorate.cluster.etcd.named_leases import random_lease_id
 from quorate.cluster.etcd.responses import ITEM_BYTES, Draft, each_in_steps, respond_to_read
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import room, stop_with
-from quorate.cluster.kv.keyvalue_rpc import renew_grants
+from quorate.cluster.kv.forwarding import HOLD_MS_MAX, Forwarder, Result
 from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.permissions import check_lease_count, permissions_to_use_lease
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import LEASE_TTL_MS_MAX
-from quorate.cluster.replica.replica import call_locally
-from quorate.errors import LeaseNotFound, QuorateError
+from quorate.errors import LeaseNotFound, QuorateError, Unavailable
 from quorate.steps import Steps
 from quorate.tasks import cancel_all
 
 TTL_S_MIN = 2
 """The TTL that a shorter one is raised to, as in etcd with its default election timeout."""
-BATCH_MAX, BATCH_S = 128, 0.5
-"""The number of leases at which a batch of keep-alives is full, and the time after which its leases are renewed one by one."""
 SINGLES_MAX = 16
 """The number of single renewals that a stream has in flight. Each needs a task."""
 HELD_MS_MAX = 100
@@ -35,22 +33,12 @@ EXPIRED_TTL = -1
 """The TTL that LeaseTimeToLive reports for a lease that does not exist."""
 
 
-class _Batch:
-    """Keep-alives that share one request to the leader. See `renew_grants` for the grants and the results."""
-
-    def __init__(self) -> None:
-        self.grants: list[tuple[int, int]] = []
-        self.results: Any = ()
-        self.is_answered = asyncio.Event()
-
-
 class Leases:
     """Serves the Lease service."""
 
     def __init__(self, group: Group) -> None:
         self._group = group
-        self._batch = _Batch()
-        self._sent: _Batch | None = None
+        self._forwarder = Forwarder(group.node, group.tasks.start)
 
     async def grant(self, call: Call, request: Message) -> None:
         if request.TTL * 1000 > LEASE_TTL_MS_MAX:
@@ -108,14 +96,16 @@ class Leases:
 
     async def _renew_together(self, leases: list[Lease]) -> dict[int, int]:
         """Renews leases in a batch with those of other streams, and returns the TTLs of the renewed ones by ID."""
-        if len(self._batch.grants) >= BATCH_MAX:
-            self._batch = _Batch()
-        batch, first = self._batch, len(self._batch.grants)
-        if not first:
-            self._group.tasks.start(self._send(batch))
-        batch.grants += [(lease.id, lease.granted) for lease in leases]
-        await batch.is_answered.wait()
-        return {lease.id: _seconds(lease.ttl_ms) for lease in compress(leases, batch.results[first : first + len(leases)])}
+        results: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
+
+        def respond(found: Sequence[Result]) -> None:
+            if not results.done():
+                results.set_result(found)
+
+        self._forwarder.forward(self._group.replica, [(lease.id, lease.granted) for lease in leases], respond, is_idle=False)
+        if not await results:  # The error makes the client try another node.
+            raise Unavailable(f"{self._group.node.name} has not reached a leader within {HOLD_MS_MAX // 1000} s")
+        return {lease.id: _seconds(lease.ttl_ms) for lease in compress(leases, results.result())}
 
     async def _confirm_singly(self, call: Call, ids: list[int], authorized: list[Lease]) -> int:
         """Renews each lease by itself, responds in order, and returns the number of responses. The rest must be renewed again."""
@@ -135,22 +125,6 @@ class Leases:
         finally:
             await cancel_all(*renewals)
         return len(ids)
-
-    async def _send(self, batch: _Batch) -> None:
-        """Lets a batch fill while an earlier one is in flight, and then sends it."""
-        group = self._group
-        if self._sent is not None:
-            await self._sent.is_answered.wait()
-        self._sent, self._batch = batch, _Batch() if self._batch is batch else self._batch
-        try:
-            if group.replica.is_leader:
-                batch.results = await call_locally(BATCH_S, partial(renew_grants, group.replica, group.node.clock, batch.grants))
-            else:
-                batch.results = await group.client.call("keep_all_alive", group.replica.group, batch.grants, timeout=BATCH_S)
-        except QuorateError:
-            pass  # The single renewals retry, report errors, and work with a leader of an earlier release.
-        finally:
-            batch.is_answered.set()
 
     async def _renew(self, call: Call, id: int, authorized: list[Lease]) -> int:
         """Renews a lease and returns its TTL in seconds, or 0 if it does not exist."""

@@ -3,13 +3,14 @@
 A lease is renewed first, and the renewal is confirmed after a read barrier. If another leader has expired the lease in the meantime, the
 barrier fails and the client gets no confirmation. If the lease's expiry has already been proposed, the response to a keep-alive waits until
 that proposal has been applied or has failed. If a checkpoint has recorded the expiry, the response waits until another has removed it.
+
+A node that does not lead forwards a keep-alive if the client asks for that (forwarding.py).
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import repeat
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from pydantic import BaseModel
 
@@ -18,6 +19,7 @@ from quorate.cluster.housekeeping import next_period
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.costs import is_coordination
 from quorate.cluster.kv.decoder import written_key
+from quorate.cluster.kv.forwarding import Forwarder, Grant, Result, enforces_access, renew_grants
 from quorate.cluster.kv.history import Segment
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import Renewal
@@ -32,11 +34,10 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.scheduler import Scheduler
 from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import ExtendedTypes, Method, ServerConnection
-from quorate.errors import LeaseNotFound, Overloaded, QuorateError
+from quorate.errors import Forbidden, LeaseNotFound, Overloaded, QuorateError
 from quorate.protocols.shared.sessions import plain
 
 if TYPE_CHECKING:  # See quorate.cluster.node.services.
-    from quorate.cluster.replica.reading import Responder
     from quorate.cluster.replica.replica import Replica
 
 PENDING_MAX = 10_000
@@ -74,6 +75,7 @@ class KeyValueService(Service):
         assert isinstance(settings, KeyValueSettings), settings
         self._settings = settings
         self._keep_alives: dict[str, KeepAlives] = {}
+        self._forwarder = Forwarder(node, node.start)
         self._watching: dict[str, GroupWatches] = {}
 
     def on_hosted(self, replica: "Replica") -> None:
@@ -85,20 +87,16 @@ class KeyValueService(Service):
     def methods(self) -> Mapping[str, Method]:
         return {
             "keep_alive": Method(
-                lambda connection, id, group, *params: self._keep_alives_of(group).keep_alive(connection, id, *params),
-                ExtendedTypes((str, int), int, int),
+                self._keep_alive,
+                ExtendedTypes((str, int), int, int, bool),
                 lambda group, id, *_: permissions_to_use_lease(self.node.replica(group), id),
             ),
-            "keep_all_alive": Method(
-                lambda connection, id, group, grants: renew_grants(self.node.replica(group), self.node.clock, grants, connection, id),
-                (str, list),
-                (Permission(Verb.ADMINISTER),),
-            ),
+            "keep_all_alive": Method(self._keep_all_alive, ExtendedTypes((str, list), bool, bool), (Permission(Verb.ADMINISTER),)),
             "lease_remaining": Method(self._lease_remaining, (str, int), self._needs_to_read_lease),
             "watch": Method(
                 self._for_watches(GroupWatches.watch),
-                (str, int, bytes),
-                lambda group, _, request: (Permission(Verb.READ, group, *parse_watch_request(request)[:2]),),
+                ExtendedTypes((str, int, bytes), bool),
+                lambda group, _, request, *__: (Permission(Verb.READ, group, *parse_watch_request(request)[:2]),),
             ),
             "unwatch": Method(self._for_watches(GroupWatches.unwatch), (str, int), ANY_USER),
             "watch_share": Method(self._for_watches(GroupWatches.share), (str,), ANY_USER),
@@ -163,6 +161,32 @@ class KeyValueService(Service):
                 yield StatusLine("history", f"group {group} keeps {kept}, which differs from this node's settings, because {reason}", True)
                 return
 
+    def _keep_alive(
+        self, connection: ServerConnection, id: int, group: str, lease: int, serial: int = 0, nonce: int = 0, is_idle: bool | None = None
+    ) -> None:
+        """Serves a keep-alive. A client that sends `is_idle` accepts that it is forwarded, and then gets the TTL inside a list."""
+        keep_alives = self._keep_alives_of(group)
+        if is_idle is None or keep_alives.replica.serving:
+            keep_alives.keep_alive(connection, id, lease, serial, nonce, bool(is_idle))
+            return
+        replica = keep_alives.replica
+        replica.check_running()
+        # The permission to renew a lease without an owner depends on its current keys, which only the leader knows.
+        if (found := machine_of(replica).leases.get(lease)) is None or (not found.owner and enforces_access(self.node)):
+            raise replica.not_leader()
+        grant = (lease, found.granted, serial, nonce) if nonce else (lease, found.granted)
+        self._forwarder.forward(replica, [grant], partial(_answer_forwarded, connection, id, replica, found.ttl_ms), is_idle=is_idle)
+
+    def _keep_all_alive(
+        self, connection: ServerConnection, id: int, group: str, grants: list[Grant], is_idle: bool | None = None, is_enforced: bool = True
+    ) -> None:
+        """Serves a batch of renewals. Only a node of an earlier release omits `is_idle`, and its tunnel carries other requests too."""
+        if is_idle is not None:
+            connection.give_priority()
+        if not is_enforced and enforces_access(self.node):
+            raise Forbidden(f"{connection.member} does not require authentication, so it cannot forward renewals to {self.node.name}")
+        renew_grants(self.node.replica(group), self.node.clock, grants, bool(is_idle), connection, id)
+
     def _lease_remaining(self, connection: ServerConnection, id: int, group: str, lease: int) -> None:
         self._keep_alives_of(group).remaining(connection, id, lease)
 
@@ -188,8 +212,9 @@ class KeyValueService(Service):
     async def _tick_watches(self) -> None:
         while True:
             await next_period(PROGRESS_S)
-            for watching in self._watching.values():
+            for group, watching in self._watching.items():
                 watching.tick()
+                watching.send_heartbeats(partial(self.node._is_ready_in, group))
 
 
 def _in_background(scheduler: Scheduler, work: Work[None]) -> None:
@@ -203,33 +228,18 @@ def _free(scheduler: Scheduler, segments: list[Segment]) -> None:
         scheduler.add(partial(_free, scheduler, segments))
 
 
-def renew_grants(replica: "Replica", clock: Clock, grants: list[Any], responder: "Responder", request_id: int) -> None:
-    """Renews leases with one read barrier, and responds with a boolean for each. False means that the lease needs an ordinary keep-alive.
-
-    A lease is given as its ID and the log index of its grant. A follower can therefore check the owner without being up to date.
-    """
-    machine, term = machine_of(replica), replica.applier.term
-
-    def renew(are_wanted: Iterable[bool]) -> list[bool]:
-        now_ms, find, deadlines = clock.now_ms(), machine.leases.get, machine.deadlines
-        return [
-            is_wanted
-            and (lease := find(id)) is not None
-            and lease.granted == index
-            and deadlines.renew(id, now_ms, term) is Renewal.RENEWED
-            for is_wanted, (id, index) in zip(are_wanted, grants)
-        ]
-
-    if not replica.serving:
-        raise replica.not_leader()
-    replica.read_for(responder, request_id, partial(renew, renew(repeat(True))), Consistency.LINEARIZABLE, term)
+def _answer_forwarded(connection: ServerConnection, id: int, replica: "Replica", ttl_ms: int, results: Sequence[Result]) -> None:
+    if any(results):
+        connection.reply(id, ttl_ms if replica.is_leader else [ttl_ms])
+    else:
+        connection.fail(id, replica.not_leader())
 
 
 class KeepAlives:
     """Handles the lease keep-alives of one group."""
 
     def __init__(self, replica: "Replica", clock: Clock) -> None:
-        self._replica = replica
+        self.replica = replica
         self._machine = machine_of(replica)
         self._clock = clock
         self._pending: deque[tuple[ServerConnection, int, int]] = deque()
@@ -240,9 +250,9 @@ class KeepAlives:
         replica.on_failed.append(lambda reason: self._retry())
         replica.on_leadership.append(self._retry)
 
-    def keep_alive(self, connection: ServerConnection, id: int, lease: int, serial: int = 0, nonce: int = 0) -> None:
+    def keep_alive(self, connection: ServerConnection, id: int, lease: int, serial: int = 0, nonce: int = 0, is_idle: bool = False) -> None:
         """Renews a lease and responds with its TTL in ms, measured from when the request was received. Only its owner sends a nonce."""
-        replica, deadlines, now_ms, term = self._replica, self._machine.deadlines, self._clock.now_ms(), self._replica.applier.term
+        replica, deadlines, now_ms, term = self.replica, self._machine.deadlines, self._clock.now_ms(), self.replica.applier.term
 
         def confirm() -> int:
             deadlines.renew(lease, self._clock.now_ms(), term)  # The holder cannot renew while it waits for the barrier.
@@ -260,6 +270,8 @@ class KeepAlives:
                     replica.propose_own(plain(command))
             case Renewal.NOT_LEADING:
                 raise replica.not_leader()
+            case Renewal.RENEWED if is_idle:
+                replica.confirm_idle(connection, id, confirm, term)
             case renewal:
                 # Only this leader can expire a lease that it has renewed, so the confirmation need not wait for an expensive entry.
                 leader_term = term if renewal is Renewal.RENEWED else 0
@@ -267,7 +279,7 @@ class KeepAlives:
 
     def remaining(self, connection: ServerConnection, id: int, lease: int) -> None:
         """Responds with the time in ms until a lease expires. Only the leader knows it."""
-        replica = self._replica
+        replica = self.replica
 
         def remaining_ms() -> int:
             if not replica.serving:
@@ -285,14 +297,14 @@ class KeepAlives:
     def _on_applied(self) -> None:
         """Retries only after a checkpoint, the end of a lease or a leader change, because thousands of requests wait after an election."""
         leases = self._machine.leases
-        if self._retried_in != (state := (leases.checkpoint_count, leases.added_count - len(leases), self._replica.core.leader)):
+        if self._retried_in != (state := (leases.checkpoint_count, leases.added_count - len(leases), self.replica.core.leader)):
             self._retried_in = state
             self._retry()
 
     def _retry(self) -> None:
         """Schedules a retry of the waiting requests, because the outcome of the proposal about their lease may be known by now."""
         if self._pending and not self._retry_count:
-            self._replica.scheduler.add(self._retry_next, self)
+            self.replica.scheduler.add(self._retry_next, self)
         self._retry_count = len(self._pending)
 
     def _retry_next(self) -> None:
@@ -304,4 +316,4 @@ class KeepAlives:
             except QuorateError as error:
                 connection.fail(id, error)
         if self._retry_count:
-            self._replica.scheduler.add(self._retry_next, self)
+            self.replica.scheduler.add(self._retry_next, self)

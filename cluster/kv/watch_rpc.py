@@ -2,9 +2,12 @@
 
 A batch of events is sent in the notification watch_events [watch ID, batch]. After a client has called `watch_share`, a batch that is meant
 for several watches of its connection is sent only once, in the notification watch_events_shared [watch IDs, batch].
+
+While the node is ready, a connection whose watches ask for it gets watch_heartbeat [group, milliseconds until the next one].
 """
 
 from collections import Counter
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
@@ -27,6 +30,8 @@ PROGRESS_WATCHES_MAX = 1_000
 """The target number of progress notifications per PROGRESS_S. If a group has more watches than this number, each watch is notified less
 often.
 """
+HEARTBEATS_PER_TICK, HEARTBEAT_TICKS_MAX = 200, 10
+"""The interval between a connection's heartbeats grows by PROGRESS_S for this number of connections, up to this limit."""
 SMALL_BATCH_BYTES = 4_096
 """The size up to which a batch does not wait for the node's memory if its client has read everything, so that light clients are served."""
 
@@ -57,15 +62,17 @@ class GroupWatches:
         self._clients: dict[ServerConnection, _ConnectionWatches] = {}
         self._tick_count = 0
         """The number of `tick` calls since progress was last reported."""
+        self._heartbeat_tick = 0
         self._may_roll_back = isinstance(replica.core, HearsPrimary)
         replica.on_applied.append(self._report_urgent_progress)
 
-    def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes) -> None:
+    def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes, wants_heartbeats: bool = False) -> None:
         """Starts a watch. The response contains the first revision that the watch will see, and the events follow as notifications."""
         start, end, from_revision, previous, known_count = parse_watch_request(request)
         if not 0 <= watch_id <= INTEGER_MAX:
             raise BadRequest(f"watch ID must be from 0 to 2**63 - 1, got {watch_id}")
         client = self._client(connection)
+        client.wants_heartbeats = wants_heartbeats
         if watch_id in client.pending or watch_id in client.watchers:
             raise BadRequest(f"watch ID {watch_id} is already in use on this connection")
         needed_revision = from_revision if known_count else from_revision - 1
@@ -123,6 +130,17 @@ class GroupWatches:
         if self.hub.watchers and self.hub.is_progress_urgent:
             self.hub.report_progress()
 
+    def send_heartbeats(self, is_ready: Callable[[], bool]) -> None:
+        """Sends the heartbeats that are due, unless the node may be missing changes. This method is called every PROGRESS_S."""
+        self._heartbeat_tick += 1
+        due = [(connection, each) for connection, each in self._clients.items() if each.heartbeat_tick <= self._heartbeat_tick]
+        if self.hub.watchers and is_ready():
+            tick_count = min(1 + len(self._clients) // HEARTBEATS_PER_TICK, HEARTBEAT_TICKS_MAX)
+            for connection, client in due:
+                if client.watchers and client.wants_heartbeats and connection.takes_more:
+                    client.heartbeat_tick = self._heartbeat_tick + tick_count
+                    connection.notify("watch_heartbeat", [self._replica.group, round(tick_count * PROGRESS_S * 1000)])
+
     def tick(self) -> None:
         """Sends the current revision to idle watches if a progress report is due. This method is called every PROGRESS_S."""
         # With log shipping, a failover reuses the revisions of lost writes. A watch that had advanced past those revisions would miss the
@@ -144,7 +162,9 @@ class _ConnectionWatches(Sink):
         super().__init__(hub, connection)
         self.pending: dict[int, _PendingWatch] = {}
         """The watches that are waiting for their read barrier, keyed by watch ID."""
-        self.shares_batches = False
+        self.shares_batches = self.wants_heartbeats = False
+        self.heartbeat_tick = 0
+        """The tick at which the connection's next heartbeat is due."""
         self._connection = connection
         self._data = b""
         self._recipients: list[int] = []

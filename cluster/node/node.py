@@ -75,6 +75,9 @@ class Node(WiredNode):
     def ready(self) -> tuple[bool, str]:
         return health.ready(self)
 
+    def _is_ready_in(self, group: str) -> bool:
+        return group in self.groups and not health.unready_reason(self, group, self.groups[group])
+
     @property
     def is_serving(self) -> bool:
         """True if the node hosts its groups and is ready. This property can be read before `run` is called."""

@@ -156,6 +156,10 @@ class HostingNode(ABC):
         """Returns whether the node is ready to serve clients, and otherwise the reason. `/ready` reports the same."""
         return True, ""
 
+    def _is_ready_in(self, group: str) -> bool:
+        """Returns True if the node has caught up with the leader of a group that it hosts."""
+        return True
+
     def facts(self) -> "Iterable[StatusLine]":
         """Returns the dashboard status lines of the node and all its services."""
         return ()

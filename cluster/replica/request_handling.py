@@ -6,6 +6,7 @@ error), or the proposal times out (an uncertain outcome). All linearizable reads
 barrier.
 """
 
+import asyncio
 from collections.abc import Callable, Collection, Iterable
 from itertools import count
 from math import inf
@@ -56,6 +57,9 @@ CHANGE_RETRY_S = 0.05
 
 A change must wait until the previous change, or a new leader's first entry, has committed. That usually happens within this time.
 """
+
+IDLE_BARRIER_MS = 40
+"""The shortest interval between two read barriers for background renewals. It is below the interval of a client's timeout checks."""
 
 _LEADER_TERM = attrgetter("leader_term")
 
@@ -170,6 +174,8 @@ class RequestHandler:
         self._read_tokens = count(1)
         self._reads: list[Read] = []
         self._lease_reads: list[Read] = []
+        self._idle_reads: list[Read] = []
+        self._idle_barrier_ms = -inf
         self._reading: dict[Token, list[Read]] = {}
         """The reads that are waiting for the core to confirm their read barrier."""
         self._read_count = 0
@@ -257,11 +263,11 @@ class RequestHandler:
     def _fail_all(self, error: QuorateError) -> None:
         self._refuse_unproposed(Unavailable(error.message))
         self.applier.fail_all(error)
-        for read in [*self._reads, *self._lease_reads, *(read for batch in self._reading.values() for read in batch)]:
+        for read in [*self._reads, *self._lease_reads, *self._idle_reads, *(read for batch in self._reading.values() for read in batch)]:
             read.responder.fail(read.request_id, error)
         for responder, request_id in self._changing.values():
             responder.fail(request_id, error)
-        self._reads, self._lease_reads = [], []
+        self._reads, self._lease_reads, self._idle_reads = [], [], []
         self._reading.clear()
         self._changing.clear()
 
@@ -279,7 +285,7 @@ class RequestHandler:
         machine, term = self._group_machine, self.current_leadership.term
         if not self.is_leader or machine is None or not machine._refresh_locally(request, term):
             return False
-        self.read_for(responder, request_id, lambda: bytes((sessions.Status.DONE,)), Consistency.LINEARIZABLE, term)
+        self.confirm_idle(responder, request_id, lambda: bytes((sessions.Status.DONE,)), term)
         return True
 
     def propose_paced(self, connection: ServerConnection, responder: WriteResponder, request_id: int, command: bytes) -> None:
@@ -334,8 +340,29 @@ class RequestHandler:
         self._read_count += 1
         if self._read_count + self.applier.reads.count > WAITING_MAX:
             self._read_count -= 1
-            raise Overloaded(f"{self.node} is overloaded, with {WAITING_MAX} reads waiting; retry later")
+            raise self._too_many_reads()
         (self._lease_reads if consistency == 1 else self._reads).append(read)
+        self.driver.wake()
+
+    def _too_many_reads(self) -> Overloaded:
+        return Overloaded(f"{self.node} is overloaded, with {WAITING_MAX} reads waiting; retry later")
+
+    def confirm_idle(self, responder: Responder, request_id: int, query: Callable[[], object], leader_term: int) -> None:
+        """Serves a renewal that no caller waits for. If another has just started a read barrier, it waits briefly to share the next one."""
+        self.check_running()
+        if self._read_count + self.applier.reads.count >= WAITING_MAX:
+            raise self._too_many_reads()
+        self._read_count += 1
+        self._idle_reads.append(Read(responder, request_id, query, leader_term))
+        if len(self._idle_reads) == 1:
+            if 0 <= (passed_ms := self._clock.now_ms() - self._idle_barrier_ms) < IDLE_BARRIER_MS:
+                asyncio.get_running_loop().call_later((IDLE_BARRIER_MS - passed_ms) / 1000, self._start_idle_barrier)
+            else:
+                self._start_idle_barrier()
+
+    def _start_idle_barrier(self) -> None:
+        self._reads += self._idle_reads
+        self._idle_reads, self._idle_barrier_ms = [], self._clock.now_ms()
         self.driver.wake()
 
     def reconfigure_for(self, responder: Responder, request_id: int, change: MembershipChange) -> None:

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import msgpack
 
+from quorate.cluster.scheduler import URGENT
 from quorate.cluster.wire.budgets import Account, Budgets
 from quorate.cluster.wire.request_limits import too_large
 from quorate.cluster.wire.stream import BUSY_ID, DECODER_BYTES, INVALID_DATA, WRITE_HIGH_WATER, Outbox, Stream
@@ -158,6 +159,13 @@ class PacedStream(Stream):
     def unsent(self) -> Account:
         """:meta private:"""
         return self._unsent
+
+    def give_priority(self) -> None:
+        """Serves this connection's requests as they arrive, however many other connections wait.
+
+        :meta private:
+        """
+        self._share.rank = URGENT
 
     def defer(self, work: Callable[[], None]) -> None:
         """Queues a callback that sends data. The callback runs once `takes_more` is true, and is dropped if the connection closes. The

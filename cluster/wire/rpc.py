@@ -88,13 +88,13 @@ class Method(NamedTuple):
 
 
 class ExtendedTypes(tuple[type, ...]):
-    """The parameter types of a method that has gained parameters. Clients of an earlier release send only the `older` ones."""
+    """The parameter types of a method that has gained parameters. Clients of earlier releases omit some or all of the added ones."""
 
-    older: tuple[type, ...]
+    older: list[tuple[type, ...]]
 
-    def __new__(cls, older: tuple[type, ...], *added: type) -> "ExtendedTypes":
-        types = super().__new__(cls, older + added)
-        types.older = older
+    def __new__(cls, first: tuple[type, ...], *added: type) -> "ExtendedTypes":
+        types = super().__new__(cls, first + added)
+        types.older = [first + added[:count] for count in range(len(added))]
         return types
 
 
@@ -217,7 +217,7 @@ class ServerConnection(PacedStream):
             meter.count += 1
             if meter.count >= meter.next_timed_count:
                 self._timings[request_id] = meter.start()
-        if tuple(map(type, params)) != method.types and tuple(map(type, params)) != getattr(method.types, "older", None):
+        if tuple(map(type, params)) != method.types and tuple(map(type, params)) not in getattr(method.types, "older", ()):
             want, got = (", ".join(kind.__name__ for kind in kinds) for kinds in (method.types, map(type, params)))
             self.fail(request_id, BadRequest(f"{name} expects parameters of types ({want}), got ({got})"))
             return

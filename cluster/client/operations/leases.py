@@ -1,8 +1,9 @@
 """The client's operations on leases."""
 
 from quorate.clock import to_ms
-from quorate.cluster.client.lease import LeaseRequest, renew
+from quorate.cluster.client.lease import LeaseRequest
 from quorate.cluster.client.operations.base import LINEARIZABLE, Operations
+from quorate.cluster.client.renewals import Renewal
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.limits import LEASE_TTL_MS_MAX
 from quorate.cluster.kv_api.results import (
@@ -60,7 +61,7 @@ class LeaseOperations(Operations):
             LeaseNotFound: The lease has expired, was revoked, or was never granted.
         """
         self._reopen_if_loop_closed()
-        return await renew(self._requests, id, self._deadline_ms(timeout))
+        return (await Renewal(self._requests, id, self._deadline_ms(timeout)).run()).ttl_ms
 
     async def revoke_lease(self, id: int, *, timeout: float | None = None) -> LeaseRevoked:
         """Revokes a lease and deletes the keys that are attached to it.

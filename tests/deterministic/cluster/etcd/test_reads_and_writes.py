@@ -12,6 +12,7 @@ from quorate.cluster.etcd import keys, locks, status
 from quorate.cluster.etcd.messages import pb
 from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.etcd.translation import Transaction, bounds
+from quorate.cluster.kv.forwarding import Forwarder
 from quorate.cluster.kv_api import codes, commands, limits
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.errors import LeaseNotFound, NotLeader, Overloaded, SessionExpired, Unavailable, Uncertain
@@ -171,14 +172,15 @@ async def test_a_renewal_is_not_confirmed_late_because_another_lease_of_its_stre
     assert [2] == [each.ID for each in call.responses if each.TTL]
 
 
-async def test_the_leases_of_a_stream_share_a_checkpoint_although_one_has_expired(node):
+async def test_the_leases_of_a_stream_share_a_checkpoint_although_one_has_expired(node, monkeypatch):
     await node.do(*(commands.lease_grant_with_id(60_000, id) for id in range(2, 100)))
     reported, cleared, singles = set(), set(), []
 
+    def forward(forwarder, replica, grants, respond, *, is_idle):
+        reported.update(id for id, _ in grants)
+        respond([id in cleared for id, _ in grants])
+
     async def leader(method, group, leases, **options):
-        if method == "keep_all_alive":
-            reported.update(id for id, _ in leases)
-            return [id in cleared for id, _ in leases]
         singles.append(leases)
         cleared.update(reported)
         if leases == 1:
@@ -186,6 +188,7 @@ async def test_the_leases_of_a_stream_share_a_checkpoint_although_one_has_expire
         return 60_000
 
     node.leader.call = leader
+    monkeypatch.setattr(Forwarder, "forward", forward)
     call = await node.call("LeaseKeepAlive")
     await call.request(*(pb.LeaseKeepAliveRequest(ID=id) for id in range(1, 100)))
     await until(lambda: len(call.responses) == 99)

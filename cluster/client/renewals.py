@@ -1,0 +1,149 @@
+"""Chooses the connections on which a lease renewal travels.
+
+A renewal goes to the leader if that connection is clear, and otherwise to any other node, which forwards it (kv/forwarding.py). No search
+for the leader precedes it. If no confirmation arrives soon, the renewal is also sent on the next connection, and the first confirmation
+counts. Copies are harmless, because they have the same serial number and nonce. The last resort is an ordinary request to the leader.
+"""
+
+import asyncio
+from typing import NamedTuple
+
+from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
+from quorate.cluster.client.network import SWEEP_MS
+from quorate.cluster.client.requests import Requests
+from quorate.errors import BadRequest, LeaseNotFound, NotLeader, Overloaded, QuorateError, Unavailable, Uncertain
+
+RENEWAL_PROTOCOL_VERSION = 10
+"""The protocol version from which a node forwards renewals."""
+PATIENCE_DIVISOR, PATIENCE_MS_MAX = 4, 1_000
+"""A renewal tries the next connection after a quarter of its remaining time, or after the default election timeout if that is shorter."""
+IDLE_MS_MIN = 1_000
+"""The remaining time from which a background renewal lets the leader delay it, so that it shares a read barrier with others."""
+
+
+class Confirmation(NamedTuple):
+    """A confirmed renewal. The lease lasts for `ttl_ms` from the time `sent_ms`."""
+
+    sent_ms: int
+    ttl_ms: int
+
+
+class _Attempt(NamedTuple):
+    connection: Connection | None
+    """The connection of the request, or None for the last resort."""
+    sent_ms: int
+
+
+class Renewal:
+    """One renewal of a lease. `ownership` is empty, or the serial number and the nonce of a renewal by the lease's owner."""
+
+    __slots__ = ("_attempts", "_deadline_ms", "_id", "_ownership", "_requests", "_tried", "_woken")
+
+    def __init__(self, requests: Requests, id: int, deadline_ms: int, *ownership: int) -> None:
+        self._requests = requests
+        self._id = id
+        self._deadline_ms = deadline_ms
+        self._ownership = ownership
+        self._attempts: dict[asyncio.Future[object], _Attempt] = {}
+        self._tried: list[Connection | None] = []
+
+    async def run(self, *, needed_by_ms: int = 0, is_idle: bool = False) -> Confirmation:
+        """Returns the first confirmation. Raises LeaseNotFound if the lease has expired or was revoked.
+
+        `needed_by_ms` is the expiry of the lease if it is known, and `is_idle` is true if no caller waits for the renewal.
+        """
+        timing, loop, may_forward = self._requests.timing, asyncio.get_running_loop(), True
+        try:
+            while True:
+                now_ms = timing.now_ms()
+                left_ms = (needed_by_ms if now_ms < needed_by_ms < self._deadline_ms else self._deadline_ms) - now_ms
+                if left_ms > 0 or not self._tried:
+                    self._start_next(now_ms, may_forward, is_idle and left_ms >= IDLE_MS_MIN)
+                if not self._attempts:
+                    raise self._requests.timeout_error()
+                self._woken: asyncio.Future[None] = loop.create_future()
+                timer = timing.call_later(max(SWEEP_MS, min(left_ms // PATIENCE_DIVISOR, PATIENCE_MS_MAX)), self._wake)
+                try:
+                    await self._woken
+                finally:
+                    timer.cancel()
+                for response in [each for each in self._attempts if each.done()]:
+                    connection, sent_ms = self._attempts.pop(response)
+                    if response.cancelled():
+                        raise self._requests.network.closed()
+                    try:
+                        return Confirmation(sent_ms, self._ttl_ms(connection, response.result()))
+                    except QuorateError as error:
+                        if connection is None or isinstance(error, LeaseNotFound) or not self._may_retry(connection, error):
+                            raise
+                        may_forward &= not isinstance(error, Overloaded)  # Other nodes must not multiply the user's rate limit.
+        finally:
+            for response in () if loop.is_closed() else self._attempts:
+                response.cancel()
+
+    def _wake(self, _: object = None) -> None:
+        if not self._woken.done():
+            self._woken.set_result(None)
+
+    def _start_next(self, now_ms: int, may_forward: bool, is_idle: bool) -> None:
+        requests, response = self._requests, None
+        if (connection := self._next_connection() if may_forward else None) is not None:
+            if not requests.network.is_sweeping:
+                requests.network.begin_sweeping()
+            response = connection.call("keep_alive", (requests.group, self._id, *(self._ownership or (0, 0)), is_idle), self._deadline_ms)
+        elif None not in self._tried and not self._is_waiting_for_leader():
+            response = requests.network.tasks.spawn(self._ask_leader(*self._ownership))
+        if response is not None:
+            self._tried.append(connection)
+            self._attempts[response] = _Attempt(connection, now_ms)
+            response.add_done_callback(self._wake)
+
+    def _next_connection(self) -> Connection | None:
+        """Returns the best connection that has not been tried, or None if the last resort is better."""
+        leader, network, silent = self._requests.leader.connection, self._requests.network, None
+        if leader is not None and leader.protocol < RENEWAL_PROTOCOL_VERSION:
+            return None
+        for step in range(1 + len(network.endpoints)):
+            connection = network.any_connection() if step else leader
+            if connection is None or connection in self._tried or connection.protocol < RENEWAL_PROTOCOL_VERSION:
+                continue
+            if connection.is_open and not connection.is_congested:
+                if not connection.is_silent:
+                    return connection
+                silent = silent or connection
+        return silent
+
+    def _is_waiting_for_leader(self) -> bool:
+        """Returns True if the last resort would only repeat a request that is in flight."""
+        leader = self._requests.leader.connection
+        return leader is not None and not leader.is_congested and any(each.connection is leader for each in self._attempts.values())
+
+    def _ttl_ms(self, connection: Connection | None, reply: object) -> int:
+        """Returns the TTL in a response. If the renewal has not taken the direct path, the client now has time to look for it."""
+        leader = self._requests.leader
+        if type(reply) is list and reply and connection is not None:
+            reply = reply[0]
+            leader.refused(connection)
+        if leader.connection is None:
+            leader.search()
+        return reply if type(reply) is int else 0
+
+    def _may_retry(self, connection: Connection, error: QuorateError) -> bool:
+        """Notes a failed attempt. Only the leader can refuse a renewal for good, because another node's state may be outdated."""
+        is_final = connection is self._requests.leader.connection and not isinstance(error, Overloaded)
+        if isinstance(error, NotLeader | Unavailable | Uncertain):
+            if not isinstance(error, DeadlinePassed):
+                self._requests.leader.refused(connection, error)
+            return True
+        return not is_final
+
+    async def _ask_leader(self, *ownership: int) -> object:
+        requests = self._requests
+        try:
+            return await requests.to_leader("keep_alive", (requests.group, self._id, *ownership), self._deadline_ms, is_urgent=True)
+        except BadRequest:
+            if not ownership:
+                raise
+            return await self._ask_leader()  # A node of an earlier release takes no serial number and nonce.
+        except (DeadlinePassed, ConnectionLost, NotSent):
+            raise requests.timeout_error() from None
