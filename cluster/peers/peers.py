@@ -49,8 +49,8 @@ REDIAL_BACKOFF_S = Backoff(0.02, 0.5, jitter=0.5)
 REFUSED_BACKOFF_S = 2.0
 """The delay before reconnecting after a rejected handshake. Rejections usually persist until an operator intervenes."""
 STUCK_BACKOFF_S = 1.0
-"""The delay before reconnecting a link that was stuck. If this node leads, its followers elect another leader meanwhile. On a new
-connection, its heartbeats would pass again until the next large packet.
+"""The delay before reconnecting a link that was stuck, in addition to the leader lease. If this node leads, its followers elect another
+leader meanwhile. On a new connection, its heartbeats would pass again until the next large packet.
 """
 SLOW_DISK_PROTOCOL = 8
 """The first peer protocol with the notification "slow_disk". An older peer would close the connection."""
@@ -125,6 +125,8 @@ class PeerLink:
         match frame:
             case [2, "arrived", [int(position)]] if self.delivery is not None:
                 self.delivery.on_report(position)
+            case [2, "stuck", _]:
+                self._network.on_stuck(self.peer)
             # Only the peer's own connection has passed the checks of its identity and history.
             case _ if (inbound := self.inbound) and inbound.is_open and inbound.hello and inbound.hello.storage == storage:
                 inbound.receive_urgent(frame)
@@ -163,7 +165,7 @@ class PeerLink:
             self.address = self.addresses[0]
             if self._is_stuck:
                 self._is_stuck = False
-                await asyncio.sleep(STUCK_BACKOFF_S)
+                await asyncio.sleep(STUCK_BACKOFF_S + self._network.identity.lease_ms / 1000)
             self._dial_now.clear()
             try:
                 async with timeout_after(REDIAL_BACKOFF_S.jittered(backoff, self._network.rng)):

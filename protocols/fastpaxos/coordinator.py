@@ -22,6 +22,11 @@ from quorate.protocols.multipaxos.roles import Leader
 from quorate.protocols.shared.log import unpack_votes
 from quorate.protocols.shared.progress import REPLICATE, SNAPSHOT
 
+BULK_BYTES = 64 << 10
+"""The size of the undecided values from which classic rounds are used. In a fast round, every read, and therefore every lease renewal,
+would wait until the values had crossed the slowest link.
+"""
+
 
 class LoserDetector:
     """Detects values that received votes in a fast round but won no slot. Such values are called losers."""
@@ -160,16 +165,14 @@ class Coordinator:
     def _should_use_fast_round(self, me: Leader) -> bool:
         """Returns True if a fast round should be used. This requires a stable configuration and enough live acceptors for a fast quorum."""
         state, configuration = self.state, self.state.configuration
-        if not state.fast_options.fast or self.waiting_changes or self.handover.running is not None:
+        if not state.fast_options.fast or self.waiting_changes or self.handover.running is not None or me.uncommitted_bytes >= BULK_BYTES:
             return False
         settled = len(state.configurations) == 1 and configuration.index <= self.membership.in_effect
         if not settled or any(member.promote and not member.voter for member in configuration.members):
             return False
         limit = state.timer - state.fast_options.live_ticks
-        alive = sum(
-            name == state.node or (name in me.peers and me.peers[name].heard > limit and me.peers[name].state != SNAPSHOT)
-            for name in configuration.voters
-        )
+        heard = {name for name, peer in me.peers.items() if peer.heard > limit and peer.state != SNAPSHOT}
+        alive = sum(name == state.node or (name in heard and not state.is_in_transit(name)) for name in configuration.voters)
         return state.decides(configuration) and alive >= state.fast_rules.fast_quorum(len(configuration.voters))
 
     def _may_begin(self, me: Leader) -> bool:
@@ -274,7 +277,7 @@ class Coordinator:
             self.since = None
         elif self.since is None:
             self.since = state.timer
-        elif state.timer - self.since >= state.fast_options.recovery_ticks and not self._awaits_transfer():
+        elif state.timer - self.since >= state.fast_options.recovery_ticks:
             state.note("votes_lost", slot=me.opened + 1)
             self._back_off()
             self._close(me)
@@ -284,11 +287,6 @@ class Coordinator:
                 state.note("collides_too_often", chosen=self.steady)
                 self._back_off()
             self._close(me)
-
-    def _awaits_transfer(self) -> bool:
-        """Returns True if votes are missing because values are still on their way to a classic quorum. Recovery would send them again."""
-        voters = self.state.present.voters
-        return 2 * sum(map(self.state.is_in_transit, voters)) >= len(voters)
 
     def _back_off(self) -> None:
         """Falls back to classic rounds for a while (2.4). The backoff grows with the number of consecutive failed fast rounds."""

@@ -7,7 +7,7 @@ vote is announced to all nodes once it is durable.
 from random import Random
 
 from quorate.protocols.core import FAST, Configuration, Effects, Entry, MembershipChange, Message, NodeId, Reason, Snapshot, Token
-from quorate.protocols.fastpaxos.coordinator import CHANGES_MAX, Coordinator
+from quorate.protocols.fastpaxos.coordinator import BULK_BYTES, CHANGES_MAX, Coordinator
 from quorate.protocols.fastpaxos.leading import FastAcceptor, FastLeaderHandler, FastReads
 from quorate.protocols.fastpaxos.messages import Any, Close, Closed, FastHeartbeatReply, FastPromised, Values, Voted
 from quorate.protocols.fastpaxos.options import FastPaxosOptions
@@ -145,7 +145,7 @@ class FastPaxos(MultiPaxos):
     def propose(self, data: bytes, token: Token) -> None:
         state, stage, role = self.state, self.voting.stage, self.state.role
         fast = self.coordinator.open if isinstance(role, Leader) else state.leader is not None and stage is not None and stage.is_fast
-        if not fast or self.handover.running is not None:
+        if not fast or self.handover.running is not None or self.proposer.bytes + len(data) >= BULK_BYTES:
             super().propose(data, token)
             if isinstance(role, Leader) and role.waiting and role.waiting[-1][0] == token:
                 self.fast_proposals.never_sent_fast.add(token)

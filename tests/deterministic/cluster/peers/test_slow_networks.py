@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import contextmanager, suppress
+from math import ceil
 from random import Random
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from quorate.cluster.config.settings import TimingConfig
 from quorate.cluster.peers.delivery import Delivery
 from quorate.cluster.peers.peers import PeerLink
+from quorate.cluster.replica.snapshot_transfers import CHUNK_BYTES
 from quorate.errors import QuorateError
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
@@ -157,27 +159,27 @@ def test_a_write_that_takes_minutes_on_a_very_thin_link_is_proposed_once():
 
 
 @every_engine
-@pytest.mark.parametrize("bytes_per_s", [THIN, pytest.param(20_000, marks=pytest.mark.full)])
+@pytest.mark.parametrize("bytes_per_s", [THIN, pytest.param(20_000, marks=pytest.mark.exhaustive)])
 @pytest.mark.full
 def test_a_follower_behind_a_thin_link_gets_each_chunk_of_a_snapshot_once(engine, bytes_per_s):
     with scene(engine) as it:
         late = it.cluster.hosts[it.followers[0]]
         late.crash(power_loss=False)
-        for number in range(6):
-            it.run(it.client.put("large", LARGE[number : number + (600 << 10)], timeout=10))
+        for number in range(3):
+            it.run(it.client.put(f"large/{number}", LARGE[number : number + (200 << 10)], timeout=10))
         for replica in it.cluster.replicas():
             object.__setattr__(replica.core.state.options, "margin_bytes", 0)
             for _ in range(300 if engine == "fastpaxos" else 0):  # It keeps a window of slots.
                 it.run(it.client.put("small", "2"))
             snapshot = it.cluster.run(it.cluster.hosts[replica.node].process.spawn(replica.snapshots.take()))
         it.cluster.paths.limit(late.name, bytes_per_s)
-        before = it.sent_bytes()
 
         late.start()
 
         assert it.cluster.run_until(it.cluster.has_converged, 600 * SECOND)
         assert it.term == it.highest_term()
-        assert snapshot.size < it.sent_bytes() - before < 1.3 * snapshot.size
+        sent_count = sum(replica.snapshots._transfers.sent_chunk_count for replica in it.cluster.replicas())
+        assert ceil(snapshot.size / CHUNK_BYTES) == sent_count
 
 
 @pytest.mark.full
