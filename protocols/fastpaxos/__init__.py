@@ -20,9 +20,9 @@ A ballot has the following phases:
    classic round immediately (2.2). In uncoordinated recovery, each acceptor sees all votes and picks a value by the same rule. It votes for
    that value in a recovery round, which has an odd stage (2.3).
 6. Closing. The coordinator ends a fast round when votes were lost, the acceptors assign different slots, a value won no slot, a membership
-   change or bulk data is waiting, no fast quorum is alive, or the round has run out of slots. Its `Close` message requests all votes. The votes of a
-   classic quorum then decide every slot up to the last one with a vote. Classic rounds follow until the next fast round, which is delayed
-   by a backoff if votes were lost or most slots collided.
+   change or bulk data is waiting, no fast quorum is alive, or the round has run out of slots. Its `Close` message requests all votes.
+   The votes of a classic quorum then decide every slot up to the last one with a vote. Classic rounds follow until the next fast round,
+   which is delayed by a backoff if votes were lost or most slots collided.
 
 Slot assignment: each acceptor puts an arriving value in its next free slot. As long as values arrive everywhere in the same order, all
 acceptors assign the same slots. A value then travels from the proposer to the acceptors and on to all nodes, which takes two message delays

@@ -22,7 +22,7 @@ from quorate.protocols.multipaxos.roles import Leader
 from quorate.protocols.shared.log import unpack_votes
 from quorate.protocols.shared.progress import REPLICATE, SNAPSHOT
 
-BULK_BYTES = 64 << 10
+BULK_BYTES = 16 << 10
 """The size of the undecided values from which classic rounds are used. In a fast round, every read, and therefore every lease renewal,
 would wait until the values had crossed the slowest link.
 """

@@ -165,6 +165,7 @@ def test_a_follower_behind_a_thin_link_gets_each_chunk_of_a_snapshot_once(engine
     with scene(engine) as it:
         late = it.cluster.hosts[it.followers[0]]
         late.crash(power_loss=False)
+        it.cluster.run_for(2 * SECOND)  # A follower that seems alive would be offered an earlier snapshot.
         for number in range(3):
             it.run(it.client.put(f"large/{number}", LARGE[number : number + (200 << 10)], timeout=10))
         for replica in it.cluster.replicas():
