@@ -67,6 +67,8 @@ class NotSent(Unavailable):
 class DeadlinePassed(Uncertain):
     """The request timed out before a response arrived."""
 
+    request_id = IGNORED_ID
+
 
 class Connection(Stream):
     """The client side of a connection.
@@ -86,6 +88,7 @@ class Connection(Stream):
         "_swept_id",
         "_unswept_bytes",
         "batch_count_max",
+        "is_link_busy",
     )
 
     def __init__(
@@ -119,6 +122,8 @@ class Connection(Stream):
         self._swept_id = self._unswept_bytes = 0
         self._bulk_ids: list[int] = []
         """The unanswered requests that belong to a large transfer."""
+        self.is_link_busy: Callable[[], bool] = bool
+        """Returns True if any connection of the client is transferring. On a thin link, that makes the others lose packets too."""
         self.closing_error: QuorateError | None = None
         """The error that the node sent as its reason for closing the connection."""
         self.is_full = False
@@ -136,12 +141,17 @@ class Connection(Stream):
     @property
     def is_congested(self) -> bool:
         """True if a small request would wait behind many requests, or behind a large transfer in either direction."""
-        return self.is_full or self.in_flight >= BACKLOG_COUNT or self._is_transferring
+        return self.is_full or self.in_flight >= BACKLOG_COUNT or self.is_transferring
 
     @property
-    def _is_transferring(self) -> bool:
+    def is_receiving(self) -> bool:
+        """True if a frame has begun to arrive."""
+        return self._received_bytes > self._frame_begins_at
+
+    @property
+    def is_transferring(self) -> bool:
         is_uploading = self._unswept_bytes + self._outgoing_size >= BULK_BYTES or any(map(self._pending.__contains__, self._bulk_ids))
-        return is_uploading or self._received_bytes > self._frame_begins_at
+        return is_uploading or self.is_receiving
 
     @property
     def is_silent(self) -> bool:
@@ -163,6 +173,12 @@ class Connection(Stream):
         self.send(frame)
         if len(pending) >= IN_FLIGHT_MAX:
             self.is_full = True
+        return future
+
+    def await_again(self, request_id: int, deadline_ms: int) -> "asyncio.Future[object]":
+        """Returns a new future for a request that has just timed out."""
+        future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        self._pending[request_id] = (future, deadline_ms)
         return future
 
     def write(self, group: str, session: WritingSession, sequence: int, command: bytes, deadline_ms: int) -> "asyncio.Future[object]":
@@ -337,7 +353,7 @@ class Connection(Stream):
             if now_ms - self._quiet_since_ms >= self._silence_ms_max:
                 self._pinged_ms = now_ms
                 self.notify("ping", ())
-        elif now_ms >= max(self._pinged_ms + (TRANSFER_PING_MS_MAX if self._is_transferring else PING_MS_MAX), self.keep_open_until_ms):
+        elif now_ms >= max(self._pinged_ms + (TRANSFER_PING_MS_MAX if self.is_link_busy() else PING_MS_MAX), self.keep_open_until_ms):
             self.abort(f"no response for {now_ms - self._quiet_since_ms} ms, even to a ping")
 
     def reset_silence_timer(self, now_ms: int) -> None:
@@ -389,4 +405,6 @@ def _expire(pending: dict[int, tuple["asyncio.Future[T]", int]], now_ms: int) ->
     for key in gone:
         future, _ = pending.pop(key)
         if not future.done():
-            future.set_exception(DeadlinePassed())
+            error = DeadlinePassed()
+            error.request_id = key
+            future.set_exception(error)

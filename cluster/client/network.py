@@ -176,6 +176,9 @@ class Network:
     def _all_connections(self) -> list[Connection]:
         return [each.connection for first in self.endpoints for each in (first, first.spare) if each and each.connection is not None]
 
+    def _is_transferring(self) -> bool:
+        return any(connection.is_transferring for connection in self._all_connections())
+
     async def spare_for(self, connection: Connection, deadline_ms: int) -> Connection | None:
         """Returns a second connection to the same address, or None if it cannot be opened in time."""
         for first in self.endpoints:
@@ -353,6 +356,7 @@ class Network:
         connection = Connection(
             on_notification=self._on_notification, on_closed=lambda closed, reason: self._on_closed(endpoint, closed, reason)
         )
+        connection.is_link_busy = self._is_transferring
         attempt = asyncio.ensure_future(self._establish(endpoint, connection, addresses))
         timer = self.timing.call_later(limit_ms, attempt.cancel)
         try:

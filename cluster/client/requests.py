@@ -128,7 +128,10 @@ class Requests:
                     # A repeated query adds to the load of a slow node, so the limit doubles whenever all nodes have exceeded it.
                     if (node_count := len(self.network.endpoints)) > 1:
                         attempt_ms = min(deadline_ms, self.timing.now_ms() + (ATTEMPT_MS_MAX << timeout_count // node_count))
-                    reply = await self.send(connection, "query", params, attempt_ms)
+                    try:
+                        reply = await self.send(connection, "query", params, attempt_ms)
+                    except DeadlinePassed as late:
+                        reply = await self.await_arriving(connection, late, deadline_ms)
                 if type(reply) is bytes:
                     return reply
                 raise Unavailable(f"the response to a query must be bytes, got {reply!r:.100}")
@@ -151,6 +154,15 @@ class Requests:
         if connection.is_full:
             await connection.wait_for_capacity(deadline_ms)
         return await connection.call(method, params, deadline_ms)
+
+    async def await_arriving(self, connection: Connection, error: DeadlinePassed, deadline_ms: int) -> object:
+        """Keeps waiting for a request whose attempt has timed out, for as long as responses are arriving. Another attempt would only
+        compete with them for the link.
+        """
+        while connection.is_open and connection.is_receiving and (now_ms := self.timing.now_ms()) < deadline_ms:
+            with suppress(DeadlinePassed):
+                return await connection.await_again(error.request_id, min(deadline_ms, now_ms + ATTEMPT_MS_MAX))
+        raise error
 
     def timeout_error(self) -> QuorateError:
         return Unavailable(f"the request timed out: {self.network.describe()}")

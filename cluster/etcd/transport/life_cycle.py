@@ -26,6 +26,7 @@ from quorate.cluster.etcd.transport.resources import (
     response_dropped,
 )
 from quorate.cluster.wire.budgets import SMALL_BYTES
+from quorate.cluster.wire.stream import BYTES_PER_S_MIN
 
 CALL_BYTES = 1_536
 """The memory that is charged for a call in addition to its headers and requests."""
@@ -173,6 +174,9 @@ class TransportCall(Call):
             if not self._admitted_bytes or self.method.streams_requests:
                 self._hold(len(data))
             self._buffer += data
+            if self.stalled_at_ms != NEVER:
+                earned_ms = self.stalled_at_ms + len(data) * 1000 / BYTES_PER_S_MIN
+                self.stalled_at_ms = min(earned_ms, self._connection.now_ms + REQUEST_TIMEOUT_MS)
             if not self.method.streams_requests:
                 self._on_unary_data()
             elif self._has_request() or has_ended:

@@ -20,7 +20,9 @@ CONNECTION_UNSENT_BYTES_MAX = 640 * MIB
 ROOM_BYTES = 256 * 1024
 """A call has no room while it has this many unsent bytes."""
 REQUEST_TIMEOUT_MS = 30_000
-"""The time that a client has to finish a preface, a frame or a request that it has begun."""
+"""The time that a client has to finish a preface, a frame or a request that it has begun. A large request may take longer while it
+arrives at the minimum rate.
+"""
 STALL_TIMEOUT_MS = 60_000
 """A client that does not read from its socket for this long is disconnected. An ended call whose responses it does not read is reset."""
 CLOSE_TIMEOUT_MS = 500

@@ -210,6 +210,7 @@ def test_a_client_on_a_thin_link_writes_and_reads_a_large_value_on_one_connectio
 
         assert it.run(it.client.get("large", timeout=100)).value == LARGE
         assert connection is it.client._leader.connection
+        assert sum(each.received_bytes for each in it.client._network.open_connections()) < 1.1 * len(LARGE)
 
 
 @every_engine
