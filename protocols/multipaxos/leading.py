@@ -16,6 +16,7 @@ from quorate.protocols.shared.membership import FollowerTracker
 from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, CatchUp, Peer, PushReplication
 from quorate.protocols.shared.quorum import reached
 from quorate.protocols.shared.reads import HeartbeatRounds
+from quorate.protocols.shared.state import LARGE_MESSAGE_BYTES
 
 
 class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTracker[Leader]):
@@ -162,7 +163,7 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
         """A cache of the `Accept` messages built so far, because most followers need the same message. Each key is the first slot of a
         message, and each value is the message and its last slot.
         """
-        if batch and batch[-1].index == me.opened and len(packed) <= state.options.accept_bytes_max:
+        if batch and batch[-1].index == me.opened and len(packed) <= self._bytes_max(me, batch[0].index, me.opened):
             shared[batch[0].index] = Accept(state.ballot, commit, me.round, packed), me.opened
         may_send_commit = state.now >= me.commit_sent_at + state.options.commit_ticks
         for name, peer in me.peers.items():
@@ -194,6 +195,11 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
             if peer.state != REPLICATE or peer.next > me.opened or state.ends_batch(len(message.values)):
                 return
 
+    def _bytes_max(self, me: Leader, first: int, last: int) -> int:
+        """Returns the size limit of an `Accept`. Reads wait for the recovered slots, so those must not travel with bulk data."""
+        bytes_max = self.state.options.accept_bytes_max
+        return min(bytes_max, LARGE_MESSAGE_BYTES) if first <= me.phase.end < last else bytes_max
+
     def _accept_from(self, me: Leader, first: int) -> tuple[Accept, int]:
         """Returns a pair: the `Accept` that starts at slot `first`, and its last slot. The message is empty if `first` is past the open
         slots.
@@ -207,7 +213,7 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
             entry = state.log.get(slot)
             assert entry is not None, (state, slot)
             size += packed_size(entry)
-            if values and size > state.options.accept_bytes_max:
+            if values and size > self._bytes_max(me, first, slot):
                 break
             values.append(proposed_again(entry, state.ballot))
             slot += 1

@@ -319,6 +319,19 @@ async def test_a_request_that_is_never_finished_fails_but_a_silent_stream_stays(
     assert OK == (await client.end_of(silent)).status
 
 
+@pytest.mark.parametrize(("bytes_per_20_s", "code"), [(170_000, Code.OK), (16_000, Code.DEADLINE_EXCEEDED)])
+async def test_a_large_request_may_take_any_time_at_the_minimum_rate(served: Served, bytes_per_20_s: int, code: Code) -> None:
+    client, data = await served.grpc(), framed(pb.PutRequest(key=b"k", value=bytes(4 * bytes_per_20_s)).SerializeToString())
+    stream_id = client.open("Put")
+    for start in range(0, len(data), bytes_per_20_s):
+        if not client.streams[stream_id].has_ended:
+            await client.upload(stream_id, data[start : start + bytes_per_20_s], ends=start + bytes_per_20_s >= len(data))
+            await client.sync()
+        await served.pass_time(20)
+
+    assert code == (await client.end_of(stream_id)).status[0]
+
+
 async def test_a_finished_request_does_not_time_out_while_the_server_is_behind(served: Served) -> None:
     client = await served.grpc()
     client.send(DataFrame(stream_id := client.open("Watch"), bytes(2)), DataFrame(stream_id, bytes(3)))
