@@ -50,7 +50,7 @@ class Administration:
                 if connection is None:
                     raise
                 return decode_status(await self._call_once(connection, "status", (), deadline_ms))
-        return decode_status(await self._call_once(await self._connection_to(node, deadline_ms), "status", (), deadline_ms))
+        return decode_status(await self._query(node, "status", deadline_ms))
 
     async def members(self, deadline_ms: int) -> tuple[MemberStatus, ...]:
         """Returns the members as reported by the leader."""
@@ -66,7 +66,7 @@ class Administration:
 
     async def identity(self, node: str, deadline_ms: int) -> NodeIdentity:
         """Returns the identity of the node with this name or address, even if the node is not a cluster member yet."""
-        return decode(NodeIdentity, await self._call_once(await self._connection_to(node, deadline_ms), "identity", (), deadline_ms))
+        return decode(NodeIdentity, await self._query(node, "identity", deadline_ms))
 
     async def snapshot(self, node: str | None, deadline_ms: int) -> SnapshotInfo:
         """Takes a snapshot on the given node, or on the leader if `node` is None."""
@@ -236,6 +236,16 @@ class Administration:
             reason = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
             raise Unavailable(f"{node}: {reason}") from None
 
+    async def _query(self, node: str, method: str, deadline_ms: int) -> object:
+        """Sends a request without side effects to one node, and repeats it once if the connection fails, because a relay may work."""
+        connection = await self._connection_to(node, deadline_ms)
+        try:
+            return await self._call_once(connection, method, (), deadline_ms)
+        except Unavailable:
+            if connection.is_open or not self._member_at(node):
+                raise
+        return await self._call_once(await self._connection_to(node, deadline_ms), method, (), deadline_ms)
+
     async def _connection_to(self, node: str, deadline_ms: int) -> Connection:
         """Waits for a connection to the node with this name or address. The connection to a member may be a relayed one."""
         member = self._member_at(node)
@@ -249,6 +259,8 @@ class Administration:
                 return connection
             if member:
                 self._relays.reach(member)
+                if member in self._relays.problems:
+                    self._relays.explore()
             if endpoint is not None:
                 if endpoint.connection is not None and not (member and self._relays.is_worth_waiting(member, endpoint)):
                     return endpoint.connection

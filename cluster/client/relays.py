@@ -25,6 +25,8 @@ CHECK_MS_MAX = 3_000
 """The timeout for asking whether a node can relay. The node's own handshake with the member times out first."""
 ATTEMPT_MS = 1_000
 """How long a connection attempt may hang before another starts beside it. A load balancer can choose a node that does not respond."""
+BALANCED_ATTEMPT_COUNT = 3
+"""The number of attempts without backoff at an address that may lead to another node each time. It is the size of most clusters."""
 RETRY_BACKOFF_MS = Backoff(40, 2_000, jitter=0.5)
 """The backoff between the attempts to reach one member, or to find another node behind a load balancer."""
 DIRECT_BACKOFF_MS = Backoff(1_000, 8_000, jitter=0.5)
@@ -157,21 +159,29 @@ class Relays:
 
     async def _try_relay(self, member: str) -> str:
         """Opens a relayed connection through the first node that can reach the member. Returns the reason if that fails."""
-        relays = [each for each in self._network.endpoints if each.is_responsive and not each.relayed_to]
-        self._network.rng.shuffle(relays)
-        answers = {self._network.tasks.spawn(self._objection_of(relay, member)): relay for relay in relays}
-        objections: list[str] = []
-        while answers and not self.is_connected(member):
-            await asyncio.wait(answers, return_when=asyncio.FIRST_COMPLETED)
-            answer = next(each for each in answers if each.done())
-            relay = answers.pop(answer)
-            if not (objection := answer.result()) and not self.is_connected(member):
-                self._has_relayed = True
-                endpoint = Endpoint(relay.host, relay.port, given=False, name=member, is_extra=True, relayed_to=member)
-                await self._open(endpoint)
-                objection = f"relaying through {relay.address} failed: {endpoint.problem}"
-            objections.append(objection)
-        return "; ".join(sorted(set(objections))) or "no other node is responding"
+        answers: dict[Endpoint, asyncio.Task[str]] = {}
+        objections: dict[Endpoint, str] = {}
+        while not self.is_connected(member):
+            unasked = [each for each in self._network.endpoints if each.is_responsive and not each.relayed_to and each not in answers]
+            self._network.rng.shuffle(unasked)
+            answers |= {relay: self._network.tasks.spawn(self._objection_of(relay, member)) for relay in unasked}
+            if len(objections) == len(answers):
+                break
+            if relay := next((each for each, answer in answers.items() if answer.done() and each not in objections), None):
+                objections[relay] = answers[relay].result() or await self._open_through(relay, member)
+            else:
+                await sleep(self._timing, POLL_MS)
+        return "; ".join(sorted(set(objections.values()))) or "no other node is responding"
+
+    async def _open_through(self, relay: Endpoint, member: str) -> str:
+        """Opens a relayed connection at the address of a node that can reach the member. Returns the reason if that fails."""
+        self._has_relayed = True
+        for _ in range(BALANCED_ATTEMPT_COUNT if relay.is_extra or self._may_be_balanced(relay) else 1):
+            endpoint = Endpoint(relay.host, relay.port, given=False, name=member, is_extra=True, relayed_to=member)
+            await self._open(endpoint)
+            if self.is_connected(member):
+                break
+        return f"relaying through {relay.address} failed: {endpoint.problem}"
 
     async def _objection_of(self, relay: Endpoint, member: str) -> str:
         """Returns the reason why a node cannot relay to a member, or an empty string if it can."""

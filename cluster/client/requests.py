@@ -139,7 +139,7 @@ class Requests:
                 if isinstance(error, DeadlinePassed) and self.timing.now_ms() < deadline_ms:
                     error = Unavailable("a node did not respond in time")
                     timeout_count += 1
-                if connection is not None and isinstance(error, Unavailable):
+                if connection is not None and (isinstance(error, Unavailable) or (isinstance(error, NotLeader) and not error.leader)):
                     self.network.avoid(connection)
                 try:
                     await self.prepare_retry(error, connection, attempt, deadline_ms)

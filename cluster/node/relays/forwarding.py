@@ -17,7 +17,7 @@ from quorate.cluster.peers.hello import RELAY_PROTOCOL_VERSION
 from quorate.cluster.security.access.control import ConnectedCaller
 from quorate.cluster.wire.draining import STOPPING, wait_while
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY
-from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection
+from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection, unexpected_failure
 from quorate.cluster.wire.splice import Splice
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.tasks import timeout_after
@@ -58,16 +58,18 @@ class Relay:
         self._asking[member].append((connection, id))
 
     async def _probe(self, member: str) -> None:
+        problem = f"{self._node.name} could not check its connection to {member}"
         try:
             async with self._connected(member):
                 problem = ""
         except QuorateError as error:
             problem = error.message
-        for connection, id in self._asking.pop(member):
-            if problem:
-                connection.fail(id, Unavailable(problem))
-            else:
-                connection.reply(id, None)
+        finally:
+            for connection, id in self._asking.pop(member):
+                if problem:
+                    connection.fail(id, Unavailable(problem))
+                else:
+                    connection.reply(id, None)
 
     def _relay(self, connection: ServerConnection, id: int, member: str, user: str, secret: str) -> None:
         if connection.member or connection in self._relayed.relay_of:
@@ -91,6 +93,8 @@ class Relay:
             client.fail(id, Unavailable(f"{self._node.name} could not open a connection to {member} within {OPEN_S_MAX:g} s"))
         except QuorateError as error:
             client.fail(id, error if error.definite else Unavailable(f"{self._node.name} lost its connection to {member}: {error.message}"))
+        except Exception as error:
+            client.fail(id, unexpected_failure(error))
 
     async def _splice(self, client: ServerConnection, id: int, member: str) -> None:
         description = describe_client(client.transport)
