@@ -31,6 +31,10 @@ several retransmissions of one packet, and end before the kernel's timeout.
 """
 QUERY_RETRY_S = 0.1
 """The delay between attempts to open another connection, and the time that the old one gets beyond the duration of a successful attempt."""
+PADDING = bytes(9_000)
+"""What a probe carries, so that it needs a packet of full size even on a link with jumbo frames."""
+PROBE_INTERVAL_S = STUCK_CHECKS * CHECK_S
+"""The least time between two probes of a connection, which is the time that a probe needs to reveal a stuck one."""
 
 
 class WatchedLink(Protocol):
@@ -69,6 +73,7 @@ class Delivery:
         self._stalled_checks = 0
         self._was_unheard = False
         """True if the peer was silent at any check of the current stall."""
+        self._next_probe_s = 0.0
         self._query: asyncio.Task[None] | None = None
         self._timer = self._loop.call_later(CHECK_S + until_next_period(CHECK_S), self._check)
 
@@ -97,6 +102,13 @@ class Delivery:
         self.sent_bytes = self._asked_bytes = self.sent_bytes + 1  # An earlier report must not answer this request.
         self._send(pack((NOTIFICATION, "position", (self._asked_bytes, is_unheard))))
         self._plan()
+
+    def probe(self) -> None:
+        """Tests whether large packets arrive, in case the messages are all small."""
+        if self._loop.time() >= self._next_probe_s:
+            self._next_probe_s = self._loop.time() + PROBE_INTERVAL_S
+            self._send(pack((NOTIFICATION, "padding", (PADDING,))))
+            self.ask()
 
     def on_report(self, position: int) -> None:
         self._arrived_bytes = max(self._arrived_bytes, min(position, self._asked_bytes))

@@ -151,6 +151,8 @@ class PeerInbound(Stream):
                 self._pings.on_pong(number)
             case [2, "clock", list(times)]:
                 self._network.on_clock(self.hello.source, times)
+            case [2, "padding", _]:
+                pass
             case [2, "low_disk", _]:
                 self._network.on_low_disk(self.hello.source)
             case [2, "slow_disk", [int(delay_ms)]]:
@@ -252,6 +254,7 @@ class PeerInbound(Stream):
             raise BadRequest(f"{identity.node} is not serving clients, or the tunnel names no destination")
         self.send(pack((RESPONSE, request_id, None, to_row(identity.welcome(hello)))))
         self.hand_over(serve(hello.source))
+        self._network.probe_links()
 
     def _admit(self, request_id: int, hello: Hello) -> None:
         identity, witness = self._network.identity, self._network.witness if hello.history else None

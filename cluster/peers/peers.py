@@ -21,7 +21,7 @@ from functools import partial
 from random import Random
 
 from quorate.backoff import Backoff
-from quorate.cluster.peers.delivery import Delivery
+from quorate.cluster.peers.delivery import POSITION_BYTES, Delivery
 from quorate.cluster.peers.dialing import PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message
@@ -78,6 +78,8 @@ class PeerLink:
         self.inbound: PeerInbound | None = None
         """The latest connection that the peer has opened."""
         self._is_stuck = False
+        self._is_suspect = False
+        """True if the link was stuck, and no connection has carried much data since."""
         self.heartbeats = HeartbeatBatch(network.outbox, self.send)
         self._dial_now = asyncio.Event()
         self.dropped_count = 0
@@ -125,6 +127,7 @@ class PeerLink:
         match frame:
             case [2, "arrived", [int(position)]] if self.delivery is not None:
                 self.delivery.on_report(position)
+                self._is_suspect &= position < POSITION_BYTES
             case [2, "stuck", _]:
                 self._network.on_stuck(self.peer)
             # Only the peer's own connection has passed the checks of its identity and history.
@@ -145,9 +148,18 @@ class PeerLink:
     def replace(self, *, is_stuck: bool) -> None:
         reason = "data does not arrive although the peer is up; check the MTU and the firewall" if is_stuck else "a new connection works"
         logger().warning("replacing a silent connection", peer=self.peer, reason=reason)
-        if is_stuck and self.inbound is not None:
+        if not is_stuck:
+            self.drop(reason)
+            return
+        # If such links took turns, those that have just reconnected would keep this node's quorum alive with heartbeats.
+        for link in self._network.links.values():
+            if link is self or (link._is_suspect and link.is_up):
+                link._drop_as_stuck(reason)
+
+    def _drop_as_stuck(self, reason: str) -> None:
+        if self.inbound is not None:
             self.inbound.send(pack((NOTIFICATION, "stuck", ())))
-        self._is_stuck = is_stuck
+        self._is_stuck = self._is_suspect = True
         self.drop(reason)
 
     def dial_now(self) -> None:
@@ -563,6 +575,12 @@ class PeerNetwork:
         """Tests the link to a peer that has received nothing from this node for a while."""
         if (link := self.links.get(peer)) and link.delivery:
             link.delivery.ask()
+
+    def probe_links(self) -> None:
+        """Tests all links with a large packet. A relayed client's data takes the same paths, and a leader must give way if it is stuck."""
+        for link in self.links.values():
+            if link.delivery is not None:
+                link.delivery.probe()
 
     def on_stuck(self, peer: NodeId) -> None:
         """Treats a peer as lost, because it reports that its data does not get through."""

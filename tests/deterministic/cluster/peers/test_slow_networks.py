@@ -257,6 +257,32 @@ def test_a_leader_whose_large_packets_are_dropped_gives_way(engine, value_bytes,
         assert it.cluster.leader() in it.followers
 
 
+@pytest.mark.full
+@every_engine
+@pytest.mark.parametrize("gap_ms", [1_500, 2_000])
+def test_a_leader_gives_way_although_its_links_get_stuck_in_turns(engine, gap_ms):
+    with scene(engine) as it:
+        for name in it.followers:
+            it.cluster.paths.black_hole(both_ways(it.leader, name), 1_000)
+            put = it.start(it.client.put("large", LARGE[: 4 << 10], timeout=15))
+            it.cluster.run_for(gap_ms * MILLISECOND)
+        it.cluster.run(put)
+
+        assert it.cluster.leader() in it.followers
+
+
+@pytest.mark.full
+@every_engine
+def test_a_leader_gives_way_if_only_the_large_packets_of_a_relayed_client_are_dropped(engine):
+    with scene(engine) as it:
+        it.cluster.cut(both_ways("c1", it.leader))
+        it.cluster.paths.black_hole([pair for name in it.followers for pair in both_ways(it.leader, name)], 1_300)
+
+        it.run(it.client.put("large", LARGE[: 4 << 10], timeout=15))
+
+        assert it.cluster.leader() in it.followers
+
+
 @pytest.mark.parametrize("trouble", ["paused", "distant"])
 def test_a_peer_that_is_paused_or_distant_keeps_its_connections(trouble):
     with scene() as it:
