@@ -1,8 +1,8 @@
 """Splits the bytes of a connection into frames and determines the type and the consensus term of each frame.
 
 Frames are never re-encoded. They are written exactly as they were read, unless a fault changes them. A frame's type is one of the
-following: the type of the peer message inside it (such as "Append" or "Vote"), "hello", "welcome", the RPC method that a client calls (such
-as "put"), or "reply".
+following: the type of the peer message inside it (such as "Append" or "Vote"), "hello", "welcome", the method of a call or notification
+(such as "put" or "arrived"), or "reply".
 """
 
 from dataclasses import dataclass, fields
@@ -129,6 +129,8 @@ class PeerFramer(RpcFramer):
             case [2, "b", [int(tag), _, bytes(payload)]]:
                 # A batch holds the heartbeats of several groups, each with its own term, so the frame has no single term.
                 return Frame(data, _lookup_tag(tag)[0], 0, len(payload))
+            case [2, str(method), _] if method not in ("m", "b"):
+                return Frame(data, method[:KIND_CHARACTERS_MAX])
             case [0, _, str(method), list(params)]:
                 return Frame(data, method[:KIND_CHARACTERS_MAX], handshake=(value[1], method, params))
             case [1, _, error, result]:

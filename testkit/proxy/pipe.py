@@ -4,7 +4,8 @@ A pipe decides how each frame is delivered, keeps the frames in flight in a heap
 
 - A pipe applies backpressure. It stops reading from the source when the heap is full or the sink is not writable.
 - A delay does not limit bandwidth, because any number of frames can be in flight, up to `HELD_BYTES_MAX`.
-- Under a bandwidth limit, a large frame arrives in packets, so that the receiver sees it advance as it would on a real link.
+- Under a bandwidth limit, a large frame arrives in packets, so that the receiver sees it advance as it would on a real link. The small
+  frames of other connections pass between those packets.
 - In stream mode, data is never reordered or lost, no matter how the faults change. While the link is cut, the closing of a connection is
   delayed too.
 - An event counts among the `effects` of a fault only if that fault caused it. Chaos runs rely on these counts as evidence.
@@ -18,7 +19,7 @@ from typing import Protocol
 from quorate.clock import Cancellable, PreciseTiming
 from quorate.testkit.engine_simulator.world.directed_link import LOST, NS_PER_S, DirectedLink
 from quorate.testkit.engine_simulator.world.policy import decide, link_key
-from quorate.testkit.proxy.fault import Fault, damaged, packet_bytes, slices, tears_at
+from quorate.testkit.proxy.fault import PACKET_BYTES_MIN, Fault, damaged, packet_bytes, slices, tears_at
 from quorate.testkit.proxy.framing import Frame
 from quorate.testkit.proxy.in_flight import FrameInFlight
 from quorate.testkit.proxy.link import Link
@@ -89,6 +90,8 @@ class Pipe:
         """The slices of a frame that have not been written yet, as (due time, data) pairs."""
         self._order = 0
         self._last_due_ns = 0
+        self._bulk_until_ns = 0
+        """The time until which this connection's frames wait behind its own large ones, under a bandwidth limit."""
         self._newest = -1
         self._timer: Cancellable | None = None
         self._timer_ns = 0
@@ -246,7 +249,10 @@ class Pipe:
             self._hold(frame)
             return True
         number, retransmission_count = policy.frames, policy.retransmission_count
-        delivery = policy.put(now_ns, frame.kind, frame.term, len(frame.data))
+        is_express = len(frame.data) <= PACKET_BYTES_MIN and now_ns >= self._bulk_until_ns
+        delivery = policy.put(now_ns, frame.kind, frame.term, len(frame.data), is_express)
+        if fault.rule.bytes_per_s and delivery.delays_ns and not is_express:
+            self._bulk_until_ns = now_ns + delivery.delays_ns[0] - fault.rule.delay_ns
         if stream and not delivery.held and not delivery.delays_ns:
             policy.frames = number
             return False

@@ -42,7 +42,7 @@ class DirectedLink:
     Frames must be passed to `put` in the order in which they are sent. The fault settings in `rule` can be changed at any time.
     """
 
-    __slots__ = ("_due_ns", "_free_ns", "_passed", "_rule", "frames", "key", "retransmission_count")
+    __slots__ = ("_due_ns", "_express_free_ns", "_free_ns", "_passed", "_rule", "frames", "key", "retransmission_count")
 
     def __init__(self, key: int, rule: Rule) -> None:
         self.key = key
@@ -53,6 +53,8 @@ class DirectedLink:
         """The arrival time of the last frame of the stream."""
         self._free_ns = 0
         """The time at which the link will have sent all queued frames."""
+        self._express_free_ns = 0
+        """The same time for the express frames alone."""
         self._passed: dict[str, tuple[int, int]] = {}
         """For each frame type, the latest term and the number of frames sent in that term. The counts are reset when the link's fault
         settings change.
@@ -66,10 +68,10 @@ class DirectedLink:
     def rule(self, rule: Rule) -> None:
         self._rule = rule
         self._passed = {}
-        self._free_ns = 0
+        self._free_ns = self._express_free_ns = 0
 
-    def put(self, now_ns: int, kind: str, term: int, size: int) -> Delivery:
-        """Decides how the next frame is delivered."""
+    def put(self, now_ns: int, kind: str, term: int, size: int, is_express: bool = False) -> Delivery:
+        """Decides how the next frame is delivered. Under a bandwidth limit, an express frame waits only for other express frames."""
         rule = self._rule
         if (rule.only or rule.first) and not self._applies(rule, kind, term):
             rule = rule.other or _OPEN
@@ -81,11 +83,14 @@ class DirectedLink:
             return HELD if rule.stream else LOST
         wait_ns = 0
         if rule.bytes_per_s:
-            begins_ns = max(now_ns, self._free_ns)
+            begins_ns = max(now_ns, self._express_free_ns if is_express else self._free_ns)
             if (begins_ns - now_ns) * rule.bytes_per_s > QUEUE_BYTES_MAX * NS_PER_S:
                 return LOST
-            self._free_ns = begins_ns + size * NS_PER_S // rule.bytes_per_s
-            wait_ns = self._free_ns - now_ns
+            sending_ns = size * NS_PER_S // rule.bytes_per_s
+            self._free_ns = max(now_ns, self._free_ns) + sending_ns
+            wait_ns = begins_ns + sending_ns - now_ns
+            if is_express:
+                self._express_free_ns, self._due_ns = now_ns + wait_ns, 0
         delays = (self._streamed(frame, rule, now_ns, wait_ns),) if rule.stream else decide(self.key, frame, rule)
         if not rule.stream and wait_ns:
             delays = tuple(delay + wait_ns for delay in delays)

@@ -130,6 +130,21 @@ def test_a_large_frame_arrives_gradually_on_a_thin_link_and_ends_when_the_bandwi
     assert 0 == line.pipe.queued_bytes
 
 
+@pytest.mark.parametrize("mode", Mode)
+def test_a_large_frame_on_a_thin_link_holds_up_only_the_small_frames_of_its_own_connection(mode: Mode) -> None:
+    line = Line(Fault(Rule(bytes_per_s=100_000, stream=mode is Mode.STREAM)), mode=mode)
+    line.send(Append(1, 0, 1, 0, 1, b"x" * 200_000))
+    line.beats(1)
+    busy = line.sink
+    line.connect()
+    line.beats(2)
+    line.timing.pass_ms(3_000)
+
+    assert [0, 1] == line.rounds()
+    assert max(line.times()) < 1
+    assert packed(Heartbeat(1, 0, 0)) == busy.written[-1][1]
+
+
 def test_data_in_flight_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipes, "HELD_BYTES_MAX", 10_000)
     line = Line(Fault(Rule(delay_ns=100 * MS)))
