@@ -186,6 +186,25 @@ def test_power_failures_lose_nothing(compose, tmp_path):
     require_passed(made.verdict, made.reasons)
 
 
+def test_large_values_cross_thin_links_without_an_election(compose, tmp_path):
+    compose.shell(f"quorate --compose chaos run thin-links --out {tmp_path} || true")
+    made = record.read(tmp_path / "run.json")
+
+    require_passed(made.verdict, made.reasons)
+
+
+def test_clients_write_through_the_followers_if_they_cannot_reach_the_leader(project, tmp_path):
+    project.environment["COMPOSE_FILE"] = str(ROOT / "docker-compose.proxy.yml")
+    try:
+        project.shell("docker compose up --no-build --detach")
+        project.shell(f"quorate --compose chaos run unreachable-leader --out {tmp_path} || true")
+    finally:
+        project.shell("docker compose down")
+    made = record.read(tmp_path / "run.json")
+
+    require_passed(made.verdict, made.reasons)
+
+
 def test_client_links_have_faults_only_in_the_file_that_sends_clients_through_the_proxy(compose):
     fault = "quorate --compose chaos cut --link client:n1 --for 10m"
     assert "--file docker-compose.proxy.yml" in compose.shell(fault, code=2)

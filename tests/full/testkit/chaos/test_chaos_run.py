@@ -54,6 +54,13 @@ def test_killing_leaders_loses_no_acknowledged_write(tmp_path: Path) -> None:
     assert made == RunRecord.from_json(made.to_json())
 
 
+@pytest.mark.parametrize("name", ["thin-links", "unreachable-leader"])
+async def test_the_leader_stays_and_every_write_succeeds(tmp_path: Path, name: str) -> None:
+    made = await run(scenario_files.named(name), tmp_path)
+
+    require_passed(made.verdict, made.reasons)
+
+
 CONTROLS = [name for name in scenario_files.names() if scenario_files.named(name).expect.control]
 
 
