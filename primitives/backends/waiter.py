@@ -121,13 +121,21 @@ class Waiter(ABC):
                 f"{self.wanted}: this process was disconnected for {self.wanted.ttl:g} s or closed its client, "
                 "and lost its position in the wait queue"
             )
-        return busy_error(self.wanted, self._first, self._ahead_count)
+        return Busy(self._obstacle(f"timed out after {self.wanted.timeout or 0:g} s without a response"))
+
+    def _obstacle(self, silence: str) -> str:
+        """Describes what this waiter is waiting for, in both the warning and the error. `silence` is used only if nothing is known."""
+        first, waiting_count = self._first, self._ahead_count - self.wanted.permits
+        if first is None and not self._ahead_count:
+            return f"{self.wanted}: {silence}"
+        state = "is held" if first is None else f"has been held by {first.who} for {max(0, unix_ms() - first.since_ms) / 1000:.0f} s"
+        others = f"; {waiting_count} {'waiter is' if waiting_count == 1 else 'waiters are'} ahead" if waiting_count > 0 else ""
+        return f"{self.wanted} {state}{others}"
 
     def _log_wait(self) -> None:
         if self.wanted.kind == "election" or self.wanted.is_idle:
             return  # Long waits are normal for these contenders.
-        reason = str(self.failure_error()) if self._first or self._ahead_count else f"{self.wanted}: there has been no response yet"
-        application_logger().warning("still waiting for a lock", reason=reason)
+        application_logger().warning("still waiting for a lock", reason=self._obstacle("there has been no response yet"))
 
     def description(self) -> str:
         """Returns the JSON description that other processes see. `contender_of` decodes it."""
@@ -171,16 +179,6 @@ def contender_of(description: str | bytes, token: int) -> Contender:
         )
     except (ValueError, TypeError, LookupError, OverflowError, RecursionError):
         return Contender("an unknown process", token)
-
-
-def busy_error(wanted: LockRequest, first: Contender | None, ahead_count: int) -> Busy:
-    """Returns the Busy error for a timed-out acquisition, with the holder and the number of waiters ahead."""
-    if first is None and not ahead_count:
-        return Busy(f"{wanted}: timed out after {wanted.timeout or 0:g} s without a response")
-    waiting_count = ahead_count - wanted.permits
-    state = "is held" if first is None else f"has been held by {first.who} for {max(0, unix_ms() - first.since_ms) / 1000:.0f} s"
-    others = f"; {waiting_count} {'waiter is' if waiting_count == 1 else 'waiters are'} ahead" if waiting_count > 0 else ""
-    return Busy(f"{wanted} {state}{others}")
 
 
 def reject_cluster_only_features(wanted: LockRequest, backend: str) -> None:

@@ -362,9 +362,9 @@ class Party:
         parties = self._barrier.parties
         done, doing = (self._count, "arrived") if self._count < parties else (self._count - parties, "finished")
         bound = "at least " if self._is_chained else ""
-        return Busy(
-            f"barrier {self._barrier.name}: timed out after {self._barrier.timeout:g} s; {bound}{done} of {parties} parties have {doing}"
-        )
+        # A response would have counted at least this party.
+        state = f"; {bound}{done} of {parties} parties have {doing}" if done else " without a response"
+        return Busy(f"barrier {self._barrier.name}: timed out after {self._barrier.timeout:g} s{state}")
 
 
 def _is_member(arrival: TxnResult) -> bool:

@@ -38,6 +38,11 @@ class DelayedWaiter(KeyWaiter):
         if not self._is_delayed:
             super()._on_timeout()
 
+    def _obstacle(self, silence: str) -> str:
+        if self._is_delayed:
+            return f"{self.wanted} is in its lock delay of {self.wanted.delay:g} s, because its last holder did not release it"
+        return super()._obstacle(silence)
+
     async def _wait_for_turn(self, before: RangeResult) -> int:
         self._may_have_mark = True
         return await super()._wait_for_turn(before)

@@ -37,7 +37,7 @@ class KeyWaiter(Waiter):
         self._settled_ms = settled_ms
         self._has_waited = False
         self._older: list[KeyValue] = []
-        """The contenders that were ahead of this waiter when it last read the whole queue. The list is empty until the first such read."""
+        """The contenders that were ahead of this waiter when it last read the whole queue. It is empty if that is unknown or outdated."""
 
     async def _join_and_wait(self) -> LockHandle:
         try:
@@ -109,10 +109,12 @@ class KeyWaiter(Waiter):
         async def find_holder() -> None:
             with suppress(QuorateError):
                 state = await describe(store, self.entry.prefix)
-                self.record_queue(first_of(state), min(self._ahead_count, state.contender_count - 1))
+                self.record_queue(first_of(state), min(len(self._older) or self._ahead_count, state.contender_count - 1))
+                self._older = []
 
         timeout_ms = min(LONG_WAIT_MS, to_ms(self.wanted.timeout)) if self.wanted.timeout else LONG_WAIT_MS
-        is_needless = self._older or self.wanted.is_idle  # An idle worker reports neither a timeout nor a long wait.
+        # Holders that are directly ahead cannot change during the wait, and an idle worker reports neither a timeout nor a long wait.
+        is_needless = 0 < len(self._older) <= self.wanted.permits or self.wanted.is_idle
         timer = None if is_needless else store.timing.call_later(timeout_ms // 2, lambda: store.background.start(find_holder()))
         try:
             return await self.entry.session.turns.wait_for_turn(self.entry.key, revision)
@@ -125,7 +127,7 @@ class KeyWaiter(Waiter):
         self.record_queue(first_of(state), state.contender_count - (self.entry.writing is not None))
         return state
 
-    def failure_error(self) -> QuorateError:
+    def _obstacle(self, silence: str) -> str:
         if self._older:
             self.record_queue(contender_of(self._older[0].value, self._older[0].create_revision), len(self._older))
-        return super().failure_error()
+        return super()._obstacle(silence)

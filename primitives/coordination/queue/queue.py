@@ -16,7 +16,7 @@ from quorate.primitives.coordination.queue.dead_letters import DeadLetter, DeadL
 from quorate.primitives.coordination.queue.job import Job
 from quorate.primitives.coordination.queue.layout import JOB_BYTES_MAX, Layout, due_ms_after
 from quorate.primitives.coordination.queue.producer import Producer
-from quorate.primitives.coordination.queue.worker import Worker
+from quorate.primitives.coordination.queue.worker import Wait, Worker
 from quorate.primitives.errors import Busy
 
 SIZE_MAX = 10_000
@@ -151,15 +151,13 @@ class Queue:
         Raises:
             Busy: No job became available to this worker before the timeout, or the cluster had not responded by then.
         """
+        wait = Wait()
 
         def timed_out() -> Busy:
-            return Busy(
-                f"queue {self.name}: timed out after {timeout} s; no job was available, another worker was ahead of this one, or the "
-                "cluster did not respond in time"
-            )
+            return Busy(f"queue {self.name}: timed out after {timeout} s; {wait.reason}")
 
         async with time_limit(self._store.timing, timeout or None, timed_out):
-            while (taken := await self._worker.take(waits=timeout != 0)) is not None:
+            while (taken := await self._worker.take(wait if timeout != 0 else None)) is not None:
                 job = Job(self, taken.claim, taken.items)
                 if not job._is_exhausted:
                     return job

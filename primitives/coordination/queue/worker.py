@@ -7,6 +7,7 @@ competing.
 
 import asyncio
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
@@ -54,6 +55,13 @@ class Candidate(NamedTuple):
     """The job's index entry, if the job was delayed and is now due."""
 
 
+@dataclass(slots=True)
+class Wait:
+    """What one call is waiting for, as far as it knows. The error of a timeout reports it."""
+
+    reason: str = "the cluster did not respond in time"
+
+
 class Worker:
     """Takes jobs for the tasks that share one Queue object."""
 
@@ -75,15 +83,17 @@ class Worker:
         self._stale_entry = b""
         """The key of an index entry under free/ whose job was already taken by a worker of the previous version."""
 
-    async def take(self, *, waits: bool) -> ClaimedJob | None:
-        """Claims the next job. In non-blocking mode (`waits=False`), returns None if no job is available."""
-        if not waits:
-            return await self._take(waits=False)
+    async def take(self, wait: Wait | None) -> ClaimedJob | None:
+        """Claims the next job. Without a `wait`, returns None if no job is available."""
+        if wait is None:
+            return await self._take(None)
+        if self._turn.get().locked():
+            wait.reason = "another task of this process was waiting ahead of this one"
         async with self._turn.get():  # Tasks in the same process take jobs one at a time, so that they do not compete.
             while True:
                 network = self._network
                 try:
-                    return await self._take(waits=True)
+                    return await self._take(wait)
                 except QuorateError:
                     if self._network is network:  # Otherwise the client was closed but is open again, as happens between tests.
                         raise
@@ -92,22 +102,25 @@ class Worker:
     def _network(self) -> object:
         return self._store.client._network if isinstance(self._store, ClientStore) else None
 
-    async def _take(self, *, waits: bool) -> ClaimedJob | None:
+    async def _take(self, wait: Wait | None) -> ClaimedJob | None:
         candidate = await self._choose(await self._layout.read_overview(self._store))
-        if candidate is None and not waits:
+        if candidate is None and wait is None:
             return None
         if candidate is not None and (taken := await self._claim(candidate, None)) is not None:
             return taken
-        queue_up, suffix = (run_in_turn, WAITING_SUFFIX) if waits else (run_in_turn_unless_stalled, POLLING_SUFFIX)
-        return await queue_up(self._backend, "queue-get", self._layout.name + suffix, self._ttl, partial(self._take_at_head, waits=waits))
+        if wait:
+            wait.reason = "no job was available at first, and this worker's turn among the waiting workers had not come"
+        queue_up, suffix = (run_in_turn, WAITING_SUFFIX) if wait else (run_in_turn_unless_stalled, POLLING_SUFFIX)
+        return await queue_up(self._backend, "queue-get", self._layout.name + suffix, self._ttl, partial(self._take_at_head, wait=wait))
 
-    async def _take_at_head(self, turn: KeyHandle | None, *, waits: bool) -> ClaimedJob | None:
+    async def _take_at_head(self, turn: KeyHandle | None, *, wait: Wait | None) -> ClaimedJob | None:
         while True:
             overview = await self._layout.read_overview(self._store)
             if (candidate := await self._choose(overview)) is not None:
                 if (taken := await self._claim(candidate, turn)) is not None:
                     return taken
-            elif waits:
+            elif wait:
+                wait.reason = "no job was available"
                 await self._wait_for_job(overview.revision)
             else:
                 return None
