@@ -198,12 +198,12 @@ class Node(WiredNode):
             # The node may have won an election in the meantime.
             await asyncio.gather(hosting.hand_over(DRAIN_CLIENTS_S), self.ports.drain_clients(DRAIN_CLIENTS_S))
 
-    async def _stay_suspended(self) -> None:
-        def on_detail(detail: str) -> None:
-            self._detail = detail
+    def _set_detail(self, detail: str) -> None:
+        self._detail = detail
 
+    async def _stay_suspended(self) -> None:
         self._keep_discovering()
-        await suspension.Suspension(self.opened.directory, self.opened.network, self.opened.witness, self.alarms, on_detail).run()
+        await suspension.Suspension(self.opened.directory, self.opened.network, self.opened.witness, self.alarms, self._set_detail).run()
 
     def _keep_discovering(self) -> None:
         if self.config.discover.is_on:
@@ -225,8 +225,9 @@ class Node(WiredNode):
         self.start(self.readiness.run())
         self.start(self.opened.witness.run(self.environment.in_background, network.exchange_marks))
         if directory.repair_reason:
-            self._detail = "this node has lost writes, and is waiting for a majority of the other nodes to rebuild it"
-            self.start(suspension.await_repair(directory, self.opened.witness, self.alarms, lambda: self.is_serving))
+            self.start(
+                suspension.await_repair(directory, network, self.opened.witness, self.alarms, self._set_detail, lambda: self.is_serving)
+            )
         self._keep_discovering()
         if self.config.replicas.check_interval_s and self.environment.has_ports:
             self.start(self.opened.checks.keep_checking())

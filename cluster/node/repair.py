@@ -71,7 +71,8 @@ class MemberRepair:
                 if not is_in_place:
                     raise BadRequest(
                         f"The leader does not reach this process at {member.peer_address}, the recorded address of {name}. If {name} has "
-                        f"moved, run {self._command(f'member move {name} --peer {hello.address} {client}')}"
+                        f"moved, run {self._command(f'member move {name} --peer {hello.address} {client}')}. Otherwise, repair the "
+                        "network path from the leader to that address, or stop this process if it is a copy"
                     )
                 if not is_replaced:
                     self._check_groups(name)

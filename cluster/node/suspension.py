@@ -6,7 +6,6 @@ group, so it reports its status but never votes. A guard that fires on every nod
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 
 from quorate.cluster.alarms import AlarmKind, Alarms
 from quorate.cluster.config.settings import UNSAFE
@@ -18,15 +17,17 @@ from quorate.cluster.replicated_log import REBUILD_COMMANDS_VERSION
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import ClonedDirectory, DamagedLog, DamagedSnapshot, OutdatedDirectory, without_advice
 from quorate.errors import BadRequest, QuorateError
+from quorate.logs import logger
 from quorate.protocols.core import NodeId
 
 ASK_INTERVAL_S = 0.5
 READY_POLL_S = 0.5
-NO_LEADER = (
-    "No leader has responded. Start the other nodes. If their leader runs an older release, upgrade it, or move this data directory "
-    "away, restart this node and replace the member. If no intact majority is left, stop all nodes and run `quorate recover DIR...` on "
-    "their data directories"
+BLOCKED = "the rebuild of this node is blocked"
+CONNECT = "Start each node that is down, and repair the network path to the others"
+OLDER_LEADER = (
+    "If their leader runs an older release, upgrade it, or move this data directory away, restart this node and replace the member"
 )
+NO_MAJORITY = "If no intact majority is left, stop all nodes and run `quorate recover DIR...` on their data directories"
 
 
 class RebuildConfirmed(Exception):
@@ -68,12 +69,14 @@ class Suspension:
         self._witness = witness
         self._alarms = alarms
         self._on_detail = on_detail
-        self._obstacles: dict[NodeId, str] = {}
+        self._refusals: dict[NodeId, str] = {}
+        self._failures: dict[NodeId, str] = {}
+        """Why the last attempt to reach each peer failed, or an empty string if the peer responded."""
 
     async def run(self) -> None:
         """Keeps asking every known peer. Ends by raising `RebuildConfirmed`."""
         asking: dict[NodeId, asyncio.Task[None]] = {}
-        self._report("It is asking the other nodes")
+        self._report(reported := "It is asking the other nodes")
         try:
             while True:
                 for name, link in self._network.links.items():
@@ -82,11 +85,25 @@ class Suspension:
                 await asyncio.sleep(ASK_INTERVAL_S)
                 for name in [name for name, task in asking.items() if task.done()]:
                     asking.pop(name).result()
-                self._report(next(filter(None, self._obstacles.values()), NO_LEADER))
+                if (obstacle := self._obstacle()) != reported:
+                    self._report(reported := obstacle)
+                    logger().warning(BLOCKED, reason=obstacle)
         finally:
             for task in asking.values():
                 task.cancel()
             await asyncio.gather(*asking.values(), return_exceptions=True)
+
+    def _obstacle(self) -> str:
+        """Returns a peer's reason for refusing the rebuild, or else says which peers are unreachable and which cannot confirm it."""
+        if refusal := next(filter(None, self._refusals.values()), ""):
+            return refusal
+        links = self._network.links
+        failures = {name: failure for name in sorted(links) if (failure := self._failures.get(name, "no response yet"))}
+        facts = [f"cannot reach {name} at {links[name].addresses[0]} ({failure})" for name, failure in failures.items()]
+        if reached := sorted(links.keys() - failures.keys()):
+            facts.append(f"reaches {', '.join(reached)}, but finds no leader with a majority there")
+        advice = CONNECT if failures else f"`quorate status` shows why. {OLDER_LEADER}"
+        return f"No leader has responded: this node {'; it '.join(facts) or 'knows no other node'}. {advice}. {NO_MAJORITY}"
 
     def _report(self, obstacle: str) -> None:
         self._on_detail(f"this node may have lost writes, and is suspended. {obstacle}")
@@ -97,25 +114,24 @@ class Suspension:
         )
 
     async def _ask(self, link: PeerLink) -> None:
-        identity, resolve, obstacle = self._network.identity, self._network.resolve, ""
+        identity, resolve, refusal, failure = self._network.identity, self._network.resolve, "", ""
         for address in link.addresses:
-            with suppress(OSError, ValueError, QuorateError):
-                try:
-                    stream, welcome = await say_hello(
-                        identity, link.peer, address, resolve=resolve, method="rebuild", wait_s=CONFIRM_TIMEOUT_S
-                    )
-                except BadRequest as refusal:
-                    if verdict := self._witness.verdict_in(link.peer, refusal):
-                        self._network.on_disqualified(verdict)
-                    obstacle = refusal.message
-                    continue
+            try:
+                stream, welcome = await say_hello(identity, link.peer, address, resolve=resolve, method="rebuild", wait_s=CONFIRM_TIMEOUT_S)
+            except BadRequest as error:
+                if verdict := self._witness.verdict_in(link.peer, error):
+                    self._network.on_disqualified(verdict)
+                refusal = error.message
+            except (OSError, ValueError, QuorateError) as error:
+                failure = failure or str(error) or "timed out"
+            else:
                 stream.close("query complete")
                 if welcome.replaces:
                     reason = _with_doubt(self._stand_in.suspension, self._stand_in, self._witness)
                     raise RebuildConfirmed(reason, recorded=welcome.replaces, offered=identity.storage)
-                obstacle = ""
+                refusal = failure = ""
                 break
-        self._obstacles[link.peer] = obstacle
+        self._refusals[link.peer], self._failures[link.peer] = refusal, failure
 
 
 def _with_doubt(reason: str, directory: DataDirectory, witness: Witness) -> str:
@@ -124,14 +140,32 @@ def _with_doubt(reason: str, directory: DataDirectory, witness: Witness) -> str:
     return f"{reason}. {doubt}" if NOTICED_LATE in doubt and NOTICED_LATE not in reason else reason
 
 
-async def await_repair(directory: DataDirectory, witness: Witness, alarms: Alarms, is_ready: Callable[[], bool]) -> None:
+async def await_repair(
+    directory: DataDirectory,
+    network: PeerNetwork,
+    witness: Witness,
+    alarms: Alarms,
+    on_detail: Callable[[str], None],
+    is_ready: Callable[[], bool],
+) -> None:
     """Keeps the alarm of a node that is being rebuilt raised until the node is ready, and then deletes its old files."""
-    alarms.set(
-        AlarmKind.LOG_INCOMPLETE,
-        f"This node has lost writes, and does not vote until a majority of the other nodes has rebuilt it. Its old files are in "
-        f"{directory.damaged_path} until then. Cause: {directory.repair_reason}.",
-    )
-    while not is_ready():  # noqa: ASYNC110  # Readiness depends on time, so there is no event to wait for.
+    reported, unconnected = None, set[NodeId]()
+    while not is_ready():  # Readiness depends on time, so there is no event to wait for.
+        # A link counts only when it is down for the second time in a row, because all links are down at first. A peer that refuses this
+        # node's new storage id is reachable.
+        before, unconnected = unconnected, {name for name, link in network.links.items() if not (link.is_up or link.refusal)}
+        unreachable = ", ".join(f"{name} at {network.links[name].addresses[0]}" for name in sorted(before & unconnected))
+        if unreachable != reported:
+            reported, obstacle = unreachable, unreachable and f". It cannot reach {unreachable}. {CONNECT}. {NO_MAJORITY}"
+            alarms.set(
+                AlarmKind.LOG_INCOMPLETE,
+                f"This node has lost writes, and does not vote until a majority of the other nodes has rebuilt it. Its old files are in "
+                f"{directory.damaged_path} until then{obstacle}. Cause: {directory.repair_reason}.",
+            )
+            if not network.identity.member:
+                on_detail(f"this node has lost writes, and is waiting for a majority of the other nodes to rebuild it{obstacle}")
+            if obstacle:
+                logger().warning(BLOCKED, reason=obstacle.removeprefix(". "))
         await asyncio.sleep(READY_POLL_S)
     if NOTICED_LATE in (reason := _with_doubt(directory.repair_reason, directory, witness)):
         directory.record_repair_reason(reason)

@@ -9,6 +9,7 @@ import pytest
 from quorate.cli.cluster.every_group import replace_everywhere
 from quorate.cluster.alarms import AlarmKind
 from quorate.cluster.node.repair import MemberRepair
+from quorate.cluster.node.suspension import BLOCKED
 from quorate.cluster.peers import witness
 from quorate.cluster.peers.inbound import PeerInbound
 from quorate.cluster.storage import directory, recovery
@@ -526,3 +527,30 @@ def test_a_damaged_node_keeps_the_last_copy_of_writes_that_the_others_have_lost(
         cluster.run_for(20 * SECOND)
 
         assert any(b"payment/2" in data for data in log_of(n1).values())
+
+
+@pytest.mark.full(keep=1)
+@pytest.mark.parametrize("is_confirmed", [False, True])
+@pytest.mark.parametrize("obstacle", ["the leader is unreachable", "the others are down", "the others have no leader"])
+def test_the_log_the_readiness_and_the_alarm_say_what_blocks_a_rebuild(obstacle, is_confirmed):
+    with running() as cluster:
+        leader = cluster.hosts[cluster.leader()]
+        victim, other = (host for host in cluster.hosts.values() if host is not leader)
+        damage(cluster, victim)
+        victim.start()
+        if is_confirmed:
+            assert cluster.run_until(lambda: victim.disk.exists("/data/damaged"), LIMIT)
+        if obstacle == "the leader is unreachable":
+            cluster.cut(isolate([leader.name], victim.name))
+            expected, absent = f"cannot reach {leader.name} at {leader.name}:7000", f"{other.name} at"
+        elif obstacle == "the others are down":
+            cut_power(leader, other)
+            expected, absent = f"{other.name} at {other.name}:7000", "reaches"
+        else:
+            cluster.cut(isolate([leader.name], other.name))
+            expected, absent = "a majority", "cannot reach"
+        cluster.run_for(15 * SECOND)
+
+        for text in victim.node.ready()[1], alarms(victim)[AlarmKind.LOG_INCOMPLETE]:
+            assert expected in text and absent not in text
+        assert cluster.trace.events.get(BLOCKED) or (is_confirmed and absent == "cannot reach")
