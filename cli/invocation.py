@@ -6,20 +6,21 @@ cluster, whose directory comes from QUORATE_LOCAL or from the default location. 
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from quorate.cli import global_options, output
 from quorate.cli.exits import HintedError, UsageError
-from quorate.errors import NotLeader, QuorateError, Unavailable
+from quorate.errors import NotLeader, QuorateError, Unavailable, Uncertain
 from quorate.platforms import new_fast_loop
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
     from quorate.cluster.local import LocalCluster
     from quorate.cluster.local.directory import ClusterRecord
+    from quorate.cluster.overview.view import View
     from quorate.cluster.security.tls.credentials import Credentials
     from quorate.cluster.targets import ComposeCluster, Target
 
@@ -259,6 +260,30 @@ class Invocation:
 
         Directory(self.directory()).record_removed(name, removed=removed)
 
+    def view(self, credentials: "Credentials") -> "View":
+        """Queries the status of each node of the selected cluster."""
+        from quorate.cluster.overview import polling
+
+        if self.compose:
+            return polling.view_target(self.target())
+        if named := self.named_endpoints():
+            from quorate.cluster.client.network import parse
+            from quorate.cluster.wire.tcp import join_address
+
+            return polling.view_endpoints([join_address(*each) for each in parse(named, credentials)], credentials)
+        from quorate.cluster.local.directory import Directory
+
+        return polling.view_directory(Directory(self.directory()), credentials)
+
+    def _fault_hint(self, credentials: "Credentials") -> str:
+        """Returns advice on the injected faults that are active, or an empty string. A test's connector has no nodes to query."""
+        from quorate.cluster.overview.diagnosis import healing_advice
+
+        with suppress(QuorateError):
+            if self.connect is connector and (advice := healing_advice(self.view(credentials))):
+                return advice[0].lower() + advice[1:].removesuffix(".")
+        return ""
+
     def hint(self, error: QuorateError) -> str:
         """If the error means that the cluster is unavailable, returns advice for the user. Otherwise, returns an empty string."""
         if not isinstance(error, (Unavailable, NotLeader)):
@@ -312,11 +337,11 @@ class Invocation:
 
         endpoints = self.resolve_endpoints()
         only_given = only_named and self.named_endpoints() is not None
-        has_connected = False
+        credentials, has_connected = self.credentials(), False
 
         async def working() -> T:
             nonlocal has_connected
-            async with self.connect(endpoints, self.timeout, only_given, self.credentials()) as client:
+            async with self.connect(endpoints, self.timeout, only_given, credentials) as client:
                 has_connected = True
                 return await work(client.group(self.group) if self.group else client)
 
@@ -324,5 +349,8 @@ class Invocation:
             with asyncio.Runner(loop_factory=new_fast_loop if heavy else None) as runner:
                 return runner.run(working())
         except QuorateError as error:
+            can_ask = has_connected or not self.named_endpoints()  # Querying unreachable nodes would only delay the error.
+            if isinstance(error, Unavailable | NotLeader | Uncertain) and can_ask and (hint := self._fault_hint(credentials)):
+                raise HintedError(error, hint) from None
             stale = self.stale_endpoints_hint() if isinstance(error, Unavailable) and not has_connected else ""
             raise HintedError(error, "; ".join(filter(None, [stale, self.hint(error)]))) from None

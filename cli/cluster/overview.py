@@ -14,10 +14,8 @@ from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.clock import sleep_blocking, unix_ms
 from quorate.cluster.overview.diagnosis import describe_faults, describe_state, link_alarms, low_disks, other_groups, spare, store_size
-from quorate.cluster.overview.polling import view_endpoints, view_local, view_target
 from quorate.cluster.overview.view import View
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.wire.tcp import join_address
 from quorate.units import format_duration
 
 REFRESH_S = 0.5
@@ -121,21 +119,10 @@ def status(
     - `quorate status --endpoints 127.0.0.1:7001 --json`
     - `quorate --group orders status`
     """
-    here = invocation
-    named = here.resolve_endpoints() if here.named_endpoints() else None
-    credentials, group = here.credentials(), here.group or DEFAULT_GROUP
+    credentials, group = invocation.credentials(), invocation.group or DEFAULT_GROUP
 
     def now() -> View:
-        if here.compose:
-            view = view_target(here.target())
-        elif named:
-            from quorate.cluster.client.network import parse
-
-            view = view_endpoints([join_address(*each) for each in parse(named, credentials)], credentials)
-        else:
-            from quorate.cluster.local.directory import Directory
-
-            view = view_local(Directory(here.directory()).read(), credentials)
+        view = invocation.view(credentials)
         if not view.answering and (refusals := [node.refusal for node in view.nodes if node.refusal]):
             raise refusals[0]
         return view.of_group(group)

@@ -4,6 +4,8 @@ from dataclasses import dataclass
 
 FAULTS_METHOD = "active_faults"
 LINK, DISK, CLOCK = KINDS = ("link", "disk", "clock")
+NODE = "node"
+"""The kind of the faults that a node cannot report itself, such as a kill. Only a local cluster records them."""
 PROXY_TIMEOUT_S = 1.0
 """How long a node waits for the fault proxy. A caller adds this time to its own timeout."""
 
@@ -13,7 +15,7 @@ class ActiveFault:
     """One injected fault."""
 
     kind: str = ""
-    """One of `KINDS`."""
+    """One of `KINDS`, or `NODE`."""
     id: str = ""
     """The ID under which the fault was injected. It is empty if the fault has none."""
     text: str = ""
@@ -31,3 +33,5 @@ class FaultReport:
     """The kinds of faults that were looked up. Nothing is known about the other kinds."""
     problems: tuple[str, ...] = ()
     """A sentence for each lookup that failed."""
+    proxy: str = ""
+    """The address of the fault proxy's control API, if there is one."""

@@ -46,6 +46,10 @@ class NoLocalCluster(LocalError):
     """The directory does not contain a local cluster."""
 
 
+CLAIM_SUFFIX, PROCESS_SUFFIX = "fault", "process-fault"
+"""The suffixes of the files that record an injected fault of a node's data or membership, and of its process."""
+
+
 @dataclass(slots=True)
 class NodeRecord:
     """The entry for one node in `cluster.json`."""
@@ -176,6 +180,11 @@ class Directory:
 
     def node_path(self, name: str) -> Path:
         return self.path / name
+
+    def fault_paths(self, id: str = "*", suffix: str = "*") -> list[Path]:
+        """Returns the empty files, named `NODE/ID.VERB.SUFFIX`, with which `quorate chaos` records the faults that it has injected."""
+        suffixes = (CLAIM_SUFFIX, PROCESS_SUFFIX) if suffix == "*" else (suffix,)
+        return sorted(path for each in suffixes for path in self.path.glob(f"*/{id}.*.{each}"))
 
     def data_path(self, name: str) -> Path:
         return self.path / name / "data"

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from quorate.cluster.alarms import AlarmKind
+from quorate.cluster.client.faults import LINK, NODE
 from quorate.cluster.client.tolerance import LOG_SHIPPING, Voters, tolerance
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import OWN_GROUP
@@ -44,7 +45,22 @@ def _describe_tolerance(view: View, voters: Voters) -> str:
 
 def link_alarms(view: View) -> Iterator[str]:
     for (one, other), problems in view.broken_links.items():
-        yield f"The link between {one} and {other} is broken: {'; '.join(problems)}. Check the firewalls and the peer addresses."
+        advice = healing_advice(view, LINK) or "Check the firewalls and the peer addresses."
+        yield f"The link between {one} and {other} is broken: {'; '.join(problems)}. {advice}"
+
+
+def healing_advice(view: View, kind: str = "") -> str:
+    """Returns a sentence that names the injected faults, of one kind if it is given, and the command that ends them, or else nothing."""
+    faults = view.faults
+    if faults is None or not (texts := [fault.text for fault in faults.active if kind in ("", fault.kind)]):
+        return ""
+    options = ""
+    if not view.is_local:  # Without these options, the command would act on the local cluster.
+        options = f" --endpoints {','.join(node.client for node in view.nodes)}"
+        if any(fault.kind == LINK for fault in faults.active):
+            options += f" --proxy {faults.proxy or 'HOST:PORT'}"
+    subject, pronoun = ("An injected fault is", "it") if len(texts) == 1 else ("Injected faults are", "them")
+    return f"{subject} active ({_abbreviate(texts)}); end {pronoun} with `quorate chaos heal{options}`."
 
 
 def describe_state(view: View) -> str:
@@ -57,9 +73,13 @@ def describe_state(view: View) -> str:
     total = len(view.nodes)
     if unreached := view.unreached_leader:
         name, followers = unreached
+        advice = (
+            healing_advice(view)
+            or f"Check {name} and the network path to its client port. Nodes of earlier releases cannot relay requests."
+        )
         return (
             f"{name} is the leader according to {', '.join(followers)}, but it is not reachable from here, directly or through another "
-            f"node. Check {name} and the network path to its client port. Nodes of earlier releases cannot relay requests."
+            f"node. {advice}"
         )
     if leader is None or leader.group is None:
         answer = f"{'node' if total == 1 else 'nodes'} {'is' if view.answering == 1 or total == 1 else 'are'} responding"
@@ -101,7 +121,7 @@ def describe_state(view: View) -> str:
         text += f" This assumes working links between {', '.join(unchecked)}, whose older release does not report them."
     if outside := [node.name for node in view.nodes if members and node.name not in members and node.reported]:
         text += f" Not a member: {', '.join(outside)} (`quorate member add {outside[0]}{_client_option(view, outside[0])}`)."
-    return f"{text} {_remedy(view)}" if any(node.reported is None for node in view.nodes) else text
+    return f"{text} {_remedy(view) if view.answering < total else healing_advice(view)}".rstrip()
 
 
 def _is_suspended(node: NodeView) -> bool:
@@ -179,7 +199,7 @@ def describe_faults(view: View) -> Iterator[str]:
         return
     for fault in faults.active:
         left = "until it is healed" if fault.ends_in_ms is None else f"{format_duration(fault.ends_in_ms)} left"
-        yield f"Fault{f' {fault.id}' if fault.id else ''}: {fault.text} ({left})."
+        yield f"Fault{f' {fault.id}' if fault.id else ''}: {fault.text}{'' if fault.kind == NODE else f' ({left})'}."
     yield from faults.problems
     if faults.checked and not faults.active and not faults.problems:
         *others, last = faults.checked
@@ -209,6 +229,13 @@ def store_size(view: View) -> Iterator[str]:
 
 
 def _remedy(view: View) -> str:
+    """Healing also starts and resumes the nodes of a local cluster. Elsewhere, a node may be down for another reason."""
+    if not (advice := healing_advice(view)):
+        return _repair_advice(view)
+    return advice if view.is_local or view.answering == len(view.nodes) else f"{advice} If that does not help: {_repair_advice(view)}"
+
+
+def _repair_advice(view: View) -> str:
     down = [node.name for node in view.nodes if node.problem == "down"]
     paused = [node.name for node in view.nodes if node.problem == "paused"]
     if view.is_local and len(down) == len(view.nodes):

@@ -12,7 +12,7 @@ from itertools import cycle, islice
 from typing import TYPE_CHECKING
 
 from quorate.clock import monotonic, sleep_blocking
-from quorate.cluster.local.directory import ClusterRecord, process_state
+from quorate.cluster.local.directory import PROCESS_SUFFIX, ClusterRecord, Directory, process_state
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.targets.records import Process
 from quorate.errors import BadRequest, Forbidden, QuorateError
@@ -130,6 +130,19 @@ def view_local(record: ClusterRecord, credentials: "Credentials | None" = None) 
             other = _query_node(credentials or record.credentials, member.client_address)
             views.append(other if other.name == name else NodeView(name, member.client_address, None, "no answer"))
     return view
+
+
+def view_directory(directory: Directory, credentials: "Credentials | None" = None) -> View:
+    """Like `view_local`, and adds the injected faults that the directory records."""
+    from quorate.cluster.client.faults import NODE, ActiveFault
+
+    view, faults = view_local(directory.read(), credentials), []
+    halted = {node.name for node in view.nodes if node.problem in ("down", "paused")}
+    for path in directory.fault_paths():
+        (id, verb, suffix), name = path.name.rsplit(".", 2), path.parent.name
+        if suffix != PROCESS_SUFFIX or name in halted:  # An operator may have started or resumed the node.
+            faults.append(ActiveFault(NODE, id, f"{verb} {name}"))
+    return replace(view, recorded_faults=tuple(faults))
 
 
 def view_target(target: "Target") -> View:

@@ -12,7 +12,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import QuorateError
 
 if TYPE_CHECKING:
-    from quorate.cluster.client.faults import FaultReport
+    from quorate.cluster.client.faults import ActiveFault, FaultReport
     from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 
 LAG_MAX = 1_000
@@ -63,6 +63,8 @@ class View:
     nodes: list[NodeView]
     is_local: bool
     is_proxy_down: bool = False
+    recorded_faults: "tuple[ActiveFault, ...]" = ()
+    """The injected faults that a local cluster's directory records."""
 
     def of_group(self, group: str) -> "View":
         return replace(self, nodes=[replace(node, group_name=group) for node in self.nodes])
@@ -97,7 +99,7 @@ class View:
         from quorate.cluster.client.faults import KINDS, LINK, FaultReport
 
         if not (reporting := [node for node in self.nodes if node.reported and node.reported.reports_faults]):
-            return None
+            return FaultReport(self.recorded_faults) if self.recorded_faults else None
         reports = [node.faults for node in reporting if node.faults]
         # All nodes query the same proxy, so one that has reached it is enough.
         links = next((report for report in reports if LINK in report.checked), None)
@@ -108,7 +110,7 @@ class View:
         if set(checked) - {LINK}:  # The disk and clock faults of a node that is down have ended with its process.
             silent += [node.name for node in self.nodes if node.reported is None and node.problem in ("paused", "no answer")]
         problems += [f"{name} did not report its faults." for name in silent]
-        return FaultReport(tuple(active), checked, tuple(problems))
+        return FaultReport((*self.recorded_faults, *active), checked, tuple(problems), links.proxy if links else "")
 
     @property
     def commit(self) -> int:

@@ -45,7 +45,7 @@ def fault_injection(node: WiredNode) -> tuple[FaultyFiles | None, dict[str, Meth
     async def report() -> object:
         links = await query_proxy(node.fault_proxy) if node.fault_proxy else FaultReport()
         own = service.report(node.name) if settings.admin else FaultReport()
-        return asdict(FaultReport(links.active + own.active, links.checked + own.checked, links.problems))
+        return asdict(FaultReport(links.active + own.active, links.checked + own.checked, links.problems, node.fault_proxy or ""))
 
     methods = {FAULTS_METHOD: Method(lambda connection, id: node.answer(connection, id, report()), (), OPERATOR)}
     return files, methods | service.methods() | state_fault_methods(node.replica) if settings.admin else methods

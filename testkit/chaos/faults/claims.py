@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quorate.cluster.local import LocalCluster
+from quorate.cluster.local.directory import CLAIM_SUFFIX
 from quorate.errors import Unavailable
 from quorate.testkit.chaos.faults.injection import Injection
 
@@ -17,7 +18,7 @@ class Claim(NamedTuple):
 
 
 def _files(cluster: LocalCluster, id: str = "*") -> list[Path]:
-    return [path for name in cluster.names for path in cluster.directory.node_path(name).glob(f"{id}.*.fault")]
+    return cluster.directory.fault_paths(id, CLAIM_SUFFIX)
 
 
 def active(cluster: LocalCluster) -> list[Claim]:
@@ -31,7 +32,7 @@ def add(cluster: LocalCluster, injection: Injection) -> list[Claim]:
         for name in injection.nodes:
             folder = cluster.directory.node_path(name)
             folder.mkdir(exist_ok=True)  # A node that has never been started has no folder.
-            (folder / f"{injection.id}.{injection.fault.verb}.fault").touch()
+            (folder / f"{injection.id}.{injection.fault.verb}.{CLAIM_SUFFIX}").touch()
     return earlier
 
 

@@ -11,7 +11,8 @@ from contextlib import suppress
 from typing import TypeVar
 
 from quorate.clock import monotonic, sleep_blocking
-from quorate.cluster.local import LocalError
+from quorate.cluster.local import LocalCluster, LocalError
+from quorate.cluster.local.directory import PROCESS_SUFFIX
 from quorate.cluster.targets import Target
 from quorate.errors import Unavailable
 from quorate.testkit.chaos.faults.devices import NodeFaults
@@ -42,6 +43,7 @@ class ProcessInjector(Injector):
             if not await finish_in_thread(self._cluster.is_running, name):
                 raise NotAFault(f"{fault.verb}: {name} is not running; start it with `quorate start {name}`, or heal the cluster")
         injection.restore += names
+        await finish_in_thread(self._record, injection)
         affected_count = len(names)
         match fault:
             case Kill(lose_unsynced=True) | Kill(torn_tail=True):
@@ -57,6 +59,17 @@ class ProcessInjector(Injector):
                 affected_count -= states.count("paused")
                 await self._pause(injection)
         injection.add("processes", affected_count)
+
+    def _record(self, injection: Injection) -> None:
+        """Lets `quorate status` name the fault, which the affected nodes cannot report."""
+        if isinstance(self._cluster, LocalCluster):
+            for name in injection.nodes:
+                (self._cluster.directory.node_path(name) / f"{injection.id}.{injection.fault.verb}.{PROCESS_SUFFIX}").touch()
+
+    def _forget(self, id: str = "*") -> None:
+        if isinstance(self._cluster, LocalCluster):
+            for path in self._cluster.directory.fault_paths(id, PROCESS_SUFFIX):
+                path.unlink(missing_ok=True)
 
     async def _fail_power(self, injection: Injection, *, torn: bool) -> None:
         """Simulates a power failure in which the most recent writes are lost, either completely or in part."""
@@ -96,6 +109,7 @@ class ProcessInjector(Injector):
         watchdog.start_timer()
 
     async def end(self, injection: Injection) -> None:
+        await finish_in_thread(self._forget, injection.id)
         match injection.fault:
             case Kill() | Stop():
                 if injection.restore:
@@ -109,6 +123,7 @@ class ProcessInjector(Injector):
 
     async def heal(self) -> tuple[str, ...]:
         """Resumes all paused nodes and returns their names."""
+        await finish_in_thread(self._forget)
         for watchdog in self._watchdogs.values():
             await finish_in_thread(watchdog.resume)
         self._watchdogs.clear()

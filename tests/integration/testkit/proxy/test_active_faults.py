@@ -83,7 +83,8 @@ async def test_status_and_the_dashboard_name_the_engine_and_the_faults(api, timi
         async with aiohttp.request("GET", f"http://{n1.node.ports.http_address}/") as response:
             page = await response.text()
 
-        assert faults == lines[1:] == re.findall(r"<span>(Fault [^<]*)", page)
+        assert faults == lines[2:] == re.findall(r"<span>(Fault [^<]*)", page)
+        assert lines[1].endswith(f"`quorate chaos heal --endpoints {config.client_address} --proxy {api.control.address}`.")
         assert "<b>zab</b> engine" in page
         assert ("zab", [90_000, None, None]) == (document["engine"], [each["ends_in_ms"] for each in document["faults"]["active"]])
         assert "check the setting faults.proxy" in (await query_proxy(n1.node.ports.http_address)).problems[0]
