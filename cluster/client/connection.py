@@ -158,14 +158,16 @@ class Connection(Stream):
         """True if a ping is outstanding."""
         return self._pinged_ms > 0 and not self._has_received
 
-    def call(self, method: str, params: tuple[object, ...], deadline_ms: int) -> "asyncio.Future[object]":
-        """Sends a request. The returned future yields the result, or raises the node's error, ConnectionLost or DeadlinePassed."""
+    def call(
+        self, method: str, params: tuple[object, ...], deadline_ms: int, future: "asyncio.Future[object] | None" = None
+    ) -> "asyncio.Future[object]":
+        """Sends a request. The given or a new future yields the result, or raises the node's error, ConnectionLost or DeadlinePassed."""
         loop = self._loop
         if loop is None or self._transport is None:
             raise NotSent
         request_id = self._last_id = self._last_id + 1
         frame = _request_frame(request_id, method, params)
-        future: asyncio.Future[object] = loop.create_future()
+        future = future or loop.create_future()
         pending = self._pending
         pending[request_id] = (future, deadline_ms)
         if self._open_batches and method != "query":  # Only a read may overtake the writes that were issued before it.

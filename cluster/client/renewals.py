@@ -6,6 +6,7 @@ counts. Copies are harmless, because they have the same serial number and nonce.
 """
 
 import asyncio
+from collections.abc import Callable
 from typing import NamedTuple
 
 from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
@@ -19,6 +20,8 @@ PATIENCE_DIVISOR, PATIENCE_MS_MAX = 4, 1_000
 """A renewal tries the next connection after a quarter of its remaining time, or after the default election timeout if that is shorter."""
 IDLE_MS_MIN = 1_000
 """The remaining time from which a background renewal lets the leader delay it, so that it shares a read barrier with others."""
+FLUSHED_COUNT_MAX = 8
+"""A background renewal is written at once unless more requests are in flight. Many renewals of one client should share a write."""
 
 
 class Confirmation(NamedTuple):
@@ -32,6 +35,21 @@ class _Attempt(NamedTuple):
     connection: Connection | None
     """The connection of the request, or None for the last resort."""
     sent_ms: int
+
+
+class _Response(asyncio.Future[object]):
+    """A future that wakes its renewal at once. A callback would take another iteration of the event loop, which can be seconds long."""
+
+    __slots__ = ("wake",)
+    wake: Callable[[], None]
+
+    def set_result(self, result: object) -> None:
+        super().set_result(result)
+        self.wake()
+
+    def set_exception(self, exception: type | BaseException) -> None:
+        super().set_exception(exception)
+        self.wake()
 
 
 class Renewal:
@@ -56,12 +74,12 @@ class Renewal:
         try:
             while True:
                 now_ms = timing.now_ms()
+                self._woken: asyncio.Future[None] = loop.create_future()
                 left_ms = (needed_by_ms if now_ms < needed_by_ms < self._deadline_ms else self._deadline_ms) - now_ms
                 if left_ms > 0 or not self._tried:
                     self._start_next(now_ms, may_forward, is_idle and left_ms >= IDLE_MS_MIN)
                 if not self._attempts:
                     raise self._requests.timeout_error()
-                self._woken: asyncio.Future[None] = loop.create_future()
                 timer = timing.call_later(max(SWEEP_MS, min(left_ms // PATIENCE_DIVISOR, PATIENCE_MS_MAX)), self._wake)
                 try:
                     await self._woken
@@ -86,17 +104,24 @@ class Renewal:
             self._woken.set_result(None)
 
     def _start_next(self, now_ms: int, may_forward: bool, is_idle: bool) -> None:
-        requests, response = self._requests, None
+        requests = self._requests
+        # The first attempt of an idle renewal has its own timer. Pings and timeout checks would double its cost.
+        if (self._tried or not is_idle) and not requests.network.is_sweeping:
+            requests.network.begin_sweeping()
         if (connection := self._next_connection() if may_forward else None) is not None:
-            if not requests.network.is_sweeping:
-                requests.network.begin_sweeping()
-            response = connection.call("keep_alive", (requests.group, self._id, *(self._ownership or (0, 0)), is_idle), self._deadline_ms)
-        elif None not in self._tried and not self._is_waiting_for_leader():
-            response = requests.network.tasks.spawn(self._ask_leader(*self._ownership))
-        if response is not None:
-            self._tried.append(connection)
-            self._attempts[response] = _Attempt(connection, now_ms)
-            response.add_done_callback(self._wake)
+            response = _Response(loop=self._woken.get_loop())
+            response.wake = self._wake
+            params = requests.group, self._id, *(self._ownership or (0, 0)), is_idle
+            self._attempts[connection.call("keep_alive", params, self._deadline_ms, response)] = _Attempt(connection, now_ms)
+            if is_idle and connection.in_flight <= FLUSHED_COUNT_MAX:
+                connection.flush()
+        elif None in self._tried or self._is_waiting_for_leader():
+            return
+        else:
+            last_resort = requests.network.tasks.spawn(self._ask_leader(*self._ownership))
+            last_resort.add_done_callback(self._wake)
+            self._attempts[last_resort] = _Attempt(None, now_ms)
+        self._tried.append(connection)
 
     def _next_connection(self) -> Connection | None:
         """Returns the best connection that has not been tried, or None if the last resort is better."""

@@ -166,7 +166,7 @@ class KeyValueService(Service):
     ) -> None:
         """Serves a keep-alive. A client that sends `is_idle` accepts that it is forwarded, and then gets the TTL inside a list."""
         keep_alives = self._keep_alives_of(group)
-        if is_idle is None or keep_alives.replica.serving:
+        if is_idle is None or keep_alives.is_serving:
             keep_alives.keep_alive(connection, id, lease, serial, nonce, bool(is_idle))
             return
         replica = keep_alives.replica
@@ -250,16 +250,27 @@ class KeepAlives:
         replica.on_failed.append(lambda reason: self._retry())
         replica.on_leadership.append(self._retry)
 
+    @property
+    def is_serving(self) -> bool:
+        """A cheaper form of `Replica.serving` that can be one turn behind. The read barrier refuses what it has wrongly admitted."""
+        replica = self.replica
+        leadership = replica.current_leadership
+        return (leadership.is_leader and leadership.term == replica.applier.term and replica.core.leader == replica.node) or replica.serving
+
     def keep_alive(self, connection: ServerConnection, id: int, lease: int, serial: int = 0, nonce: int = 0, is_idle: bool = False) -> None:
         """Renews a lease and responds with its TTL in ms, measured from when the request was received. Only its owner sends a nonce."""
         replica, deadlines, now_ms, term = self.replica, self._machine.deadlines, self._clock.now_ms(), self.replica.applier.term
 
         def confirm() -> int:
-            deadlines.renew(lease, self._clock.now_ms(), term)  # The holder cannot renew while it waits for the barrier.
-            return self._ttl_ms(lease)
+            ttl_ms = self._ttl_ms(lease)
+            # The holder cannot renew while it waits for the barrier. A former leader may only now have learned of the lease.
+            deadlines.renew(lease, self._clock.now_ms(), term)
+            if replica.applier.term != term:
+                raise replica.not_leader()
+            return ttl_ms
 
         replica.check_running()
-        if (is_serving := replica.serving) and nonce and not deadlines.is_sole_owner(lease, serial, nonce, now_ms, term):
+        if (is_serving := self.is_serving) and nonce and not deadlines.is_sole_owner(lease, serial, nonce, now_ms, term):
             raise LeaseNotFound(f"lease {lease} has a second owner, such as a restored snapshot of this process; grant another lease")
         match deadlines.renew(lease, now_ms, term) if is_serving else Renewal.NOT_LEADING:
             case Renewal.PENDING:

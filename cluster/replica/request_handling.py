@@ -416,9 +416,9 @@ class RequestHandler:
         for ready in effects.reads:
             reads = self._reading.pop(ready.token)
             self._read_count -= len(reads)
-            if any(map(_LEADER_TERM, reads)) and self.serving:
-                self.scheduler.start(self.applier.reads.confirm([read for read in reads if read.leader_term == self.applier.term]))
-                reads = [read for read in reads if read.leader_term != self.applier.term]
+            if any(map(_LEADER_TERM, reads)):
+                self._confirm([read for read in reads if read.leader_term])
+                reads = [read for read in reads if not read.leader_term]
             self.applier.reads.add(ready.index, reads)
         for token in effects.done:
             if token in self._changing:
@@ -437,6 +437,13 @@ class RequestHandler:
             # The core emits a `Note` for every change of leader or membership.
             self._check_leadership()
             self._check_members()
+
+    def _confirm(self, renewals: list[Read]) -> None:
+        """Answers the renewals of this leader's term. A former leader can pass a barrier through its successor, which has not seen them."""
+        term = self.applier.term if self.serving else 0
+        self.scheduler.start(self.applier.reads.confirm([read for read in renewals if read.leader_term == term]))
+        if outdated := [read for read in renewals if read.leader_term != term]:
+            self.applier.fail_each(outdated, self.not_leader())
 
     def _on_refused(self, refused: RequestRefused) -> None:
         error = self._error_of(refused)
