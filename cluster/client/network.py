@@ -6,6 +6,7 @@ Requests use connections that are already open. New connections are opened while
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from random import Random
 
@@ -16,7 +17,17 @@ from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.security.tls.connecting import CLOSED_AFTER_HANDSHAKE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.security.tls.names import is_encrypted
-from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, NotResolved, Resolve, connect, join_address, resolve
+from quorate.cluster.wire.tcp import (
+    FINISHING_ITERATIONS,
+    NEXT_ADDRESS_S,
+    Address,
+    Connect,
+    NotResolved,
+    Resolve,
+    connect,
+    join_address,
+    resolve,
+)
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.inputs.addresses import endpoints as read_endpoints
 from quorate.tasks import BackgroundTasks
@@ -358,7 +369,7 @@ class Network:
         )
         connection.is_link_busy = self._is_transferring
         attempt = asyncio.ensure_future(self._establish(endpoint, connection, addresses))
-        timer = self.timing.call_later(limit_ms, attempt.cancel)
+        timer = self.timing.call_later(limit_ms, partial(_cancel_unless_finishing, attempt, FINISHING_ITERATIONS))
         try:
             await attempt
         except OSError as error:
@@ -501,6 +512,13 @@ class Network:
             self._sweep_timer.cancel()
         for connection in self._all_connections():
             connection.close("the client is closed")
+
+
+def _cancel_unless_finishing(attempt: "asyncio.Future[None]", iteration_count: int) -> None:
+    if iteration_count and not attempt.done():
+        attempt.get_loop().call_soon(_cancel_unless_finishing, attempt, iteration_count - 1)
+    else:
+        attempt.cancel()
 
 
 def _describe(error: OSError) -> str:

@@ -25,6 +25,10 @@ from quorate.tasks import timeout_after
 
 NEXT_ADDRESS_S = 0.25
 """The delay before trying a host's next address while the previous attempt is still pending (RFC 8305, section 8)."""
+FINISHING_ITERATIONS = 20
+"""The number of iterations of the event loop that an overdue connection attempt still gets. A busy process can need seconds to notice that
+an attempt has succeeded. If it started again instead, it would stay busy and never connect.
+"""
 NEXT_ATTEMPT_S, ATTEMPTS_MAX = 0.3, 3
 """The delay before another connection attempt starts beside those that have had no answer, and their maximum number. The kernel repeats a
 lost SYN only after one, three and seven seconds, which would prolong an outage.
@@ -207,6 +211,9 @@ async def _first_attempt_to_end(attempt: Callable[[], Coroutine[object, object, 
                 abandon(attempts.pop(1))  # The first attempt stays, because it is the one to succeed if the path is merely long.
             attempts.append(asyncio.create_task(attempt()))
             await asyncio.wait(attempts, timeout=NEXT_ATTEMPT_S, return_when=asyncio.FIRST_COMPLETED)
+            for _ in range(FINISHING_ITERATIONS):
+                if not any(each.done() for each in attempts):
+                    await asyncio.sleep(0)
         return attempts.pop([each.done() for each in attempts].index(True)).result()
     finally:
         while attempts:

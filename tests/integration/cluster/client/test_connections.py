@@ -266,3 +266,14 @@ async def test_a_client_reconnects_only_if_its_backlog_consists_of_abandoned_req
     await asyncio.gather(*earlier, last, return_exceptions=True)
 
     assert are_abandoned != connection.is_open
+
+
+async def test_a_process_with_a_slow_event_loop_still_connects(cluster: FakeCluster) -> None:
+    client = cluster.client(timeout=600)
+    started = asyncio.ensure_future(client.start())
+    for _ in range(500):
+        cluster.timing.jump_ms(400)
+        cluster.timing.pass_ms(0)
+        await asyncio.sleep(0)
+
+    assert client is started.result()
