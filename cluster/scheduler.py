@@ -51,7 +51,8 @@ SHORT_READ_S = 0.001
 _HEAVY_S = LIGHT_S * (1 << CLASS_COUNT - 2)
 _NEW, _NODE = CLASS_COUNT, CLASS_COUNT + 1
 URGENT = _NODE + 1
-"""The class of the tunnels on which other nodes forward lease renewals. They never leave it, and are served as their requests arrive."""
+"""The class of lease renewals. A tunnel that forwards them never leaves it, and is served as its requests arrive."""
+_RENEWALS = object()
 
 
 class Share:
@@ -135,6 +136,13 @@ class Scheduler:
         share.jobs.append(job)
         if not self._is_scheduled:
             self._schedule()
+
+    def add_urgent(self, job: Job) -> None:
+        """Runs a short job in the class of lease renewals, where it waits for no client's turn."""
+        if _RENEWALS not in self._shares:
+            share = self._shares[_RENEWALS] = Share(_RENEWALS, is_connection=False)
+            share.rank = URGENT
+        self.add(job, _RENEWALS)
 
     # Computations in steps
 

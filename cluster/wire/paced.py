@@ -46,6 +46,10 @@ READ_AHEAD_BYTES = 1 << 10
 """The amount of waiting requests up to which a connection is still read. Its pings then show when it needs a sign of life. Sending one to
 each of thousands of waiting clients at every interval would leave no time for their requests.
 """
+RENEWAL_MARK = msgpack.packb("keep_alive")
+"""The bytes that reveal a lease renewal before it is decoded. It is served early, with the few requests before it, because a turn can be
+seconds away after a failover. Other data with these bytes gains only a part of the time of one class.
+"""
 LINGER_S = 0.25
 """The delay between refusing a frame and closing its connection."""
 
@@ -316,9 +320,16 @@ class PacedStream(Stream):
             self._upload.owed_bytes -= size_bytes
             if end_s:
                 self._serve_input(end_s)
+            elif len(self._input) <= READ_AHEAD_BYTES and RENEWAL_MARK in data:
+                self._scheduler.add_urgent(self._serve_early)
             self._plan()
         if end_s:
             self._scheduler.end(self._share)
+
+    def _serve_early(self) -> None:
+        if len(self._input) <= READ_AHEAD_BYTES:
+            self._serve_input(self._scheduler.end_s())
+            self._plan()
 
     def eof_received(self) -> bool:
         """Keeps the connection until the requests that wait for their turn have been served. TLS has no half-closed connections."""

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from quorate.cluster.kv.forwarding import renew_grants
 from quorate.cluster.kv.keyvalue_rpc import RETRIES_PER_STEP, KeepAlives
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN
@@ -210,3 +211,18 @@ async def test_a_confirmation_does_not_wait_for_a_turn_of_its_connection(served,
     client.take()
 
     assert {1: TTL_MS} == client.replies
+
+
+@pytest.mark.parametrize("renewal", ["single", "idle", "batch", "unknown lease"])
+async def test_a_barrier_that_passes_through_the_next_leader_confirms_nothing(served, keep_alives, renewal):
+    client, world = Client(), served.world
+    if renewal == "batch":
+        renew_grants(world.replica, world.clock, [(LEASE, served.machine.leases.get(LEASE).granted)], False, client.connection, 1)
+    else:
+        keep_alives.keep_alive(client.connection, 1, LEASE + (renewal == "unknown lease"), is_idle=renewal == "idle")
+    world.core.leader, world.core.term = "n2", 2
+    await served.do(commands.lease_grant(TTL_MS, id=LEASE + 1))
+    await served.barrier()
+    client.take()
+
+    assert ({}, NotLeader) == (client.replies, type(client.errors[1]))

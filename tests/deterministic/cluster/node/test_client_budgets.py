@@ -128,6 +128,22 @@ async def test_a_flood_of_requests_is_served_in_order_over_many_iterations(metho
     assert all(list(range(count)) == [frame[1] for frame in each.frames] and each.is_read for each in clients)
 
 
+@pytest.mark.parametrize("renewal", ["single", "behind a write", "tunnel"])
+async def test_a_renewal_does_not_wait_for_the_turns_of_other_clients(renewal: str) -> None:
+    node = Node()
+    node.methods["keep_alive"] = node.methods["write"]
+    crowd, client = [Client(node).ask("read", 1) for _ in range(1_000)], Client(node)
+    if renewal == "tunnel":
+        client.connection.give_priority()
+    if renewal != "single":
+        client.ask("write", 1)
+    if renewal != "tunnel":
+        client.ask("keep_alive", 1)
+    await node.most_work_until(lambda: len(client.frames) == 1 + (renewal == "behind a write"))
+
+    assert sum(len(each.frames) for each in crowd) < 200
+
+
 async def test_many_clients_are_written_to_and_disconnected_over_many_iterations() -> None:
     node = Node()
     clients = [Client(node) for _ in range(2 * FLUSHES_MAX)]
