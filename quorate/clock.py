@@ -196,7 +196,7 @@ class SkewedClock:
 
     def now_ms(self) -> int:
         now_ms = self._clock.now_ms()
-        return now_ms + self._ahead_ms(now_ms)
+        return now_ms + (self._ahead_ms(now_ms) if self._drift_ppm else self._offset_ms)
 
     def skew(self, *, offset_ms: int = 0, drift_ppm: int = 0) -> None:
         """Sets the clock's offset from the true time and its drift rate, replacing any earlier values. A call without arguments resets the

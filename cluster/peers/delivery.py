@@ -30,7 +30,7 @@ STUCK_CHECKS = 6
 several retransmissions of one packet, and end before the kernel's timeout.
 """
 QUERY_RETRY_S = 0.1
-"""The delay between attempts to open another connection, and the time that the old one gets beyond the duration of a successful attempt."""
+"""The delay between attempts to open another connection, and the time that the old one still gets after an attempt has succeeded."""
 PADDING = bytes(9_000)
 """What a probe carries, so that it needs a packet of full size even on a link with jumbo frames."""
 PROBE_INTERVAL_S = STUCK_CHECKS * CHECK_S
@@ -71,8 +71,8 @@ class Delivery:
         self._report_count = self._checked_report_count = 0
         self._received_bytes = 0
         self._stalled_checks = 0
-        self._was_unheard = False
-        """True if the peer was silent at any check of the current stall."""
+        self._was_unheard = self._was_last_unheard = False
+        """Whether the peer was silent at any check of the current stall, and at its latest check."""
         self._next_probe_s = 0.0
         self._query: asyncio.Task[None] | None = None
         self._timer = self._loop.call_later(CHECK_S + until_next_period(CHECK_S), self._check)
@@ -120,6 +120,11 @@ class Delivery:
 
     # Noticing a dead connection
 
+    @property
+    def is_unheard(self) -> bool:
+        """True if nothing has arrived from the peer since the check before the last one."""
+        return self._was_last_unheard and self._received_bytes == self._link.received_bytes()
+
     def _check(self) -> None:
         """Counts checks rather than time, so that a pause of this process is not taken for silence."""
         self._timer = self._loop.call_later(until_next_period(CHECK_S), self._check)
@@ -136,7 +141,7 @@ class Delivery:
             self._stalled_checks += 1
         else:
             self._end_stall()
-        self._was_unheard |= is_unheard
+        self._was_unheard, self._was_last_unheard = self._was_unheard or is_unheard, is_unheard
         if self._stalled_checks >= STUCK_CHECKS and not self._was_unheard:
             self._link.replace(is_stuck=True)
             return
@@ -158,11 +163,7 @@ class Delivery:
         report_count = self._report_count
         while not await self._link.query():  # noqa: ASYNC110
             await asyncio.sleep(QUERY_RETRY_S)
-        self.ask()
-        began_s = self._loop.time()
-        # The second attempt measures several round trips of the path, which is ample time for the report.
-        if report_count == self._report_count and await self._link.query():
-            await asyncio.sleep(max(0.0, REPORT_S + QUERY_RETRY_S - (self._loop.time() - began_s)))
-            if report_count == self._report_count:
-                self._link.replace(is_stuck=not self._was_unheard)
+        await asyncio.sleep(REPORT_S + QUERY_RETRY_S)  # A peer that has just resumed answers on both connections.
         self._query = None
+        if report_count == self._report_count:
+            self._link.replace(is_stuck=not self._was_unheard)

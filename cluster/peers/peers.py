@@ -149,6 +149,8 @@ class PeerLink:
         reason = "data does not arrive although the peer is up; check the MTU and the firewall" if is_stuck else "a new connection works"
         logger().warning("replacing a silent connection", peer=self.peer, reason=reason)
         if not is_stuck:
+            if self.inbound is not None and self.delivery is not None and self.delivery.is_unheard:
+                self.inbound.abort(reason)  # The peer's next connection would have to wait for this one to fail a ping (rivals.py).
             self.drop(reason)
             return
         # If such links took turns, those that have just reconnected would keep this node's quorum alive with heartbeats.

@@ -145,7 +145,8 @@ class FastPaxos(MultiPaxos):
     def propose(self, data: bytes, token: Token) -> None:
         state, stage, role = self.state, self.voting.stage, self.state.role
         fast = self.coordinator.open if isinstance(role, Leader) else state.leader is not None and stage is not None and stage.is_fast
-        if not fast or self.handover.running is not None or self.proposer.bytes + len(data) >= BULK_BYTES:
+        is_bulk = len(data) + (self.proposer.bytes if isinstance(role, Leader) else 0) >= BULK_BYTES
+        if not fast or is_bulk or self.handover.running is not None:
             super().propose(data, token)
             if isinstance(role, Leader) and role.waiting and role.waiting[-1][0] == token:
                 self.fast_proposals.never_sent_fast.add(token)
