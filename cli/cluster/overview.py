@@ -109,7 +109,7 @@ def status(
 ) -> None:
     """Show every node, the leader, and whether the cluster can serve requests.
 
-    Exits with code 3 if there is no leader.
+    Exits with code 3 if no leader can be reached, directly or through another node.
 
     Examples:
 

@@ -27,6 +27,7 @@ ALIGNMENT_POLL_MS = 100
 """The interval for checking whether a service group has gained a voter, which usually takes about half a second."""
 CHECK_WAIT_MS = 1_000
 """How long the check of a membership change waits for a node's status, and before it confirms an objection. A reconnection is faster."""
+NOT_A_MEMBER = "requests are relayed only to members, so start the node, or run this on a machine that can reach it"
 
 
 class Administration:
@@ -66,6 +67,15 @@ class Administration:
 
     async def identity(self, node: str, deadline_ms: int) -> NodeIdentity:
         """Returns the identity of the node with this name or address, even if the node is not a cluster member yet."""
+        if member := self._member_at(node):
+            if member not in self._relays.problems:
+                with suppress(Unavailable):
+                    until_ms = min(deadline_ms, self._requests.timing.now_ms() + CHECK_WAIT_MS)
+                    return decode(NodeIdentity, await self._query(node, "identity", until_ms))
+            # No connection is relayed to a member that has lost its disk, but another node can ask it.
+            if not self._relays.is_connected(member) and (connection := self._network.any_connection()) is not None:
+                with suppress(QuorateError):
+                    return decode(NodeIdentity, await self._call_once(connection, "identify_new_disk", (member,), deadline_ms))
         return decode(NodeIdentity, await self._query(node, "identity", deadline_ms))
 
     async def snapshot(self, node: str | None, deadline_ms: int) -> SnapshotInfo:
@@ -266,7 +276,8 @@ class Administration:
                     return endpoint.connection
                 self._network.open(endpoint)
             if self._requests.timing.now_ms() >= deadline_ms:
-                problems = filter(None, (endpoint.problem if endpoint else "", self._relays.problems.get(member)))
+                advice = NOT_A_MEMBER if self._relays.members and not (member or (endpoint and endpoint.name)) else ""
+                problems = filter(None, (endpoint.problem if endpoint else "", self._relays.problems.get(member), advice))
                 raise Unavailable(f"{endpoint or node} is not responding: {'; '.join(problems) or 'no response yet'}")
             await sleep(self._requests.timing, CONNECT_POLL_MS)
 

@@ -244,7 +244,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
         await asyncio.gather(*(client._end_session() for client in self._groups.values()))
 
     async def _end_session(self) -> None:
-        is_reachable = (self._leader.connection is not None or self._leader.is_paused) and not self._network.is_closed
+        is_reachable = self._leader.is_known and not self._network.is_closed
         if is_reachable and self.at_close:
             with suppress(TimeoutError):
                 async with timeout_after(CLOSE_MS_MAX / 1000):

@@ -74,7 +74,7 @@ class Leader:
         self._pending_status: set[Connection] = set()
         self._redirect_count = 0
         self._report: _Report | None = None
-        self.is_paused = False
+        self._is_paused = False
         """True while requests wait for a move to a better connection to the same leader."""
         self._not_hosted_reasons: dict[str, str] = {}
         """Maps each queried node to the reason why it does not host the group. The reason is empty for a node that hosts the group."""
@@ -84,6 +84,11 @@ class Leader:
         network.on_silent.append(self._on_silent)
         network.on_sweep.append(lambda now_ms: self._leader_waiters.sweep(now_ms, self.no_leader_error))
         network.on_sweep.append(lambda now_ms: self._node_waiters.sweep(now_ms, self.no_leader_error))
+
+    @property
+    def is_known(self) -> bool:
+        """True if the leader is connected, or if another node reports one, which a request could then reach."""
+        return self.connection is not None or self._is_paused or self._report is not None
 
     def no_leader_error(self) -> QuorateError:
         """Returns the error for a request that found no leader. If the nodes reject this client, the result is the error that they sent.
@@ -127,7 +132,7 @@ class Leader:
         """Implements `Sender.pause`."""
         if connection is not self.connection:
             return False
-        self.connection, self.is_paused = None, True
+        self.connection, self._is_paused = None, True
         return True
 
     async def resume(self, connection: Connection) -> None:
@@ -136,7 +141,7 @@ class Leader:
             if self._leader_waiters and connection.is_open:
                 self._leader_waiters.resolve(connection)
                 await asyncio.sleep(0)
-        self.is_paused = False
+        self._is_paused = False
         if connection.is_open:
             self.connection = connection
             self._leader_waiters.resolve(None)
@@ -151,7 +156,7 @@ class Leader:
 
     def search(self) -> None:
         """Starts a background search for the leader unless one is already running."""
-        if self._search is None and not (self._network.is_closed or self.is_paused):
+        if self._search is None and not (self._network.is_closed or self._is_paused):
             self._search = self._network.tasks.start(self._run_search())
             self._search.add_done_callback(self._on_search_done)
 
@@ -298,7 +303,7 @@ class Leader:
         if group.role == "leader":
             self._network.keep_only({member.name for member in group.members})
             self._redirect_count = 0
-            if endpoint.connection is connection and not self.is_paused and (self.connection is None or group.term > self._leading_term):
+            if endpoint.connection is connection and not self._is_paused and (self.connection is None or group.term > self._leading_term):
                 self._set_leader(connection)
         elif self._search is not None:
             if (hint := self._network.find(group.leader, group.leader_address)) is not None:

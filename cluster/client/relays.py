@@ -28,7 +28,10 @@ ATTEMPT_MS = 1_000
 BALANCED_ATTEMPT_COUNT = 3
 """The number of attempts without backoff at an address that may lead to another node each time. It is the size of most clusters."""
 RETRY_BACKOFF_MS = Backoff(40, 2_000, jitter=0.5)
-"""The backoff between the attempts to reach one member, or to find another node behind a load balancer."""
+"""The backoff between the attempts to reach one member."""
+EXPLORE_BACKOFF_MS = Backoff(40, 8_000, jitter=0.5)
+"""The backoff between the attempts to find another node behind a load balancer. During an outage, each costs a node a handshake."""
+ANY_NODE = ""
 DIRECT_BACKOFF_MS = Backoff(1_000, 8_000, jitter=0.5)
 """The backoff between the attempts to restore the direct path. Behind a load balancer they fail for as long as the client runs."""
 REVIEW_MS = 500
@@ -41,6 +44,8 @@ POLL_MS = 10
 
 class Sender(Protocol):
     """Whatever sends requests on one chosen connection, namely the `Leader` of a group."""
+
+    connection: Connection | None
 
     def pause(self, connection: Connection) -> bool:
         """If `connection` is the chosen one, makes new requests wait and returns True."""
@@ -65,7 +70,7 @@ class Relays:
         """For each subscription, a test for its connection. It cannot move without an error, so it keeps an extra connection open."""
         self._members_of: dict[str, dict[str, str]] = {}
         self._busy: set[str] = set()
-        """The members with an attempt in progress or in backoff. The empty name stands for any node behind a load balancer."""
+        """The members with an attempt in progress or in backoff. `ANY_NODE` stands for any node behind a load balancer."""
         self._failure_counts: Counter[str] = Counter()
         self._has_relayed = False
         network.on_open.append(self._on_open)
@@ -73,7 +78,12 @@ class Relays:
         network.on_avoid.append(self.explore)
 
     def learn(self, status: NodeStatus) -> None:
+        """Notes the members, and forgets the failures to reach the node that has responded."""
+        self.problems.pop(status.node, None)
+        del self._failure_counts[status.node]
         for name, group in status.groups.items():
+            if group.role == "leader":
+                del self._failure_counts[ANY_NODE]
             if group.members:
                 self._members_of[name] = {member.name: member.client_address for member in group.members}
         self.members = {name: address for members in self._members_of.values() for name, address in members.items()}
@@ -88,10 +98,10 @@ class Relays:
 
     def explore(self) -> None:
         """Opens another connection to an address that may be a load balancer's, because the nodes that it has led to cannot help."""
-        if not self.is_enabled or "" in self._busy or self._network.is_closed:
+        if not self.is_enabled or ANY_NODE in self._busy or self._network.is_closed:
             return
         if balanced := [each for each in self._network.endpoints if each.is_responsive and self._may_be_balanced(each)]:
-            self._busy.add("")
+            self._busy.add(ANY_NODE)
             self._network.tasks.start(self._explore(self._network.rng.choice(balanced)))
 
     def _may_be_balanced(self, endpoint: Endpoint) -> bool:
@@ -130,22 +140,21 @@ class Relays:
             problem = await self._try_relay(member)
             if not self.is_connected(member):
                 self.problems[member] = problem
-        await self._end_attempt(member, has_failed=not self.is_connected(member))
+                await self._back_off(member, RETRY_BACKOFF_MS)
+        self._busy.remove(member)
 
     async def _explore(self, balanced: Endpoint) -> None:
         endpoint = Endpoint(balanced.host, balanced.port, given=False, is_extra=True)
         await self._open(endpoint)
-        await self._end_attempt("", has_failed=self._connected(endpoint.name) is not endpoint)
+        if self._connected(endpoint.name) is not endpoint:
+            if endpoint.is_responsive and endpoint.connection and all(each.connection is not endpoint.connection for each in self.senders):
+                endpoint.connection.close("the node is already connected")
+            await self._back_off(ANY_NODE, EXPLORE_BACKOFF_MS)
+        self._busy.remove(ANY_NODE)
 
-    async def _end_attempt(self, member: str, *, has_failed: bool) -> None:
-        if has_failed:
-            self._failure_counts[member] += 1
-            delay_ms = RETRY_BACKOFF_MS.delay(self._failure_counts[member] - 1)
-            await sleep(self._timing, round(RETRY_BACKOFF_MS.jittered(delay_ms, self._network.rng)))
-        else:
-            del self._failure_counts[member]
-            self.problems.pop(member, None)
-        self._busy.remove(member)
+    async def _back_off(self, member: str, backoff_ms: Backoff[int]) -> None:
+        self._failure_counts[member] += 1
+        await sleep(self._timing, round(backoff_ms.jittered(backoff_ms.delay(self._failure_counts[member] - 1), self._network.rng)))
 
     async def _try_directly(self, member: str, until_ms: int) -> None:
         """Waits until the member responds, a new attempt has failed at each of its addresses, or the time is up."""
@@ -218,6 +227,8 @@ class Relays:
         attempt, due_ms = 0, 0
         while True:
             await sleep(self._timing, REVIEW_MS)
+            if not (endpoint.is_responsive or connection.in_flight):
+                connection.close("the node has not identified itself")
             if not connection.is_open:
                 return
             better = self._connected(endpoint.name)

@@ -406,9 +406,11 @@ class Watches:
             client_count = count if type(count := reply.get("client_count")) is int else 0
             return min(max(STATUS_POLL_MS, POLL_MS_PER_CLIENT * client_count), POLL_MS_MAX)
         self._unready[connection] = self._unready.get(connection, 0) + 1
-        if self._unready[connection] >= UNREADY_COUNT_MAX and len(self._network.open_connections()) > 1:
+        if self._unready[connection] < UNREADY_COUNT_MAX:
+            return STATUS_POLL_MS
+        self._network.avoid(connection)  # Behind a load balancer, this looks for another node.
+        if len(self._network.open_connections()) > 1:
             self._unready[connection] = 0
-            self._network.avoid(connection)
             # Forget this node as the leader, so that watches that require the leader do not return to it.
             self._requests.leader.refused(connection)
             self._resume_elsewhere(connection)

@@ -154,6 +154,8 @@ def other_groups(view: View) -> str:
         return ""
     led: dict[str, list[str]] = {}
     for name, (_, leader) in sorted(leaders.items()):
+        if not leader and (unreached := view.of_group(name).unreached_leader):
+            leader = unreached[0]
         led.setdefault(leader, []).append(name)
     parts = [f"{leader} leads {_abbreviate(names)}" for leader, names in sorted(led.items()) if leader]
     if "" in led:

@@ -60,17 +60,17 @@ def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" =
     strangers = [view for address, view in failed.items() if not _members_at(address, members.values())]
     if len(strangers) <= unmatched_count:
         strangers = []  # The missing members account for these endpoints, and have their rows already.
-    return View(sorted([*strangers, *_with_relayed([*nodes.values()], credentials)], key=lambda view: view.name), is_local=False)
+    missing = [name for name, view in nodes.items() if view.reported is None and view.refusal is None]
+    return View(sorted([*strangers, *_with_relayed([*nodes.values()], missing, credentials)], key=lambda view: view.name), is_local=False)
 
 
-def _with_relayed(views: list[NodeView], credentials: "Credentials | None") -> list[NodeView]:
-    """Queries the members that did not respond through the nodes that did, starting with those that report a working link to them."""
+def _with_relayed(views: list[NodeView], missing: Sequence[str], credentials: "Credentials | None") -> list[NodeView]:
+    """Queries the `missing` members through the nodes that have responded, preferably those with a working link to them."""
     relays = [view for view in views if view.reported]
     attempts: list[tuple[str, str]] = []
-    for view in views:
-        if view.reported is None and view.refusal is None and relays:
-            linked = [each for each in relays if not each.has_lost(view.name)]
-            attempts += [(relay.client, view.name) for relay in islice(cycle(linked or relays), RELAY_ATTEMPT_COUNT)]
+    for name in missing:
+        linked = [each for each in relays if not each.has_lost(name)]
+        attempts += [(relay.client, name) for relay in islice(cycle(linked or relays), RELAY_ATTEMPT_COUNT)]
     with ThreadPoolExecutor(max_workers=max(1, len(attempts))) as pool:
         found = {each.name: each for each in pool.map(lambda attempt: _query_node(credentials, *attempt), attempts) if each.reported}
     return [replace(found[view.name], client=view.client, is_relayed=True) if view.name in found else view for view in views]
@@ -159,7 +159,7 @@ def _view_processes(addresses: Mapping[str, str], process: Callable[[str], Proce
             view.problem = state if state != "running" else "starting" if view.problem == "down" else view.problem
         elif view.reported.node != name:
             view.reported, view.problem = None, "port taken by another process"
-    return views
+    return _with_relayed(views, [view.name for view in views if view.problem == "no answer"], credentials)
 
 
 def view_started(record: ClusterRecord) -> View:

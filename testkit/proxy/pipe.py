@@ -100,6 +100,7 @@ class Pipe:
         """The timers for a reset or close that a fault has scheduled."""
         self._passed_bytes = 0
         self._stopped_reading = False
+        self._is_always_stream = False
         self._lost_stream_data = False
         self._finishing = self._closed = self._sink_is_gone = False
         self.identity: object = None
@@ -120,6 +121,8 @@ class Pipe:
     def _take_fault(self) -> None:
         link = self.link
         self.fault = link.fault_of_connection(self._connection)
+        if self._is_always_stream and not self.fault.rule.stream:
+            self.fault = replace(self.fault, rule=replace(self.fault.rule, stream=True))
         # A connection with its own fault numbers its frames separately.
         alone = self.fault is not link.fault
         self._policy = DirectedLink(link_key(link.seed, *link.pair) ^ self._connection, self.fault.rule) if alone else link.policy
@@ -128,6 +131,11 @@ class Pipe:
         """True if each delivery decision is recorded as an event. On a link without faults, frames are only counted, so that they do not
         flood the event log.
         """
+
+    def use_stream_mode(self) -> None:
+        """Makes this pipe behave like TCP, whatever the mode of its link."""
+        self._is_always_stream = True
+        self._take_fault()
 
     def changed(self) -> None:
         """Called when the link's fault has changed."""

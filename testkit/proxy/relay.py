@@ -230,6 +230,9 @@ class Relay:
             return
         if self._route.is_peer_link and not self._welcomed and end is self.far and frames[0].kind == "welcome":
             self._on_welcome(frames[0])
+        if frames[0].kind == "serve_relayed":  # Unlike a peer, a relayed client relies on TCP to deliver each frame once and in order.
+            self.forward.use_stream_mode()
+            self.backward.use_stream_mode()
         end.into.put(frames)
 
     def _accept_first_frame(self, first: Frame) -> bool:

@@ -13,10 +13,11 @@ from functools import partial
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.node.relays.serving import RelayedClients, describe_client
 from quorate.cluster.node.services import HostingNode
-from quorate.cluster.peers.hello import RELAY_PROTOCOL_VERSION
+from quorate.cluster.peers.dialing import say_hello
+from quorate.cluster.peers.hello import ANY_NODE, RELAY_PROTOCOL_VERSION
 from quorate.cluster.security.access.control import ConnectedCaller
 from quorate.cluster.wire.draining import STOPPING, wait_while
-from quorate.cluster.wire.permissions import ANY_USER, ANYBODY
+from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR
 from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection, unexpected_failure
 from quorate.cluster.wire.splice import Splice
 from quorate.errors import BadRequest, QuorateError, Unavailable
@@ -46,7 +47,27 @@ class Relay:
         self._is_checking = False
 
     def methods(self) -> dict[str, Method]:
-        return {"can_relay": Method(self._can_relay, (str,), ANY_USER), "relay": Method(self._relay, (str, str, str), ANYBODY)}
+        def identify(connection: ServerConnection, id: int, member: str) -> None:
+            self._node.answer(connection, id, self._identify_new_disk(member))
+
+        return {
+            "can_relay": Method(self._can_relay, (str,), ANY_USER),
+            "relay": Method(self._relay, (str, str, str), ANYBODY),
+            "identify_new_disk": Method(identify, (str,), OPERATOR),
+        }
+
+    async def _identify_new_disk(self, name: str) -> dict[str, str]:
+        """Returns the identity of a member that runs with another disk than the recorded one, so that it can be replaced."""
+        peers = self._node.peers
+        if (member := peers.identity.configuration().get(name)) is not None and name in peers.links:
+            for address in peers.links[name].addresses:
+                with suppress(OSError, ValueError, QuorateError):
+                    stream, welcome = await say_hello(peers.identity, ANY_NODE, address, resolve=peers.resolve)
+                    stream.close("query complete")
+                    if welcome.node == name and welcome.storage != member.storage:
+                        identity = {"node": name, "cluster": peers.identity.cluster, "cluster_id": welcome.cluster_id}
+                        return identity | {"storage": welcome.storage, "peer_address": welcome.address}
+        raise Unavailable(f"{self._node.name} finds no member {name!r:.70} with a new disk")
 
     def _can_relay(self, connection: ServerConnection, id: int, member: str) -> None:
         """Answers after a handshake that concurrent requests share, so that no client opens a connection for a leader that has failed."""

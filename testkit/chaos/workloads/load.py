@@ -67,7 +67,7 @@ class KeysWorkload(ClientTasks):
         kind = Client if self._load.exactly_once else NaiveClient
         for address in everywhere:
             own = Client(address, only_given=True, spread_reads=True, timeout=min(READ_S, self._load.timeout_s))
-            # The clients use only these addresses, so they cannot route around a link that is cut.
+            # The clients use only these addresses, so even a relayed request crosses only links that faults can cut.
             self._clients += [kind(everywhere, only_given=True, timeout=self._load.timeout_s), own]
         self.compactor = Compactor(self._clients[0], lambda: f"{self.prefix}{HOT}.{round_at(self._clock)}")
         try:

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from quorate.cli.cluster.overview import as_json, rows
-from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeAlarm, NodeStatus
+from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeAlarm, NodeStatus, PeerStatus
 from quorate.cluster.local.directory import ClusterRecord, NodeRecord
 from quorate.cluster.overview.diagnosis import describe_state, other_groups
 from quorate.cluster.overview.polling import view_endpoints, view_local
@@ -47,6 +47,13 @@ def test_with_one_node_down_no_failure_is_tolerated_and_the_start_command_is_sho
 
     assert "n1 is the leader; 2 of 3 voters are up; 0 more can fail. Run `quorate start n3`." == describe_state(seen)
     assert ["n3", "down", "", "", "", "", "", "", "127.0.0.1:3"] == rows(seen)[0][2]
+
+
+@pytest.mark.parametrize(("link_problem", "expected"), [("", "n1 is the leader according to n2, n3, but"), ("broken", "No leader")])
+def test_a_leader_that_does_not_respond_exists_while_its_followers_reach_it(link_problem: str, expected: str) -> None:
+    followers = [NodeView(name, "", replace(reported(name), peers=(PeerStatus("n1", link_problem),))) for name in ("n2", "n3")]
+
+    assert describe_state(view(silent("n1", "no answer"), *followers, local=False)).startswith(expected)
 
 
 def test_only_caught_up_members_count() -> None:

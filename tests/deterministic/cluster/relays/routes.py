@@ -25,6 +25,7 @@ class Site:
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self.cluster = cluster
+        self._rng = Random(cluster.seed)
         cluster.streams.powered_off.add(VOID)
         assert cluster.run_until(lambda: is_quiet(cluster), LIMIT)
         self.operator, self._process = cluster.client("operator")
@@ -36,7 +37,7 @@ class Site:
 
     def client(self, *, behind: Sequence[str] = (), **options: object) -> Client:
         """Returns a client with all addresses, or with one that leads to each node of `behind` in turn while all others hang."""
-        turns, rng = cycle(behind), Random(self.cluster.seed)
+        turns, rng = cycle(behind), Random(self._rng.random())
 
         async def through_front(host: str, port: int):
             return await resolve(next(turns) if host == FRONT else VOID, port)

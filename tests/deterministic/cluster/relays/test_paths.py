@@ -10,7 +10,7 @@ from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.relays import Relays
 from quorate.cluster.kv_api import commands
 from quorate.cluster.node import ports
-from quorate.cluster.node.relays.forwarding import Relay
+from quorate.cluster.node.relays.forwarding import HANDSHAKES_MAX, Relay
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.rpc import pack
 from quorate.cluster.wire.splice import Splice
@@ -18,6 +18,7 @@ from quorate.cluster.wire.tcp import connect
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable, Uncertain
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
+from quorate.testkit.node_simulator.disk import SimulatedDisk
 from quorate.testkit.node_simulator.packets.paths import both_ways
 from quorate.testkit.node_simulator.streams import resolve
 from tests.deterministic.cluster.relays.routes import ROUTES, Site, coordinator_of, site
@@ -300,6 +301,66 @@ def test_the_error_names_the_leader_and_the_node_of_an_earlier_release(older, ex
 
 
 @full
+def test_a_member_with_a_new_disk_is_replaced_through_a_forwarded_port():
+    with site() as here:
+        (host := here.cluster.hosts["n2"]).crash(power_loss=False)
+        host.disk = SimulatedDisk(host.rng, lambda: None)
+        host.start()
+        here.cluster.run_for(3 * SECOND)
+        client = here.do(ROUTES["forwarded port"](here).start())
+
+        assert host.node.opened.directory.storage == here.do(client.replace_member("n2")).storage
+        with pytest.raises(Unavailable, match="relayed only to members"):
+            here.do(client.add_member("n4", peer_address="n4:7000", client_address="n4:7001"))
+
+
+@full
+def test_a_client_that_has_lost_the_direct_path_frees_its_lock_when_it_closes():
+    with site() as here:
+        client = here.client()
+        here.do(Lock("job", on=client, ttl=30).acquire())
+        here.cluster.run_for(6 * SECOND)
+        here.cut("app", "n1")
+        here.cluster.streams.reset("app", "n1")
+        here.cluster.run_for(SECOND)
+        assert [] == here.relayed()
+        here.do(client.close())
+
+        acquiring = here.process.spawn(Lock("job", on=here.client()).acquire())
+        here.until(acquiring.done, 5)
+        assert acquiring.result().token
+
+
+@full
+def test_connections_do_not_pile_up_behind_a_balancer_during_an_outage():
+    with site() as here:
+        here.operate(here.operator.close())
+        FAILURES["kill"](here, "n1")
+        FAILURES["kill"](here, "n2")
+        writing = here.process.spawn(here.client(behind=["n3"]).put("key", "", timeout=60))
+
+        assert not here.cluster.run_until(lambda: len(here.ports("n3").connections) > 2, 20 * SECOND)
+        here.cluster.hosts["n1"].start()
+        here.until(writing.done)
+        assert writing.result().revision
+
+
+@full
+def test_many_clients_behind_a_balancer_follow_a_failover():
+    async def write(clients):
+        return await asyncio.gather(*(client.put("key", "") for client in clients))
+
+    with site() as here:
+        clients = [here.client(behind=["n3"], only_given=True) for _ in range(3 * HANDSHAKES_MAX)]
+        here.do(write(clients))
+        here.operate(here.operator.transfer_leadership(to="n2"))
+        here.do(write(clients))
+
+        assert len(clients) == here.relayed().count(("n3", "n2"))
+        assert 2 * len(clients) == here.operate(here.operator.get("key")).version
+
+
+@full
 def test_a_local_read_with_only_given_nodes_is_never_relayed():
     with site() as here:
         client = here.client(behind=["n3"], only_given=True)
@@ -315,7 +376,9 @@ def test_a_local_read_with_only_given_nodes_is_never_relayed():
 @pytest.mark.parametrize("only_given", [False, True])
 def test_watches_and_spread_reads_leave_a_cut_off_node_behind_a_balancer(only_given):
     async def watch_once(client):
+        await client.get("key", consistency=Consistency.LOCAL)
         async with client.watch("key") as watch:
+            assert [] == here.relayed()
             return (await anext(watch)).current.value
 
     with site() as here:

@@ -51,6 +51,7 @@ TABLE = [
     (USERS, ("login", "", "")),
     (USERS, ("identity",)),
     (USERS, ("can_relay", "n1")),
+    (OPERATOR, ("identify_new_disk", "n1")),
     (USERS, ("relay", "n1", "", "")),
     (None, ("serve_relayed", "127.0.0.1", 1, False, b"")),
     (None, ("drain_relayed",)),

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import msgpack
 import pytest
@@ -145,3 +146,19 @@ async def test_a_port_that_another_proxy_has_is_an_error_that_names_it(world: Wo
 async def test_an_unknown_link_is_reported_with_the_known_links(world: World) -> None:
     with pytest.raises(BadRequest, match="unknown link n1>n9; the links are n1>n2"):
         world.proxy.link(("n1", "n9"))
+
+
+@pytest.mark.parametrize(("first", "copy_count"), [("serve_relayed", 1), ("status_of", 2)])
+async def test_the_frames_of_a_relayed_client_are_not_duplicated_like_those_of_a_peer(world: World, first: str, copy_count: int) -> None:
+    received, near, far = bytearray(), Mock(asyncio.Protocol), Mock(asyncio.Protocol)
+    far.data_received = received.extend
+    world.nodes["n2"].network.serve_tunnel = lambda _: far
+    await world.nodes["n1"].network.tunnel_to("n2")(near)
+    await world.set("n1", "n2", Fault(Rule(duplicate_ppm=1_000_000)))
+
+    [transport] = near.connection_made.call_args.args
+    transport.write(b"".join(map(msgpack.packb, [(0, 1, first, ()), (2, "event", ()), (2, "last", ())])))
+    await until(lambda: b"last" in received and received.count(b"event") >= copy_count)
+    transport.abort()
+
+    assert copy_count == received.count(b"event")
