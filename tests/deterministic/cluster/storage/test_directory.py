@@ -12,6 +12,7 @@ from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import DamagedDirectory, DamagedLog, NewerFormat, StorageError, WrongDirectory
 from quorate.cluster.storage.files import Files, RealFiles
 from quorate.cluster.storage.journal import JournalOptions
+from quorate.cluster.storage.metadata import FORMAT
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import INCARNATION_MAX, Kind
 from quorate.testkit.node_faults.faulty_files import Crash, Faults, FaultyFiles
@@ -67,9 +68,9 @@ def test_a_directory_of_another_cluster_engine_or_node_is_refused_naming_its_own
 def test_a_newer_format_is_refused_naming_both_formats(tmp_path: Path) -> None:
     opened(tmp_path / "data").close()
     path = tmp_path / "data" / "identity.json"
-    path.write_text(json.dumps({**json.loads(path.read_text()), "format": 7}))
+    path.write_text(json.dumps({**json.loads(path.read_text()), "format": FORMAT + 1}))
 
-    with pytest.raises(NewerFormat, match=r"identity.json: format version 7 is not supported; the latest supported version is 6"):
+    with pytest.raises(NewerFormat, match=f"identity.json: format version {FORMAT + 1} is not supported; the latest .* is {FORMAT}"):
         opened(tmp_path / "data")
 
 
