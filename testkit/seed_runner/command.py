@@ -9,6 +9,7 @@ from itertools import count, islice
 from typing import Any
 
 from quorate.clock import monotonic, unix_ms
+from quorate.platforms import usable_core_count
 from quorate.testkit.seed_runner.generator import Generator, flag
 from quorate.testkit.seed_runner.search import FAILED, PASSED, UNDECIDED, search
 
@@ -44,7 +45,7 @@ def _at_least(minimum: int) -> Callable[[str], int]:
     return integer
 
 
-def make_parser(kind: type[Generator[Any]], program: str) -> ArgumentParser:
+def make_parser(kind: type[Generator[Any]], program: str, seed_count: int = SEED_COUNT) -> ArgumentParser:
     """Returns the parser of a generator's options. `program` is the command that starts it, with which replay commands begin."""
     epilog = (
         f"The exit code is {PASSED} if all seeds pass, {FAILED} if one fails, and {UNDECIDED} if one could not be judged. "
@@ -54,17 +55,17 @@ def make_parser(kind: type[Generator[Any]], program: str) -> ArgumentParser:
     add, first, positive = parser.add_argument, parser.add_mutually_exclusive_group().add_argument, _at_least(1)
     first("--first-seed", type=_at_least(0), default=0, metavar="SEED", help="the first of consecutive seeds (default: 0)")
     first("--fresh", action="store_true", help="take the first seed from the clock, so that the seeds are new")
-    add("--seeds", type=positive, metavar="COUNT", help=f"the number of seeds (default: {SEED_COUNT}, or as many as --for allows)")
+    add("--seeds", type=positive, metavar="COUNT", help=f"the number of seeds (default: {seed_count}, or as many as --for allows)")
     add("--seed", type=_at_least(0), action="append", help="run only this seed, and describe it even if it passes; can be repeated")
     add("--for", type=float, dest="seconds", help="start no new seeds after this long")
-    add("--workers", "--jobs", type=positive, metavar="COUNT", help="the number of processes (default: one for each core)")
+    add("--workers", "--jobs", type=positive, default=usable_core_count(), metavar="COUNT", help="processes (default: %(default)s)")
     add("--seed-timeout", type=positive, default=SEED_TIMEOUT_S, metavar="SECONDS", help="a longer seed fails (default: %(default)s)")
     add("--examples", type=positive, default=EXAMPLE_COUNT, metavar="COUNT", help="failures to describe per kind (default: %(default)s)")
     add("--shrink", action="store_true", help="reduce a failure before describing it")
     add("--json", action="store_true", help="print a line of JSON for each run, and one for the summary")
     for each in fields(kind):
         add(flag(each.name), default=each.default, **each.metadata)
-    parser.set_defaults(kind=kind, program=program, seed_count=SEED_COUNT, json_parts=("runs", "summary"))
+    parser.set_defaults(kind=kind, program=program, seed_count=seed_count, json_parts=("runs", "summary"))
     return parser
 
 

@@ -17,7 +17,6 @@ from textwrap import indent
 from typing import Any
 
 from quorate.clock import monotonic
-from quorate.platforms import usable_core_count
 from quorate.testkit.seed_runner.generator import Generator, Report, batches_of, flag
 from quorate.testkit.worker_pool import TaskFailure, WorkerPool
 from quorate.text import counted
@@ -103,7 +102,7 @@ class _Search:
 
     def run(self) -> int:
         began, is_complete = monotonic(), False
-        worker_count = self._options.workers or min(usable_core_count(), len(self._options.seed or ()) or sys.maxsize)
+        worker_count = min(self._options.workers, len(self._options.seed or ()) or sys.maxsize)
         with suppress(KeyboardInterrupt), WorkerPool(self._work, worker_count) as pool:
             for task, result in pool.attempt(self._next_task):
                 if task.to_shrink:

@@ -4,7 +4,7 @@ import sys
 from argparse import ArgumentParser
 from pkgutil import resolve_name
 
-from quorate.testkit.seed_runner.command import main, make_parser
+from quorate.testkit.seed_runner.command import SEED_COUNT, main, make_parser
 
 GENERATORS = {
     "engines": "tests.support.engine_seeds:Engines",
@@ -17,8 +17,8 @@ GENERATORS = {
 }
 
 
-def parser_of(name: str) -> ArgumentParser:
-    return make_parser(resolve_name(GENERATORS[name]), f"scripts/simulate {name}")
+def parser_of(name: str, seed_count: int = SEED_COUNT) -> ArgumentParser:
+    return make_parser(resolve_name(GENERATORS[name]), f"scripts/simulate {name}", seed_count)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,6 @@ from quorate.testkit.node_simulator.operations.run import PROGRAM
 from quorate.testkit.seed_runner.command import main, make_parser
 
 if __name__ == "__main__":
-    parser = make_parser(Operators, PROGRAM)
-    parser.set_defaults(seed_count=20, workers=1, examples=sys.maxsize, json_parts=["runs"])
+    parser = make_parser(Operators, PROGRAM, seed_count=20)
+    parser.set_defaults(workers=1, examples=sys.maxsize, json_parts=["runs"])
     sys.exit(main(parser))

@@ -21,8 +21,8 @@ class ProgramGenerator(Generator[Run]):
 
 def forwarding_parser(name: str) -> ArgumentParser:
     """Returns the parser of `scripts/simulate NAME`, with the options and defaults of `python -m` on the generator's package."""
-    parser = parser_of(name)
+    parser = parser_of(name, seed_count=500)
     parser.add_argument("--first", type=int, default=0, dest="first_seed", help="the same as --first-seed")
     parser.add_argument("--count", type=int, dest="seeds", help="the same as --seeds")
-    parser.set_defaults(seed_count=500, workers=1, examples=1, json_parts=["summary"])
+    parser.set_defaults(workers=1, examples=1, json_parts=["summary"])
     return parser
