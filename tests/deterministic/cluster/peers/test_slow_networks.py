@@ -11,10 +11,11 @@ from quorate.cluster.config.settings import TimingConfig
 from quorate.cluster.peers.delivery import Delivery
 from quorate.cluster.peers.peers import PeerLink
 from quorate.cluster.replica.snapshot_transfers import CHUNK_BYTES
+from quorate.cluster.wire import tcp
 from quorate.errors import QuorateError
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
-from quorate.testkit.node_simulator.cluster import quiet_cluster
+from quorate.testkit.node_simulator.cluster import quiet_cluster, resolve
 from quorate.testkit.node_simulator.packets.paths import both_ways
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 
@@ -296,3 +297,18 @@ def test_a_peer_that_is_paused_or_distant_keeps_its_connections(trouble):
         it.cluster.run_for(3 * SECOND)
 
         assert connections == it.connections()
+
+
+def test_a_connection_attempt_does_not_wait_for_the_kernel_to_repeat_a_lost_syn():
+    async def connect(address):
+        return await tcp.connect(asyncio.Protocol, await resolve(*tcp.split_address(address)))
+
+    with scene() as it:
+        it.cluster.cut(both_ways("c1", it.leader))
+        connecting = it.start(connect(it.cluster.hosts[it.leader].address))
+        it.cluster.run_for(3_100 * MILLISECOND)
+
+        it.cluster.restore(both_ways("c1", it.leader))
+
+        assert it.cluster.run_until(connecting.done, SECOND // 2)
+        assert not connecting.result()[0].is_closing()

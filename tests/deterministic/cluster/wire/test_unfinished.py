@@ -4,7 +4,10 @@ import asyncio
 from collections.abc import Coroutine
 from random import Random
 
+import pytest
+
 from quorate.cluster.wire.rpc import Stream, pack
+from quorate.cluster.wire.stream import BYTES_PER_S_MIN
 from quorate.testkit.engine_simulator.world.schedule import Schedule
 from quorate.testkit.node_simulator.loop import SimulatedLoop
 
@@ -85,5 +88,21 @@ def test_complete_frames_and_slow_frames_keep_the_connection_open() -> None:
         stream.connection_lost(None)
         await asyncio.sleep(10 * WITHIN_S)
         assert not wire.is_aborted, "a closed connection is no longer monitored"
+
+    in_virtual_time(work())
+
+
+@pytest.mark.parametrize(("bytes_per_s", "is_aborted"), [(BYTES_PER_S_MIN + 100, False), (BYTES_PER_S_MIN // 2, True)])
+def test_a_large_frame_may_take_any_time_at_the_minimum_rate(bytes_per_s: int, is_aborted: bool) -> None:
+    async def work() -> None:
+        stream, wire = await opened()
+        frame = pack((2, "m", ("default", 7, bytes(1 << 20))))
+        await asyncio.sleep(0.5)
+        for start in range(0, len(frame), bytes_per_s):
+            stream.data_received(frame[start : start + bytes_per_s])
+            await asyncio.sleep(1)
+
+        assert is_aborted == wire.is_aborted
+        stream.connection_lost(None)
 
     in_virtual_time(work())
