@@ -8,6 +8,7 @@ none. The client keeps trying the direct path, and moves back only while no requ
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from itertools import chain
 from typing import Protocol
 
 from quorate.backoff import Backoff
@@ -31,7 +32,6 @@ RETRY_BACKOFF_MS = Backoff(40, 2_000, jitter=0.5)
 """The backoff between the attempts to reach one member."""
 EXPLORE_BACKOFF_MS = Backoff(40, 8_000, jitter=0.5)
 """The backoff between the attempts to find another node behind a load balancer. During an outage, each costs a node a handshake."""
-ANY_NODE = ""
 DIRECT_BACKOFF_MS = Backoff(1_000, 8_000, jitter=0.5)
 """The backoff between the attempts to restore the direct path. Behind a load balancer they fail for as long as the client runs."""
 REVIEW_MS = 500
@@ -40,6 +40,7 @@ PAUSE_MS_MAX = 250
 """How long new requests may wait for the earlier ones when the client moves to a better connection. It then tries again later."""
 POLL_MS = 10
 """The interval for checking whether a connection has been opened or has become idle."""
+ANY_NODE = ""
 
 
 class Sender(Protocol):
@@ -84,9 +85,9 @@ class Relays:
         for name, group in status.groups.items():
             if group.role == "leader":
                 del self._failure_counts[ANY_NODE]
-            if group.members:
-                self._members_of[name] = {member.name: member.client_address for member in group.members}
-        self.members = {name: address for members in self._members_of.values() for name, address in members.items()}
+            if (members := {member.name: member.client_address for member in group.members}) and members != self._members_of.get(name):
+                self._members_of[name] = members
+                self.members = dict(chain.from_iterable(each.items() for each in self._members_of.values()))
 
     def reach(self, member: str, *, leadership_ms: int = CROWDED_MS) -> None:
         """Starts connecting to a member by any path, unless it is connected. Call this for as long as the member is needed."""
