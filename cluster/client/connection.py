@@ -387,6 +387,30 @@ class Connection(Stream):
                 waiting.set_exception(NotSent(reason))
 
 
+class ExtraConnection(Connection):
+    """A connection that the client leaves when it finds a better one (relays.py). It tells writes from other calls, such as long polls."""
+
+    __slots__ = ("_calls",)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._calls: set[asyncio.Future[object]] = set()
+
+    def call(
+        self, method: str, params: tuple[object, ...], deadline_ms: int, future: "asyncio.Future[object] | None" = None
+    ) -> "asyncio.Future[object]":
+        future = super().call(method, params, deadline_ms, future)
+        if method != "propose":
+            self._calls.add(future)
+            future.add_done_callback(self._calls.discard)
+        return future
+
+    @property
+    def is_writing(self) -> bool:
+        """True if a write or a large transfer is in flight."""
+        return self.is_transferring or self.in_flight > sum(not future.done() for future in self._calls)
+
+
 def _request_frame(request_id: int, method: str, params: tuple[object, ...]) -> bytes:
     """Encodes a request. Raises BadRequest or TooLarge if the request is invalid or too large to send. If such a request were sent, the
     node would close the connection, and the outcome of all other requests in flight would be unknown.

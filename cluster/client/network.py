@@ -12,7 +12,7 @@ from random import Random
 
 from quorate import isolation
 from quorate.clock import Cancellable, Timing, sleep
-from quorate.cluster.client.connection import Connection, ConnectionLost
+from quorate.cluster.client.connection import Connection, ConnectionLost, ExtraConnection
 from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.security.tls.connecting import CLOSED_AFTER_HANDSHAKE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
@@ -364,7 +364,7 @@ class Network:
         """Connects to the resolved addresses, with a timeout."""
         limit_ms = CONNECT_MS_MAX + round(NEXT_ADDRESS_S * 1000) * (len(addresses) - 1)
         limit_ms += LOGIN_MS_MAX if self.credentials.authority or endpoint.relayed_to or self.tunnel_to(endpoint.name) else 0
-        connection = Connection(
+        connection = (ExtraConnection if endpoint.is_extra else Connection)(
             on_notification=self._on_notification, on_closed=lambda closed, reason: self._on_closed(endpoint, closed, reason)
         )
         connection.is_link_busy = self._is_transferring

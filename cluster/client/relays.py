@@ -2,7 +2,7 @@
 
 A relayed connection is the connection of one more endpoint of the network, so requests need no code of their own. It is opened only after
 the direct path has had its chance, and after a connected node has confirmed that the member is alive. An ordinary failover therefore opens
-none. The client keeps trying the direct path, and moves back only while no request is in flight, so that none overtakes an earlier one.
+none. The client keeps trying the direct path, and moves back only while no write is in flight, so that none overtakes an earlier one.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from typing import Protocol
 
 from quorate.backoff import Backoff
 from quorate.clock import sleep
-from quorate.cluster.client.connection import Connection
+from quorate.cluster.client.connection import Connection, ExtraConnection
 from quorate.cluster.client.network import CANNOT_RELAY, Endpoint, Network
 from quorate.cluster.client.status import NodeStatus
 from quorate.errors import BadRequest, QuorateError
@@ -213,7 +213,7 @@ class Relays:
             await sleep(self._timing, POLL_MS)
 
     def _on_open(self, endpoint: Endpoint) -> None:
-        if endpoint.is_extra and endpoint.connection is not None:
+        if isinstance(endpoint.connection, ExtraConnection):
             self._network.endpoints.append(endpoint)
             self._network.tasks.start(self._keep_while_needed(endpoint, endpoint.connection))
 
@@ -223,7 +223,7 @@ class Relays:
 
     # Returning to the direct path
 
-    async def _keep_while_needed(self, endpoint: Endpoint, connection: Connection) -> None:
+    async def _keep_while_needed(self, endpoint: Endpoint, connection: ExtraConnection) -> None:
         """Looks for a better connection to the node of an extra endpoint, and closes the extra one once nothing depends on it."""
         attempt, due_ms = 0, 0
         while True:
@@ -242,15 +242,15 @@ class Relays:
             elif (is_due or not connection.in_flight) and await self._move(connection, better.connection) and self._is_unused(endpoint):
                 connection.close("the node is connected by a better path")
 
-    async def _move(self, old: Connection, new: Connection) -> bool:
-        """Moves the requests of all groups to another connection. Returns False if those in flight did not finish in time."""
+    async def _move(self, old: ExtraConnection, new: Connection) -> bool:
+        """Moves the requests of all groups to another connection. Returns False if a write in flight did not finish in time."""
         paused = [sender for sender in self.senders if sender.pause(old)]
         until_ms = self._timing.now_ms() + PAUSE_MS_MAX
         while paused and old.in_flight and self._timing.now_ms() < until_ms:
             await sleep(self._timing, POLL_MS)
-        is_idle = not old.in_flight
-        await asyncio.gather(*(sender.resume(new if is_idle else old) for sender in paused))
-        return is_idle
+        can_move = not old.is_writing  # Other calls that outlast the pause are long polls, and a worker always has one in flight.
+        await asyncio.gather(*(sender.resume(new if can_move else old) for sender in paused))
+        return can_move
 
     def _is_unused(self, endpoint: Endpoint) -> bool:
         connections = [each.connection for each in (endpoint, endpoint.spare) if each and each.connection]

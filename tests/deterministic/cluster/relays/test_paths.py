@@ -12,7 +12,8 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.node import ports
 from quorate.cluster.node.relays.forwarding import HANDSHAKES_MAX, Relay
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.rpc import pack
+from quorate.cluster.wire.permissions import ANYBODY
+from quorate.cluster.wire.rpc import Method, pack
 from quorate.cluster.wire.splice import Splice
 from quorate.cluster.wire.tcp import connect
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable, Uncertain
@@ -123,6 +124,24 @@ def test_a_subscription_and_a_watch_survive_the_return_to_the_direct_path():
     with site() as here:
         here.do(work(ROUTES["broken paths"](here)))
         here.until(lambda: not here.relayed())
+
+
+@full
+def test_a_long_poll_neither_delays_the_return_to_the_direct_path_nor_fails():
+    with site() as here:
+        held = []
+        here.ports("n1").methods["poll"] = Method(lambda *request: held.append(request), (), ANYBODY)
+        client = ROUTES["broken paths"](here)
+        polling = here.process.spawn(client.call("poll", timeout=60))
+        here.until(lambda: held)
+        here.heal("app", "n1")
+        here.until(lambda: client._leader.connection is not None and client._leader.connection.peer_name == "n1:7001")
+
+        here.cluster.run_for(2 * SECOND)
+        [(connection, id)] = held
+        here.cluster.hosts["n1"].process.call(connection.reply, id, "done")
+        here.until(lambda: polling.done() and not here.relayed())
+        assert "done" == polling.result()
 
 
 FAILURES = {
