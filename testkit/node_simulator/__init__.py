@@ -11,7 +11,7 @@
 
 - These components are real: Node, Replica, the driver, peers, bootstrapping, services, snapshots, the journal, the write-ahead log,
   recovery, the data directory, the fault-injecting file layer, and Client with its sessions, retries, leases and watches.
-- These are simulated: the event loop and its executor, TCP (on the network model of the consensus simulator), the files below the
-  fault-injecting layer, clocks, randomness, and the log's two threads, whose steps run sequentially.
+- These are simulated: the event loop and its executor, TCP (on the network model of the consensus simulator, or on that of `packets`), the
+  files below the fault-injecting layer, clocks, randomness, and the log's two threads, whose steps run sequentially.
 - These do not run: HTTP, signals, real files, uvloop and the CLI.
 """

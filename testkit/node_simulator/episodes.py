@@ -3,7 +3,7 @@
 An episode begins on a healthy cluster, combines a few faults, and keeps them until the clients have finished their requests. The nemesis
 cannot check these rules, because its faults pile up until nothing is owed:
 
-- Every request succeeds, and every watch receives the writes, before the faults are healed.
+- Every request succeeds, and every watch and every connected replica receives the writes, before the faults are healed.
 - The leader keeps its term, unless a fault disables it or interrupts its connections.
 - No lease or lock is lost. A fault that must first be detected may cost a short lease, and only a blackout may cost a long one.
 """
@@ -30,6 +30,8 @@ ONSET_NS_MAX = 3_500 * MILLISECOND
 """Faults and requests begin within this time, which covers every phase of a lease's renewals."""
 DURATIONS_S = (4, 4, 15)
 """The least duration of an episode. The longest lets a lease expire that is not renewed after the onset."""
+DOWNTIMES_S = (1, 3, 60)
+"""The time until a killed node restarts. After a short one, the node catches up while the other faults last."""
 RECOVERY_NS_MAX = 60 * SECOND
 """The time within which all replicas must catch up on a healed network."""
 CALM_NS = 2 * SECOND
@@ -46,7 +48,9 @@ class LivenessViolation(Exception):
 
 
 def _kill(cluster: SimulatedCluster, rng: Random, victim: NodeId) -> str:
-    cluster.hosts[victim].crash(power_loss=(power_loss := rng.random() < 0.5))
+    host, life = cluster.hosts[victim], cluster.hosts[victim].life
+    host.crash(power_loss=(power_loss := rng.random() < 0.5))
+    cluster.schedule.after(rng.choice(DOWNTIMES_S) * SECOND, lambda: host.start() if host.life == life else None)
     return f"{victim} {'loses its power' if power_loss else 'is killed'}"
 
 
@@ -119,6 +123,8 @@ class Episodes:
         self._workload.large_left = cluster.settings.large_count
         self._wait("requests did not finish", lambda: all(task.done() for task in workers), 2 * self._request_ns_max)
         self._wait("a watch did not receive a write", self._workload.watches_have_caught_up, self._request_ns_max)
+        if event not in ("isolate", "wrong mtu") and all(host.is_up for host in cluster.hosts.values()):
+            self._wait("a replica did not catch up", cluster.has_converged, self._request_ns_max)
 
         cluster.trace.record("--", f"episode {number} is healed")
         heal_network(cluster)
