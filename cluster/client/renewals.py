@@ -98,6 +98,7 @@ class Renewal:
         finally:
             for response in () if loop.is_closed() else self._attempts:
                 response.cancel()
+            self._attempts.clear()  # The responses refer to this object.
 
     def _wake(self, _: object = None) -> None:
         if not self._woken.done():

@@ -10,9 +10,9 @@ from structlog.testing import capture_logs
 
 from quorate.cluster.etcd import keys, locks, status
 from quorate.cluster.etcd.messages import pb
-from quorate.cluster.etcd.status import RpcError
+from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.translation import Transaction, bounds
-from quorate.cluster.kv.forwarding import Forwarder
+from quorate.cluster.kv.forwarding import HOLD_MS_MAX, Forwarder
 from quorate.cluster.kv_api import codes, commands, limits
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.errors import LeaseNotFound, NotLeader, Overloaded, SessionExpired, Unavailable, Uncertain
@@ -170,6 +170,19 @@ async def test_a_renewal_is_not_confirmed_late_because_another_lease_of_its_stre
 
     assert order == tuple(each.ID for each in early + call.responses)
     assert [2] == [each.ID for each in call.responses if each.TTL]
+
+
+async def test_a_node_without_a_leader_holds_a_keep_alive_and_then_sends_the_client_elsewhere(node):
+    await node.do(commands.lease_grant_with_id(60_000, 1))
+    node.world.core.leader = None
+    call = await node.call("LeaseKeepAlive")
+    await call.request(pb.LeaseKeepAliveRequest(ID=1))
+    await asyncio.sleep(1)
+    assert not call.is_ended
+
+    node.world.clock.pass_ms(HOLD_MS_MAX)
+    await until(lambda: call.is_ended)
+    assert ([], Code.UNAVAILABLE) == (call.responses, call.error[0])
 
 
 async def test_the_leases_of_a_stream_share_a_checkpoint_although_one_has_expired(node, monkeypatch):

@@ -85,7 +85,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.full(keep=2)
+@pytest.mark.full
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("engine", CONSENSUS)
 def test_a_lease_outlasts_the_leader_without_a_search(running, engine, fault, monkeypatch):
@@ -126,6 +126,7 @@ def test_renewals_wait_for_the_election_and_travel_in_batches(running, engine):
         assert 1 <= world.requests["keep_all_alive"] <= 5
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("change", ["killed", "transfer"])
 def test_the_client_returns_to_the_direct_path(running, change):
     with running() as world:
@@ -169,6 +170,7 @@ def test_two_owners_are_noticed_on_different_paths(running):
             world.do(lease.keep_alive())
 
 
+@pytest.mark.full
 def test_an_owner_is_not_forwarded_to_a_leader_of_an_earlier_release(running):
     with running() as world:
         id, follower = world.lease(600).id, world.followers[0]
@@ -192,10 +194,13 @@ def test_a_renewal_passes_a_large_transfer_on_the_link_of_its_client(running, di
         assert world.keeps(lease, 1)
 
 
-def test_a_lease_is_not_lost_because_its_grant_was_slow(running):
-    with running(nodes=1, packet_level=True) as world:
+@pytest.mark.full(keep=1)
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_lease_is_not_lost_because_its_grant_was_slow(running, nodes):
+    with running(nodes=nodes, packet_level=True) as world:
         world.do(world.client.put("session", ""))
-        world.cluster.paths.limit("c1", 1_000_000)
+        for machine in world.followers or ["c1"]:
+            world.cluster.paths.limit(machine, 1_000_000)
 
         async def grant_behind_a_large_write():
             return (await asyncio.gather(world.client.put("large", LARGE), world.client.lease(ttl=1)))[1]
