@@ -26,7 +26,7 @@ async def test_a_follower_needs_no_client_port_applies_writes_once_and_lets_chea
         assert 0 == (await light("LeaseKeepAlive", ID=lease + 1)).TTL
         assert follower.name in replica.core.state.serving.expedited_until
 
-        [tunnel] = [each for each in leader.ports.connections if each.member == follower.name]
+        tunnel, _ = [each for each in leader.ports.connections if each.member == follower.name]  # The second one carries renewals.
         tunnel.reply = lambda *_: tunnel.abort("the response is lost")
         await light("Put", key=b"app/once")
         assert (False, 1) == (tunnel.is_open, (await light("Range", key=b"app/once")).kvs[0].version)
