@@ -43,7 +43,7 @@ TERM_POLL_MS = 1000
 class _Report(NamedTuple):
     """A node's report that another node is the leader."""
 
-    source: Connection
+    source: str
     leader: str
     leadership_ms: int
 
@@ -167,7 +167,8 @@ class Leader:
         if connection is not self.connection:
             return
         self.connection = None
-        self._report = _Report(connection, error.leader, 0) if isinstance(error, NotLeader) and error.leader else None
+        source = next((each.name for each in self._network.endpoints if each.connection is connection), "")
+        self._report = _Report(source, error.leader, 0) if isinstance(error, NotLeader) and error.leader else None
         hint = self._network.find(error.leader, error.address) if isinstance(error, NotLeader) else None
         if hint is not None and hint.connection is not None and hint.connection is not connection and self._redirect_count < REDIRECTS_MAX:
             self._redirect_count += 1
@@ -234,7 +235,7 @@ class Leader:
         self._request_status(endpoint)
 
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
-        if self._report is not None and connection in (self.connection, self._report.source):
+        if self._report is not None and (connection is self.connection or not self.relays.is_connected(self._report.source)):
             self._report = None
         if connection is self.connection:
             self.connection = None
@@ -294,8 +295,8 @@ class Leader:
             return
         if group.leader:
             self.term = group.term
-            self._report = _Report(connection, group.leader, group.leadership_ms)
-        elif self._report is not None and self._report.source is connection:
+            self._report = _Report(status.node, group.leader, group.leadership_ms)
+        elif self._report is not None and self._report.source == status.node:
             self._report = None
         self.relays.learn(status)
         for member in group.members:
