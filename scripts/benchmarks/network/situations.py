@@ -24,6 +24,8 @@ TTL_S = 10.0
 HOLDER_COUNT = 4
 SETTLE_S = 1.0
 """The pause between repetitions, in which the slower follower catches up."""
+NEW_LEADER_S = 5.0
+"""How long after an election Quorate's clients hesitate to use a relay. A trial's cluster is new, unlike the one that it stands for."""
 BLACKOUTS_S = 4.3, 7.0, 13.7
 """The durations end at different points of TCP's backoff and of the systems' own retry intervals."""
 FIREWALL_IDLE_S = 35
@@ -112,6 +114,7 @@ async def lossy_regions(scene: Scene) -> float:
 
 async def unreachable_leader(scene: Scene) -> float:
     await scene.hold_leases()
+    await asyncio.sleep(NEW_LEADER_S)
     client = await scene.client()
     scene.hosts.drop(APPLICATION, [LEADER])
     seconds = await scene.outlast_leases(scene.put(client))

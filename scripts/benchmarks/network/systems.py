@@ -20,12 +20,15 @@ from benchmarks.network.hosts import BALANCER_ADDRESS, Hosts
 from benchmarks.processes import BenchError
 from quorate import Credentials, QuorateError, connect
 from quorate.cluster.security.tls import authority
+from quorate.protocols.core.values import NUMBER_BITS
 
 NODES = LEADER, *FOLLOWERS = "n1", "n2", "n3"
 APPLICATION = "app"
 CLIENT_PORT, PEER_PORT, HTTP_PORT, ETCD_PORT = 7001, 7101, 7201, 2379
 PREFIX = "app/"
 """The keys that the application's user may read and write."""
+BALLOT_ENGINES = "multipaxos", "fastpaxos"
+"""The engines whose term is a ballot, which has a node's number below the round."""
 POLL_S = 0.1
 QUORATE = sys.executable, "-P", "-c", "import sys; from quorate.cli.main import main; sys.exit(main())"
 
@@ -136,7 +139,8 @@ class Quorate(System):
         return int(samples(self.http(node, "/metrics"), [name], 'group="default"'))
 
     def term(self, node: str) -> int:
-        return self.metric(node, "quorate_term")
+        term = self.metric(node, "quorate_term")
+        return term >> NUMBER_BITS if self._settings["engine"] in BALLOT_ENGINES else term
 
     def prepare(self) -> None:
         for node in NODES:
