@@ -235,7 +235,9 @@ class Leader:
         self._request_status(endpoint)
 
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
-        if self._report is not None and (connection is self.connection or not self.relays.is_connected(self._report.source)):
+        # A leader whose connection has closed has probably failed. A silent one may only be out of this client's reach.
+        has_failed = connection is self.connection and not connection.is_silent
+        if self._report is not None and (has_failed or not self.relays.is_connected(self._report.source)):
             self._report = None
         if connection is self.connection:
             self.connection = None

@@ -74,6 +74,8 @@ class Relays:
         """The members with an attempt in progress or in backoff. `ANY_NODE` stands for any node behind a load balancer."""
         self._failure_counts: Counter[str] = Counter()
         self._has_relayed = False
+        self._last_silent = ""
+        """The member whose connection was closed last, if that was for its silence. The direct path has then had its head start."""
         network.on_open.append(self._on_open)
         network.on_lost.append(self._on_lost)
         network.on_avoid.append(self.explore)
@@ -93,7 +95,9 @@ class Relays:
         """Starts connecting to a member by any path, unless it is connected. Call this for as long as the member is needed."""
         if self.is_enabled and member not in self._busy and not self._network.is_closed and not self.is_connected(member):
             is_crowded = leadership_ms < CROWDED_MS and not self._has_relayed
-            head_start_ms = self._network.rng.randint(CROWDED_HEAD_START_MS // 2, CROWDED_HEAD_START_MS) if is_crowded else HEAD_START_MS
+            head_start_ms = 0 if member == self._last_silent else HEAD_START_MS
+            if is_crowded:
+                head_start_ms = self._network.rng.randint(CROWDED_HEAD_START_MS // 2, CROWDED_HEAD_START_MS)
             self._busy.add(member)
             self._network.tasks.start(self._reach(member, head_start_ms))
 
@@ -218,6 +222,7 @@ class Relays:
             self._network.tasks.start(self._keep_while_needed(endpoint, endpoint.connection))
 
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
+        self._last_silent = endpoint.name if connection.is_silent else ""
         if endpoint.is_extra and endpoint in self._network.endpoints:
             self._network.endpoints.remove(endpoint)
 

@@ -12,10 +12,9 @@ from typing import NamedTuple
 from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.network import SWEEP_MS
 from quorate.cluster.client.requests import Requests
+from quorate.cluster.kv_api.codes import RENEWAL_PROTOCOL_VERSION
 from quorate.errors import BadRequest, LeaseNotFound, NotLeader, Overloaded, QuorateError, Unavailable, Uncertain
 
-RENEWAL_PROTOCOL_VERSION = 10
-"""The protocol version from which a node forwards renewals."""
 PATIENCE_DIVISOR, PATIENCE_MS_MAX = 4, 1_000
 """A renewal tries the next connection after a quarter of its remaining time, or after the default election timeout if that is shorter."""
 IDLE_MS_MIN = 1_000

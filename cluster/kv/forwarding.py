@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorate.backoff import Backoff
 from quorate.clock import Clock
-from quorate.cluster.client.connection import Connection, NotSent
-from quorate.cluster.client.renewals import RENEWAL_PROTOCOL_VERSION
 from quorate.cluster.kv.leases import Renewal
 from quorate.cluster.kv.watch_rpc import machine_of
+from quorate.cluster.kv_api.codes import RENEWAL_PROTOCOL_VERSION
 from quorate.cluster.node.services import HostingNode
+from quorate.cluster.peers.tunnel import Tunnel
 from quorate.cluster.replica.replica import call_locally
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.rpc import CLIENT_ELEMENTS_MAX, unexpected_failure
-from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError
+from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.protocols.shared.sessions import plain
 from quorate.tasks import timeout_after
 
@@ -97,7 +97,7 @@ class Forwarder:
         self._waiting: dict[Replica, deque[_Request]] = {}
         """The requests of each group, which stay in the queue while they are in flight."""
         self._rounds: dict[Replica, asyncio.Timeout] = {}
-        self._tunnels: dict[str, Connection] = {}
+        self._tunnels: dict[str, Tunnel] = {}
         self._opening: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def forward(self, replica: "Replica", grants: list[Grant], respond: Callable[[Sequence[Result]], None], *, is_idle: bool) -> None:
@@ -155,7 +155,7 @@ class Forwarder:
         batches, answered_count = list(islice(_batches(waiting, CLIENT_ELEMENTS_MAX), BATCHES_MAX)), 0
         if tunnel is None:
             return sum(self._deliver(batch, (), waiting) for batch in batches)
-        responses = [tunnel.call("keep_all_alive", self._parameters(replica, leader, batch), 0) for batch in batches]
+        responses = [tunnel.call("keep_all_alive", self._parameters(replica, leader, batch)) for batch in batches]
         try:
             async with timeout_after(timeout_s):
                 for batch, response in zip(batches, responses, strict=True):
@@ -191,7 +191,7 @@ class Forwarder:
                 answered_count += 1
         return answered_count
 
-    async def _tunnel_to(self, member: str) -> Connection | None:
+    async def _tunnel_to(self, member: str) -> Tunnel | None:
         """Returns the tunnel that all groups share, or None if the member's release has no tunnels."""
         async with self._opening[member]:
             if (tunnel := self._tunnels.get(member)) is not None and tunnel.is_open:
@@ -199,16 +199,16 @@ class Forwarder:
             if (connect := self._node.peers.tunnel_to(member)) is None:
                 return None
             is_closed = asyncio.Event()
-            tunnel = Connection(on_notification=lambda *_: None, on_closed=lambda *_: is_closed.set())
+            tunnel = Tunnel(is_closed.set)
             await connect(tunnel)
             if not tunnel.is_open:
-                raise NotSent
+                raise Unavailable(f"{member} has closed the tunnel")
             self._tunnels[member] = tunnel
             self._start(_close_at_stop(tunnel, is_closed))
             return tunnel
 
 
-async def _close_at_stop(tunnel: Connection, is_closed: asyncio.Event) -> None:
+async def _close_at_stop(tunnel: Tunnel, is_closed: asyncio.Event) -> None:
     try:
         await is_closed.wait()
     finally:

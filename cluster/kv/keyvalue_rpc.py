@@ -182,7 +182,7 @@ class KeyValueService(Service):
     ) -> None:
         """Serves a batch of renewals. Only a node of an earlier release omits `is_idle`, and its tunnel carries other requests too."""
         if is_idle is not None:
-            connection.give_priority()
+            connection._give_priority()
         if not is_enforced and enforces_access(self.node):
             raise Forbidden(f"{connection.member} does not require authentication, so it cannot forward renewals to {self.node.name}")
         renew_grants(self.node.replica(group), self.node.clock, grants, bool(is_idle), connection, id)

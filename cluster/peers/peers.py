@@ -135,7 +135,7 @@ class PeerLink:
                 inbound.receive_urgent(frame)
 
     def received_bytes(self) -> int:
-        return (self._stream.received_bytes if self._stream else 0) + (self.inbound.received_bytes if self.inbound else 0)
+        return (self._stream._received_bytes if self._stream else 0) + (self.inbound._received_bytes if self.inbound else 0)
 
     async def query(self) -> bool:
         try:

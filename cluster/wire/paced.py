@@ -152,11 +152,8 @@ class PacedStream(Stream):
         return not self._paused and self._outgoing_size < WRITE_HIGH_WATER and self._unsent.has_room()
 
     @property
-    def has_input(self) -> bool:
-        """True if bytes have arrived that are not decoded yet.
-
-        :meta private:
-        """
+    def _has_input(self) -> bool:
+        """True if bytes have arrived that are not decoded yet."""
         return bool(self._input)
 
     @property
@@ -164,11 +161,8 @@ class PacedStream(Stream):
         """:meta private:"""
         return self._unsent
 
-    def give_priority(self) -> None:
-        """Serves this connection's requests as they arrive, however many other connections wait.
-
-        :meta private:
-        """
+    def _give_priority(self) -> None:
+        """Serves this connection's requests as they arrive, however many other connections wait."""
         self._share.rank = URGENT
 
     def defer(self, work: Callable[[], None]) -> None:

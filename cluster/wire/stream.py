@@ -108,14 +108,6 @@ class Stream(asyncio.Protocol):
         return self._transport.get_write_buffer_size() + self._outgoing_size
 
     @property
-    def received_bytes(self) -> int:
-        """The number of bytes that have arrived on this connection.
-
-        :meta private:
-        """
-        return self._received_bytes
-
-    @property
     def peer_name(self) -> str:
         return peer_name(self._transport)
 

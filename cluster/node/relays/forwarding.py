@@ -10,11 +10,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
-from quorate.cluster.client.connection import Connection
 from quorate.cluster.node.relays.serving import RelayedClients, describe_client
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.dialing import say_hello
 from quorate.cluster.peers.hello import ANY_NODE, RELAY_PROTOCOL_VERSION
+from quorate.cluster.peers.tunnel import Tunnel
 from quorate.cluster.security.access.control import ConnectedCaller
 from quorate.cluster.wire.draining import STOPPING, wait_while
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR
@@ -122,10 +122,10 @@ class Relay:
         async with self._connected(member) as tunnel:
             if refusal := self._refusal(tunnel.descriptor):
                 raise Unavailable(f"{self._node.name} cannot accept more clients: {refusal}")
-            await tunnel.call("serve_relayed", description, 0)
+            await tunnel.call("serve_relayed", description)
             if not tunnel.is_open:
                 raise Unavailable(f"{member} closed the connection")
-            if not client.is_open or client.in_flight > 1 or client.has_input:
+            if not client.is_open or client.in_flight > 1 or client._has_input:
                 raise BadRequest("no further request may be sent before the response to `relay`")
             client.reply(id, self._node.name)
             self.destinations[Splice(client, tunnel, self._node.budgets, self._outbox, self._on_ended)] = member
@@ -151,9 +151,9 @@ class Relay:
         return tunnel
 
     @asynccontextmanager
-    async def _connected(self, member: str) -> AsyncIterator[Connection]:
+    async def _connected(self, member: str) -> AsyncIterator[Tunnel]:
         """Yields a new tunnel, and closes it afterwards unless it has been handed over."""
-        connect, tunnel = self._tunnel_to(member), Connection(on_notification=lambda *_: None, on_closed=lambda *_: None)
+        connect, tunnel = self._tunnel_to(member), Tunnel()
         try:
             try:
                 await connect(tunnel)
@@ -180,7 +180,7 @@ class Relay:
         async def ask(member: str) -> None:
             with suppress(QuorateError):
                 async with self._connected(member) as tunnel:
-                    await tunnel.call("drain_relayed", (), 0)
+                    await tunnel.call("drain_relayed", ())
                 await wait_while(lambda: member in self.destinations.values())
 
         with suppress(TimeoutError):

@@ -134,7 +134,7 @@ async def test_a_renewal_does_not_wait_for_the_turns_of_other_clients(renewal: s
     node.methods["keep_alive"] = node.methods["write"]
     crowd, client = [Client(node).ask("read", 1) for _ in range(1_000)], Client(node)
     if renewal == "tunnel":
-        client.connection.give_priority()
+        client.connection._give_priority()
     if renewal != "single":
         client.ask("write", 1)
     if renewal != "tunnel":

@@ -211,7 +211,7 @@ def test_a_client_on_a_thin_link_writes_and_reads_a_large_value_on_one_connectio
 
         assert it.run(it.client.get("large", timeout=100)).value == LARGE
         assert connection is it.client._leader.connection
-        assert sum(each.received_bytes for each in it.client._network.open_connections()) < 1.1 * len(LARGE)
+        assert sum(each._received_bytes for each in it.client._network.open_connections()) < 1.1 * len(LARGE)
 
 
 @every_engine
@@ -312,3 +312,11 @@ def test_a_connection_attempt_does_not_wait_for_the_kernel_to_repeat_a_lost_syn(
 
         assert it.cluster.run_until(connecting.done, SECOND // 2)
         assert not connecting.result()[0].is_closing()
+
+
+def test_a_client_whose_path_to_the_leader_has_gone_silent_is_relayed_without_another_wait():
+    with scene() as it:
+        it.cluster.run_for(5 * SECOND)  # Clients are more patient with a new leader.
+        it.cluster.cut(both_ways("c1", it.leader))
+
+        assert it.write_within(1.2)
