@@ -30,7 +30,7 @@ KEEP_ALIVES_PER_TTL = 3
 """The number of keep-alives per TTL. With three, the lease survives lost keep-alives or a failover that takes a third of the TTL."""
 KEEP_ALIVE_MS_MAX = 12_000
 """The longest interval between keep-alives. After 15 s, the leader would log a checkpoint, which costs more and wakes a sleeping group."""
-PROMPT_DIVISOR = 50
+PROMPT_DIVISOR = 32
 """A response is prompt if it takes less than the interval between keep-alives divided by this number."""
 IN_USE = "this lease is already in use by another block, whose end revokes it; call `client.lease()` once for each block"
 
@@ -152,11 +152,10 @@ class Lease:
         interval_ms = max(1, min(self.ttl_ms // KEEP_ALIVES_PER_TTL, KEEP_ALIVE_MS_MAX))
         timing, began_ms = self._requests.timing, self._expires_ms + ROUNDING_MS - self.ttl_ms
         while not self.lost.is_set():
-            # The TTL counts from the request, so a slow response must not postpone the next renewal. A prompt one does: renewals that
-            # were confirmed together then arrive together again, which saves the leader most of its wake-ups.
-            took_ms = max(0, timing.now_ms() - began_ms)
-            if took_ms < interval_ms:
-                await sleep(timing, interval_ms if took_ms * PROMPT_DIVISOR < interval_ms else interval_ms - took_ms)
+            # The TTL counts from the request, so a slow response must not postpone the next renewal. After a prompt one, the pause is
+            # fixed. Renewals that were confirmed together then arrive together again, which saves the leader most of its wake-ups.
+            if (pause_ms := interval_ms - max(timing.now_ms() - began_ms, interval_ms // PROMPT_DIVISOR)) > 0:
+                await sleep(timing, pause_ms)
             began_ms = timing.now_ms()
             try:
                 await self._keep_alive(self._expires_ms, is_idle=True)

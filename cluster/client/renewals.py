@@ -17,7 +17,7 @@ from quorate.errors import BadRequest, LeaseNotFound, NotLeader, Overloaded, Quo
 
 PATIENCE_DIVISOR, PATIENCE_MS_MAX = 4, 1_000
 """A renewal tries the next connection after a quarter of its remaining time, or after the default election timeout if that is shorter."""
-IDLE_MS_MIN = 1_000
+IDLE_MS_MIN = 2_000
 """The remaining time from which a background renewal lets the leader delay it, so that it shares a read barrier with others."""
 FLUSHED_COUNT_MAX = 8
 """A background renewal is written at once unless more requests are in flight. Many renewals of one client should share a write."""

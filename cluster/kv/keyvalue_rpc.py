@@ -45,6 +45,8 @@ PENDING_MAX = 10_000
 of that proposal is not known yet, or until a checkpoint has been applied. A lease usually has only one or two clients.
 """
 RETRIES_PER_STEP = 16
+PROMPT_MS = 200
+"""An idle renewal that is confirmed within this time does not restart the TTL again, because its holder has seconds to spare."""
 GAUGES = {
     "quorate_keys": "number of keys in the store",
     "quorate_leases": "number of active leases",
@@ -263,16 +265,20 @@ class KeepAlives:
 
         def confirm() -> int:
             ttl_ms = self._ttl_ms(lease)
-            # The holder cannot renew while it waits for the barrier. A former leader may only now have learned of the lease.
-            deadlines.renew(lease, self._clock.now_ms(), term)
-            if replica.applier.term != term:
+            if replica.applier.term != term:  # This former leader may only now have learned of the lease.
                 raise replica.not_leader()
+            if not is_idle or self._clock.now_ms() - now_ms > PROMPT_MS:
+                deadlines.renew(lease, self._clock.now_ms(), term)  # The holder cannot renew while it waits for the barrier.
             return ttl_ms
 
-        replica.check_running()
-        if (is_serving := self.is_serving) and nonce and not deadlines.is_sole_owner(lease, serial, nonce, now_ms, term):
+        if not self.is_serving:
+            replica.check_running()
+            raise replica.not_leader()
+        if nonce and not deadlines.is_sole_owner(lease, serial, nonce, now_ms, term):
             raise LeaseNotFound(f"lease {lease} has a second owner, such as a restored snapshot of this process; grant another lease")
-        match deadlines.renew(lease, now_ms, term) if is_serving else Renewal.NOT_LEADING:
+        match deadlines.renew(lease, now_ms, term):
+            case Renewal.RENEWED if is_idle:
+                replica.confirm_idle(connection, id, confirm, term)
             case Renewal.PENDING:
                 if len(self._pending) >= PENDING_MAX:
                     raise Overloaded(f"cannot renew lease {lease} yet: {PENDING_MAX} keep-alive requests are already pending; retry later")
@@ -281,8 +287,6 @@ class KeepAlives:
                     replica.propose_own(plain(command))
             case Renewal.NOT_LEADING:
                 raise replica.not_leader()
-            case Renewal.RENEWED if is_idle:
-                replica.confirm_idle(connection, id, confirm, term)
             case renewal:
                 # Only this leader can expire a lease that it has renewed, so the confirmation need not wait for an expensive entry.
                 leader_term = term if renewal is Renewal.RENEWED else 0

@@ -58,8 +58,8 @@ CHANGE_RETRY_S = 0.05
 A change must wait until the previous change, or a new leader's first entry, has committed. That usually happens within this time.
 """
 
-IDLE_BARRIER_MS = 40
-"""The shortest interval between two read barriers for background renewals. It is below the interval of a client's timeout checks."""
+IDLE_BARRIER_MS = 100
+"""The shortest interval between two read barriers for background renewals. It is small beside any TTL that permits the delay."""
 
 _LEADER_TERM = attrgetter("leader_term")
 

@@ -225,11 +225,11 @@ def test_a_lease_is_kept_when_a_firewall_forgets_all_connections(running, engine
 def test_idle_renewals_share_barriers_and_explicit_ones_do_not_wait(running, monkeypatch):
     with running(nodes=1) as world:
         barriers, start_reads = [], RequestHandler.start_reads
-        leases = [world.lease(3) for _ in range(40)]
+        leases = [world.lease(6) for _ in range(40)]
         monkeypatch.setattr(RequestHandler, "start_reads", lambda self: (self._reads and barriers.append(1), start_reads(self)))
-        world.cluster.run_for(SECOND)
+        world.cluster.run_for(2 * SECOND)
         assert 40 == world.requests["keep_alive"]
-        assert len(barriers) <= 20
+        assert len(barriers) <= 10
 
         async def renew_in_a_loop():
             began_ms = world.client.timing.now_ms()
