@@ -30,7 +30,7 @@ from benchmarks.cluster import samples
 from benchmarks.processes import BenchError, cores_used, resident_bytes
 from benchmarks.quorate_cluster import Quorate
 from benchmarks.run import Run
-from quorate import Client, Lease, LeaseNotFound, Watch, connect
+from quorate import Client, Lease, LeaseNotFound, SessionExpired, Watch, connect
 from quorate.quantiles import quantile
 from quorate.testkit import closed_loop
 
@@ -53,8 +53,11 @@ class Resident(NamedTuple):
     async def write(self) -> None:
         """Writes the client's key, and waits until its watch has reported the change."""
         with suppress(LeaseNotFound):  # The lease is counted as lost.
-            revision = (await self.client.put(self.key, VALUE, lease=self.lease)).revision
-            assert revision == (await anext(self.watch)).revision
+            try:
+                written = await self.client.put(self.key, VALUE, lease=self.lease)
+            except SessionExpired:  # With more than 9,000 sessions, the cluster expires idle ones early.
+                written = await self.client.put(self.key, VALUE, lease=self.lease)
+            assert written.revision == (await anext(self.watch)).revision
 
 
 async def run_clients(pipe: Connection, endpoints: list[str], numbers: range, ttl_s: float) -> None:
