@@ -15,7 +15,18 @@ from quorate.cluster.client.batches import PLAIN_PUT, OpenBatch, WritingSession
 from quorate.cluster.security.tls.names import is_encrypted
 from quorate.cluster.wire.batches import LONG_COUNT_MAX, LONG_PUT_BYTES_MAX, WRITE_COUNT_MAX, decode_results
 from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
-from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, DRAINED_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
+from quorate.cluster.wire.rpc import (
+    CLIENT_FRAME_MAX,
+    CLOSING_ID,
+    DRAINED_ID,
+    HEAD_BYTES,
+    PEER_FRAME_MAX,
+    REQUEST,
+    RESPONSE,
+    Stream,
+    id_of,
+    pack,
+)
 from quorate.cluster.wire.stream import BUSY_ID
 from quorate.cluster.wire.tcp import set_keepalive
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
@@ -45,7 +56,7 @@ BULK_BYTES = 32 << 10
 BACKLOG_COUNT = 128
 """The number of requests in flight from which an urgent request uses a spare connection. A node stops reading at twice this number."""
 FUTILE_SWEEPS_MAX = 20
-"""For how many sweeps, a second or more, the node may answer only abandoned requests while others wait. The client then reconnects, which
+"""For how many sweeps, a second or more, the link may carry only abandoned requests while others wait. The client then reconnects, which
 makes the node drop the backlog. Each new request would otherwise time out behind that backlog, and become part of it.
 """
 IGNORED_ID = 0
@@ -80,8 +91,10 @@ class Connection(Stream):
     # Python accesses attributes more slowly if a dictionary holds 30.
     __slots__ = (
         "_bulk_ids",
+        "_frame_head",
         "_futile_sweep_count",
         "_has_late_response",
+        "_is_upload_abandoned",
         "_pinged_ms",
         "_quiet_since_ms",
         "_silence_ms_max",
@@ -122,6 +135,10 @@ class Connection(Stream):
         self._swept_id = self._unswept_bytes = 0
         self._bulk_ids: list[int] = []
         """The unanswered requests that belong to a large transfer."""
+        self._is_upload_abandoned = False
+        """True if such a request has timed out or was cancelled, and the node has not answered it yet."""
+        self._frame_head = b""
+        """The first bytes of the frame that is arriving."""
         self.is_link_busy: Callable[[], bool] = bool
         """Returns True if any connection of the client is transferring. On a thin link, that makes the others lose packets too."""
         self.closing_error: QuorateError | None = None
@@ -151,7 +168,7 @@ class Connection(Stream):
     @property
     def is_transferring(self) -> bool:
         is_uploading = self._unswept_bytes + self._outgoing_size >= BULK_BYTES or any(map(self._pending.__contains__, self._bulk_ids))
-        return is_uploading or self.is_receiving
+        return is_uploading or self._is_upload_abandoned or self.is_receiving
 
     @property
     def is_silent(self) -> bool:
@@ -264,6 +281,8 @@ class Connection(Stream):
     def data_received(self, data: bytes) -> None:
         self._has_received = True
         super().data_received(data)
+        if (arrived := self._received_bytes - self._frame_begins_at) and arrived <= len(data):
+            self._frame_head = data[-arrived:][:HEAD_BYTES]
         if self.is_full:
             self._admit_waiters()
 
@@ -282,9 +301,9 @@ class Connection(Stream):
                     self._silence_ms_max = BUSY_SILENCE_MS_MAX
                 elif request_id in self._sent_batches:
                     self._on_batch_response(request_id, error, result)
-                    self._futile_sweep_count = 0
+                    self._futile_sweep_count, self._is_upload_abandoned = 0, False
                 elif request_id != IGNORED_ID:
-                    self._has_late_response = True
+                    self._has_late_response, self._is_upload_abandoned = True, False
                 return
             self._futile_sweep_count = 0
             if error is None:
@@ -332,8 +351,8 @@ class Connection(Stream):
     def sweep(self, now_ms: int) -> None:
         """Fails requests that have timed out, drops cancelled ones, and pings or disconnects a silent node."""
         self.is_reply_due = bool(self._pending or self._queue) or (self.is_reply_due and not self._has_received)
-        if self._pending:
-            _expire(self._pending, now_ms)
+        if self._pending and (expired := _expire(self._pending, now_ms)):
+            self._is_upload_abandoned |= not {*self._bulk_ids}.isdisjoint(expired)
         if self._bulk_ids or self._unswept_bytes >= BULK_BYTES:
             older = {*self._bulk_ids}
             self._bulk_ids = [id for id in self._pending if id in older or (id > self._swept_id and self._unswept_bytes >= BULK_BYTES)]
@@ -344,7 +363,10 @@ class Connection(Stream):
                 future.set_exception(NotSent("the request timed out before the node could accept it"))
         if self.is_full:
             self._admit_waiters()
-        self._futile_sweep_count = self._futile_sweep_count + self._has_late_response if self._pending or self._queue else 0
+        if self._pending or self._queue:
+            self._futile_sweep_count += self._has_late_response or self._is_upload_abandoned or self._receives_abandoned_response()
+        else:
+            self._futile_sweep_count = 0
         self._has_late_response = False
         if self._futile_sweep_count >= FUTILE_SWEEPS_MAX and now_ms >= self.keep_open_until_ms:
             self.abort("the node is busy with requests that have timed out or were cancelled")
@@ -357,6 +379,10 @@ class Connection(Stream):
                 self.notify("ping", ())
         elif now_ms >= max(self._pinged_ms + (TRANSFER_PING_MS_MAX if self.is_link_busy() else PING_MS_MAX), self.keep_open_until_ms):
             self.abort(f"no response for {now_ms - self._quiet_since_ms} ms, even to a ping")
+
+    def _receives_abandoned_response(self) -> bool:
+        request_id = id_of(self._frame_head, RESPONSE) if self.is_receiving else None
+        return request_id is not None and request_id > IGNORED_ID and not (request_id in self._pending or request_id in self._sent_batches)
 
     def reset_silence_timer(self, now_ms: int) -> None:
         """Restarts the timer that measures how long the node has been silent. It is called when the periodic timeout check (`sweep`) has
@@ -426,7 +452,7 @@ def _request_frame(request_id: int, method: str, params: tuple[object, ...]) -> 
     return frame
 
 
-def _expire(pending: dict[int, tuple["asyncio.Future[T]", int]], now_ms: int) -> None:
+def _expire(pending: dict[int, tuple["asyncio.Future[T]", int]], now_ms: int) -> list[int]:
     gone = [key for key, (future, deadline_ms) in pending.items() if deadline_ms <= now_ms or future.done()]
     for key in gone:
         future, _ = pending.pop(key)
@@ -434,3 +460,4 @@ def _expire(pending: dict[int, tuple["asyncio.Future[T]", int]], now_ms: int) ->
             error = DeadlinePassed()
             error.request_id = key
             future.set_exception(error)
+    return gone

@@ -325,7 +325,9 @@ class Network:
         text = f"{len(responsive)} of {count} nodes {'is' if len(responsive) == 1 else 'are'} responding"
         if responsive:
             text += f" ({', '.join(responsive)})"
-        if silent:
+        if any(connection.is_transferring and not connection.is_silent for connection in self.open_connections()):
+            text += "; a large transfer is unfinished, so if a link is slow, raise the timeout"
+        elif silent:
             text += f"; {'; '.join(silent)}; {'start the others' if responsive else 'start them'} or check the endpoints"
         return text
 

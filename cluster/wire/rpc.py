@@ -57,6 +57,16 @@ def closing_frame(error: QuorateError) -> bytes:
     return pack((RESPONSE, CLOSING_ID, to_wire(error), None))
 
 
+def id_of(frame: bytes | bytearray, kind: int) -> int | None:
+    """Returns the ID at the start of an incomplete frame, or None unless the frame is a `kind`, which is REQUEST or RESPONSE."""
+    head = msgpack.Unpacker(max_buffer_size=HEAD_BYTES)
+    head.feed(frame[:HEAD_BYTES])
+    with suppress(ValueError, msgpack.exceptions.UnpackException):
+        if head.read_array_header() == 4 and head.unpack() == kind and type(request_id := head.unpack()) is int:
+            return request_id
+    return None
+
+
 class Method(NamedTuple):
     """The definition of an RPC method that a service provides.
 
@@ -255,11 +265,8 @@ class ServerConnection(PacedStream):
         self._schedule()
 
     def _on_refused(self, frame: bytearray, error: QuorateError) -> None:
-        head = msgpack.Unpacker(max_buffer_size=HEAD_BYTES)
-        head.feed(frame[:HEAD_BYTES])
-        with suppress(ValueError, msgpack.exceptions.UnpackException):
-            if head.read_array_header() == 4 and head.unpack() == REQUEST and type(request_id := head.unpack()) is int:
-                self.send(pack((RESPONSE, request_id, to_wire(error), None)))
+        if (request_id := id_of(frame, REQUEST)) is not None:
+            self.send(pack((RESPONSE, request_id, to_wire(error), None)))
 
     def drain(self) -> bool:
         """Refuses further requests. If all accepted requests have been answered, it asks the client to disconnect and returns True.

@@ -320,3 +320,15 @@ def test_a_client_whose_path_to_the_leader_has_gone_silent_is_relayed_without_an
         it.cluster.cut(both_ways("c1", it.leader))
 
         assert it.write_within(1.2)
+
+
+@pytest.mark.parametrize("direction", ["download", pytest.param("upload", marks=pytest.mark.full)])
+def test_a_large_request_that_times_out_names_the_slow_link_and_does_not_block_later_requests(direction):
+    with scene() as it:
+        it.run(one_large_value(it.client))
+        it.cluster.paths.limit("c1", 60_000)
+
+        with pytest.raises(QuorateError, match=r"a large transfer .* raise the timeout"):
+            it.run(it.client.get("large", timeout=3) if direction == "download" else it.client.put("large", LARGE, timeout=3))
+
+        assert it.write_within(3)
