@@ -21,6 +21,8 @@ from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable,
 from quorate.protocols.core import AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 from quorate.protocols.core.values import NUMBER_MAX
 
+ARRIVAL_MS = 40_000
+"""The time for the rest of a response in a series of requests. It is enough for a chunk of a backup at the minimum rate."""
 CONNECT_POLL_MS = 20
 """The interval for checking whether the connection to a specific node has been established."""
 ALIGNMENT_POLL_MS = 100
@@ -88,7 +90,7 @@ class Administration:
         connection = await self._connection_to(node, deadline_ms)
         if keep_connection:
             connection.keep_open_until_ms = deadline_ms
-        return await self._call_once(connection, method, params, deadline_ms)
+        return await self._call_once(connection, method, params, deadline_ms, ARRIVAL_MS if keep_connection else 0)
 
     async def transfer(self, to: str, deadline_ms: int) -> None:
         before = await self._leader_name(deadline_ms)
@@ -237,11 +239,16 @@ class Administration:
     async def _to_leader_once(self, method: str, params: tuple[object, ...], deadline_ms: int) -> None:
         await self._requests.to_leader_once(method, params, deadline_ms, advice="check the member list")
 
-    async def _call_once(self, connection: Connection, method: str, params: tuple[object, ...], deadline_ms: int) -> object:
-        """Sends one request to one node, without retries."""
+    async def _call_once(
+        self, connection: Connection, method: str, params: tuple[object, ...], deadline_ms: int, arrival_ms: int = 0
+    ) -> object:
+        """Sends one request to one node, without retries. A response that is arriving at the deadline gets `arrival_ms` more."""
         node = connection.peer_name
         try:
-            return await self._requests.send(connection, method, params, deadline_ms)
+            try:
+                return await self._requests.send(connection, method, params, deadline_ms)
+            except DeadlinePassed as late:
+                return await self._requests.await_arriving(connection, late, deadline_ms + arrival_ms)
         except (DeadlinePassed, ConnectionLost, NotSent) as error:
             reason = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
             raise Unavailable(f"{node}: {reason}") from None

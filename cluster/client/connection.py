@@ -198,6 +198,7 @@ class Connection(Stream):
         """Returns a new future for a request that has just timed out."""
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._pending[request_id] = (future, deadline_ms)
+        self._futile_sweep_count, self._is_upload_abandoned = 0, False
         return future
 
     def write(self, group: str, session: WritingSession, sequence: int, command: bytes, deadline_ms: int) -> "asyncio.Future[object]":

@@ -98,7 +98,8 @@ class Leader:
             return type(refusal)(refusal.message)
         if self._report is not None and not self.relays.is_connected(leader := self._report.leader):
             relaying = self.relays.problems.get(leader, "relaying through another node has not succeeded yet")
-            return Unavailable(f"cannot reach the leader {leader} ({relaying}): {self._network.describe()}")
+            advice = f"check {leader} and the network paths to it"
+            return Unavailable(f"cannot reach the leader {leader} ({relaying}): {self._network.describe(advice)}")
         what = "no leader" if self._network.is_responsive else "no node can be reached"
         reason = (
             f"; {min(self._not_hosted_reasons.values())}" if self._not_hosted_reasons and all(self._not_hosted_reasons.values()) else ""

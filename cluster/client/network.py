@@ -52,6 +52,8 @@ OTHER_CLUSTER = "belongs to another cluster with the same name: its ID is {}, ex
 CANNOT_RELAY = "runs an earlier release, which cannot relay"
 AVOID_MS = 1000
 """How long the client avoids a node that appears to be partitioned. This applies only to reads that any node can serve."""
+SUSPECT_MS = 10_000
+"""How long the client remembers that a connection to a node has gone silent. It covers the retry of a large request."""
 REOPEN_SWEEPS = 40
 """The number of periodic timeout checks (about two seconds' worth) after which lost connections are reopened. They are reopened only while
 requests are pending, because the client might then soon need another node.
@@ -80,6 +82,7 @@ class Endpoint:
     retry_at_ms: int = 0
     avoided_until_ms: int = 0
     """The time until which the client prefers other nodes for requests that any node can serve."""
+    suspected_until_ms: int = 0
     problem: str = "no response yet"
     """A human-readable explanation of why the node is not connected or not responding."""
     refusal: QuorateError | None = None
@@ -315,8 +318,8 @@ class Network:
             endpoint.connection.close(problem)
         self._on_unreachable(endpoint, problem)
 
-    def describe(self) -> str:
-        """Describes the state of the endpoints for an error message."""
+    def describe(self, advice: str = "start the others or check the endpoints") -> str:
+        """Describes the state of the endpoints for an error message. `advice` applies if only some of them respond."""
         reached = {endpoint.name for endpoint in self.endpoints if endpoint.is_responsive}
         best = [each for each in self.endpoints if (self.find(each.name, None) is each if each.name in reached else not each.is_extra)]
         responsive = [str(endpoint) for endpoint in best if endpoint.is_responsive]
@@ -328,7 +331,7 @@ class Network:
         if any(connection.is_transferring and not connection.is_silent for connection in self.open_connections()):
             text += "; a large transfer is unfinished, so if a link is slow, raise the timeout"
         elif silent:
-            text += f"; {'; '.join(silent)}; {'start the others' if responsive else 'start them'} or check the endpoints"
+            text += f"; {'; '.join(silent)}; {advice if responsive else 'start them or check the endpoints'}"
         return text
 
     # Connecting
@@ -440,11 +443,20 @@ class Network:
             endpoint.problem = reason
             if isinstance(connection.closing_error, Forbidden):
                 self._on_unreachable(endpoint, reason, connection.closing_error)
+            elif endpoint.is_responsive and connection.is_silent:
+                self._on_gone_silent(endpoint)
             endpoint.connection, endpoint.is_responsive = None, False
             if endpoint.spare is not None and endpoint.spare.connection is not None:
                 endpoint.spare.connection.abort(reason)
             for call in () if endpoint.is_spare else self.on_lost:
                 call(endpoint, connection)
+
+    def _on_gone_silent(self, endpoint: Endpoint) -> None:
+        """Lets a relay go first if new connections answer and then go silent again, as they do when the path drops large packets."""
+        now_ms = self.timing.now_ms()
+        if now_ms < endpoint.suspected_until_ms and sum(each.is_responsive for each in self.endpoints) > 1:
+            endpoint.retry_at_ms = now_ms + AVOID_MS
+        endpoint.suspected_until_ms = now_ms + SUSPECT_MS
 
     def _on_notification(self, connection: Connection, method: str, params: list[object]) -> None:
         for call in self.on_notification:

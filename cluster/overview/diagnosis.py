@@ -75,7 +75,7 @@ def describe_state(view: View) -> str:
         name, followers = unreached
         advice = (
             healing_advice(view)
-            or f"Check {name} and the network path to its client port. Nodes of earlier releases cannot relay requests."
+            or f"Check {name}, and the network paths to its client port and its peer port. Nodes of 0.5.0 cannot relay requests."
         )
         return (
             f"{name} is the leader according to {', '.join(followers)}, but it is not reachable from here, directly or through another "

@@ -74,7 +74,7 @@ class ServiceOperations(Operations):
             *params: The parameters, which must be serializable with MessagePack.
             timeout: The timeout in seconds. Defaults to the client's timeout.
             keep_connection: Whether to wait for an unresponsive node until the timeout expires. By default, the connection is closed if the
-                node sends nothing for about one second.
+                node sends nothing for about one second. If true, a response that has begun to arrive also gets up to 40 s more.
 
         Returns:
             The result of the method.

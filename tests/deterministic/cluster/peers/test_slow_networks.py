@@ -332,3 +332,28 @@ def test_a_large_request_that_times_out_names_the_slow_link_and_does_not_block_l
             it.run(it.client.get("large", timeout=3) if direction == "download" else it.client.put("large", LARGE, timeout=3))
 
         assert it.write_within(3)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("value_bytes", [5_000, 200_000])
+def test_a_client_whose_large_packets_do_not_reach_the_leader_is_relayed(value_bytes):
+    with scene() as it:
+        it.cluster.run_for(5 * SECOND)
+        it.cluster.paths.black_hole([("c1", it.leader)], 1_000)
+
+        for _ in range(2):
+            assert it.run(it.client.put("large", LARGE[:value_bytes], timeout=10))
+            it.cluster.run_for(20 * SECOND)
+
+
+@pytest.mark.full
+def test_a_chunk_of_a_backup_may_arrive_after_its_timeout():
+    async def first_chunk(client, node):
+        await client.ask(node, "backup", "default", keep_connection=True)
+        return await client.ask(node, "backup_piece", timeout=2, keep_connection=True)
+
+    with scene() as it:
+        it.run(one_large_value(it.client))
+        it.cluster.paths.limit("c1", 20_000)
+
+        assert len(it.run(first_chunk(it.client, it.leader))) == 256 << 10
