@@ -60,6 +60,8 @@ async def cut_power(directory: Path, silent: str = "") -> tuple[Injection, Recor
     fault = parse("kill all --lose-unsynced")
     assert isinstance(fault, ProcessFault)
     injection = Injection("kill", fault, 1, 30.0, NAMES, 0)
+    for name in injection.nodes:
+        cluster.directory.node_path(name).mkdir(exist_ok=True)  # A running node has its folder.
     await ProcessInjector(cluster, switches).begin(injection)
     return injection, switches
 
