@@ -48,7 +48,7 @@ PING_MS_MAX = 750
 second, which is well within an operation's timeout.
 """
 TRANSFER_PING_MS_MAX = 3_000
-"""The same limit during a large transfer. The ping waits behind the data, and a new connection would have to repeat the whole transfer, so
+"""The timeout of a ping during a large transfer. The ping waits behind the data, and a new connection would repeat the whole transfer, so
 the client sits out a few retransmission timeouts.
 """
 BULK_BYTES = 32 << 10

@@ -13,7 +13,7 @@ from quorate.protocols.core import COUNTER_MAX, Token, origin
 PROPOSAL_MS_MAX = 30_000
 """The time after which a proposal that was neither committed nor refused is reported as uncertain. Clients time out long before this."""
 TRANSFER_MS_MAX = 600_000
-"""The same limit while entries are on their way over a slow link. A client's retry would add the same data to that link."""
+"""The timeout of a proposal while entries are on their way over a slow link. A client's retry would add the same data to that link."""
 DEPOSED_MS = 200
 """How long a deposed leader keeps waiting for its pending proposals.
 
