@@ -6,9 +6,10 @@ The old names are defined only in the tables EXPORTS, MEMBERS and ARGUMENTS. doc
 import inspect
 from collections import ChainMap
 from collections.abc import Callable
-from functools import wraps
+from functools import reduce, wraps
 from importlib import import_module
 from itertools import takewhile
+from operator import attrgetter
 from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -131,11 +132,26 @@ class RenamedMembers:
                 elif new in defined and (inspect.isfunction(defined[new]) or getattr(vars(base).get(new), "__isabstractmethod__", False)):
                     setattr(cls, old, defined[new])
                 elif base is cls:
-                    setattr(cls, old, _forwarding_property(new))
+                    setattr(cls, old, forwarded_attribute(new))
 
 
-def _forwarding_property(name: str) -> property:
-    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
+def forwarded_attribute(path: str) -> Any:
+    """Returns a property that reads and writes the attribute at a dotted path, for a member that has been renamed or moved."""
+    *owners, name = path.split(".")
+    return property(attrgetter(path), lambda self, value: setattr(reduce(getattr, owners, self), name, value))
+
+
+def forwarded_method(function: Callable[..., Any], path: str) -> Any:
+    """Returns a method that calls `function` on the object at a dotted path, for a method that has moved to that object."""
+    owner_of = attrgetter(path)
+
+    def call(self: object, /, *arguments: object, **keywords: object) -> Any:
+        return function(owner_of(self), *arguments, **keywords)
+
+    async def call_and_await(self: object, /, *arguments: object, **keywords: object) -> object:
+        return await call(self, *arguments, **keywords)
+
+    return wraps(function, assigned=("__name__",))(call_and_await if inspect.iscoroutinefunction(function) else call)
 
 
 def renamed_arguments(function: Callable[P, T]) -> Callable[P, T]:

@@ -12,8 +12,10 @@ T = TypeVar("T")
 
 redirect: Callable[[Any, Any], Awaitable[None]] | None = None
 """If set, clients open no connection themselves. They call this function with their `Network` and the `Connection` to open."""
+on_begin: Callable[[Any], None] | None = None
+"""If set, each outermost `Transaction` calls this function with itself when it is entered."""
 on_transition: Callable[[Any, Any], None] | None = None
-"""If set, each transaction calls this function with itself and the `Status` that it has just reached."""
+"""If set, each transaction's `LifeCycle` calls this function with itself and the `Status` that it has just reached."""
 database_ids: dict[object, str] = {}
 """The unique id of each database that was read while `redirect` was set. A database keeps it when a test empties all its tables."""
 

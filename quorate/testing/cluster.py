@@ -92,6 +92,7 @@ class InProcessCluster:
             for owner, name, value in (
                 (InProcessCluster, "_running", self),
                 (isolation, "redirect", self._connect),
+                (isolation, "on_begin", self._transactions.begun.append),
                 (isolation, "on_transition", self._transactions.on_transition),
             ):
                 stack.callback(setattr, owner, name, getattr(owner, name))

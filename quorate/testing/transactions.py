@@ -12,7 +12,8 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.node import Node
 from quorate.steps import run_at_once
 from quorate.testing.application import POLL_S
-from quorate.transactions.client.context import Status, TransactionContext
+from quorate.transactions.client.life_cycle import LifeCycle, Status
+from quorate.transactions.client.scopes import Stage
 from quorate.transactions.client.transaction import Transaction
 from quorate.transactions.commands import Decision, Expiry
 from quorate.transactions.coordinator.driver import SCAN_INTERVAL_MS, Driver
@@ -48,15 +49,13 @@ class Transactions:
         assert driver is not None, "the only node is the leader"
         return driver
 
-    def on_transition(self, transaction: TransactionContext, status: Status) -> None:
-        if not isinstance(transaction, Transaction):
-            return
-        if status is Status.ACTIVE:
-            self.begun.append(transaction)
-        elif status is self.crash_at and self.crash_label in (None, transaction._label):
+    def on_transition(self, life: LifeCycle, status: Status) -> None:
+        transaction = next((each for each in self.begun if each._life is life), None) if status is self.crash_at else None
+        if transaction is not None and self.crash_label in (None, transaction._label):
             self.crash_at = None
             self._crashed.append(transaction)
-            transaction._status = Status.IN_DOUBT
+            life.status = Status.IN_DOUBT
+            life.scopes.advance(Stage.REVOKED)
             transaction.log.own_outcomes.pop(transaction.gid, None)
             if status is Status.COMMITTING:
                 transaction.outcome = Outcome.COMMITTED
@@ -68,7 +67,7 @@ class Transactions:
     async def recover(self, timeout_s: float, advance: Callable[[int], Awaitable[None]]) -> None:
         """Returns once the cluster has finished every transaction whose block has ended."""
         machine, deadline = self.driver.machine, clock.monotonic() + timeout_s
-        ended = [each for each in self.begun if each._status in (Status.IN_DOUBT, Status.ENDED)]
+        ended = [each for each in self.begun if each._life.status in (Status.IN_DOUBT, Status.COMMITTED, Status.ROLLED_BACK)]
         self.release_branches()
         abandoned = [Expiry(each.gid, each.log.worker) for each in ended if each.gid in machine.unfinished]
         await expire(self._node, self._node.replica(GROUP), abandoned)

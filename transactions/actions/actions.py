@@ -351,7 +351,7 @@ class SagaStep(CompensableAction[P, T]):
             writes, scope = StepWrites(self.name), Scope(transaction._scopes, f"an attempt of {self.name}")
             scope.compensated_action = "" if self._cancel is None else self.name
             try:
-                with transaction._work_span("action", self.name, "saga"), _with_branch_key(branch), running_step(writes):
+                with transaction._life.work_span("action", self.name, "saga"), _with_branch_key(branch), running_step(writes):
                     return await self._function(*args, **kwargs)
             except Exception as error:
                 # The transaction's own refusals can come from the middle of a step, so they do not prove that it had no effect.
@@ -438,7 +438,7 @@ class TccAction(CompensableAction[P, T]):
         scope = Scope(transaction._scopes, f"the try phase of {self.name}")
         scope.compensated_action = self.name
         try:
-            with transaction._work_span("action", self.name, "tcc"):
+            with transaction._life.work_span("action", self.name, "tcc"):
                 done = await self._resource.run(branch, Operation.TRY, work)
         except BaseException as error:
             transaction.fail(error)

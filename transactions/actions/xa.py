@@ -62,14 +62,14 @@ class XaAction(Action[P, T]):
         return None  # type: ignore[return-value]
 
     async def _run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> T:
-        with self._current()._work_span("action", self.name):
+        with self._current()._life.work_span("action", self.name):
             async with self._session() as session:
                 return await self._function(session, *args, **kwargs)
 
     async def _can(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         if self._check is None:
             return
-        with self._current()._work_span("check", self.name):
+        with self._current()._life.work_span("check", self.name):
             async with self._reading_session() as session:
                 if not await self._check(session, *args, **kwargs):
                     raise RolledBack(f"the check of {self.described(args, kwargs)} failed: {self._check.name} returned false")

@@ -24,7 +24,7 @@ from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
 from quorate.transactions.administration import Administration
 from quorate.transactions.client.context import SUFFIX_BYTES, TransactionContext
-from quorate.transactions.client.current import current_context, decided_owner, owning_transaction
+from quorate.transactions.client.current import current_context, decided_owner, owning_life_cycle
 from quorate.transactions.client.events import Observer, TransactionEvent
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
 from quorate.transactions.client.joining import JoinedTransaction
@@ -292,7 +292,7 @@ class Coordinator:
         """Opens the log and the declared resources, and returns once this process has registered with the leader as a worker."""
         log = CoordinatorLog(client, self._make_id)
         await log.open()
-        topics = self._messages.topics = Topics(client, log.worker, self._make_id, lambda: log.is_upgraded, owning_transaction)
+        topics = self._messages.topics = Topics(client, log.worker, self._make_id, lambda: log.is_upgraded, owning_life_cycle)
         running.push_async_callback(topics.close)
         running.push_async_callback(self._participants.close)
         await self._participants.open_all(log.id)

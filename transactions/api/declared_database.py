@@ -122,7 +122,7 @@ class Database(RenamedMembers, Generic[S]):
 
     @asynccontextmanager
     async def _session(self) -> AsyncIterator[S]:
-        with self._current()._work_span("session", self.name, self.mode):
+        with self._current()._life.work_span("session", self.name, self.mode):
             if self._at is not None:
                 async with self._at.session(self._current()) as session:
                     with holding(session.sync_session):

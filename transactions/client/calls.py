@@ -25,7 +25,7 @@ LOOP_PATIENCE_S = 5.0
 
 def request_header(transaction: TransactionContext) -> str:
     """Returns the `Quorate-Transaction` header for an outgoing request."""
-    call_ids = transaction._call_ids
+    call_ids = transaction._life.call_ids
     if any(transaction._scopes.enclosing()):
         call_ids += (transaction.log.new_gid(),)
         transaction._scopes.record(Effect("a call to a service", partial(_revoke, transaction.log, call_ids[-1])))

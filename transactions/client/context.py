@@ -11,17 +11,17 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from enum import IntEnum, auto
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
-from quorate import isolation, tracing
-from quorate._renamed import RenamedMembers
+from quorate import tracing
+from quorate._renamed import RenamedMembers, forwarded_attribute, forwarded_method
 from quorate.errors import BadRequest, Refused
 from quorate.interruptions import is_interruption
 from quorate.tasks import cancel_all, gather_all
 from quorate.transactions.client.events import Observer
 from quorate.transactions.client.late_steps import saga_steps
+from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
 from quorate.transactions.client.participants import BranchFinisher, Participants
 from quorate.transactions.client.responses import PendingResponse
@@ -35,50 +35,6 @@ from quorate.transactions.records import Branch, BranchState, Mode, pack
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, TOPICS, BranchId, ResourceManager, Work
 from quorate.transactions.topics.client.branch import MessagesWork
 
-T = TypeVar("T")
-
-
-class Status(IntEnum):
-    """The status of a transaction in this process. The status only advances, in the order in which the members are listed."""
-
-    NEW = auto()
-    NESTED = auto()
-    """This transaction block is nested in another one. All work is delegated to the outer transaction."""
-    ACTIVE = auto()
-    """The transaction accepts work, even after a failure. The failure is stored in `failure` and causes a rollback when the transaction
-    block ends.
-    """
-    LAST_STEP_DONE = auto()
-    """A saga step without a compensation has run, so no further work is accepted."""
-    CLOSED = auto()
-    """The transaction block has ended. Its children are awaited, and then the branches are prepared or abandoned. If a service joins the
-    transaction but never votes, the transaction stays in this status in that service.
-    """
-    VOTED = auto()
-    """This service joined the transaction and has voted. The coordinator will arrange for its branches to be committed or rolled back."""
-    DECIDING = auto()
-    """Every branch has voted yes, and the commit has been requested."""
-    IN_DOUBT = auto()
-    """The decision is unknown, so this process must neither commit nor roll back."""
-    COMMITTING = auto()
-    ROLLING_BACK = auto()
-    ENDED = auto()
-    """This process has finished all the branches that it was able to finish, and `outcome` holds the result."""
-
-
-TRANSITIONS = {
-    Status.NEW: (Status.ACTIVE, Status.NESTED),
-    Status.ACTIVE: (Status.LAST_STEP_DONE, Status.CLOSED),
-    Status.LAST_STEP_DONE: (Status.CLOSED,),
-    Status.CLOSED: (Status.DECIDING, Status.ROLLING_BACK, Status.VOTED, Status.ENDED),  # An empty transaction ends without a decision.
-    Status.DECIDING: (Status.COMMITTING, Status.ROLLING_BACK, Status.IN_DOUBT),
-    Status.COMMITTING: (Status.ENDED,),
-    Status.ROLLING_BACK: (Status.ENDED,),
-}
-"""The statuses that may follow each status. A status without an entry is final. `TransactionContext._become` makes every transition."""
-OPEN = (Status.ACTIVE, Status.LAST_STEP_DONE)
-
-
 SUFFIX_BYTES = 6
 """The number of random bytes in the branch ids of a joined request. A branch with a repeated id would be mistaken for a retry."""
 STEM_LENGTH_MAX = BRANCH_LENGTH_MAX - len(".100.") - 2 * SUFFIX_BYTES
@@ -89,16 +45,11 @@ class TransactionContext(RenamedMembers, ABC):
     """The state of a global transaction in this process. `gid` is the transaction's permanent id."""
 
     phases = 2
-    _span = tracing.NO_SPAN
     _observer: Observer | None = None
     _flush_error: Exception | None = None
     """The error from the end of a session's block. It is the database's vote, so the transaction's block reports it as RolledBack."""
-    _call_ids: tuple[str, ...] = ()
-    """The ids of the revocable calls through which this process has joined the transaction. See calls.py."""
     _is_durable = False
     """True for the run of a durable saga, which calls actions through `_call_durably`."""
-    _is_stale = False
-    """True if the block was left from another context, as a discarded generator is. Its holder then keeps it as the current transaction."""
     can_be_decided_here = False
     """True if a local commit can decide the transaction.
 
@@ -111,27 +62,31 @@ class TransactionContext(RenamedMembers, ABC):
 
     :meta private:
     """
-    ordinal = 0
-    """The transaction's number from `ORDINALS`, or 0 if this process has joined it and therefore never calls `after_commit`.
-
-    :meta private:
-    """
     lock_s: float | None = None
     """How long to wait for a global row lock, in seconds. None means that the database's own setting applies."""
 
-    def __init__(self, log: CoordinatorLog, participants: Participants, gid: str, suffix: str = "") -> None:
+    gid: str = forwarded_attribute("_life.gid")
+    outcome: Outcome = forwarded_attribute("_life.outcome")
+    differences: tuple[str, ...] = forwarded_attribute("_life.differences")
+    log: CoordinatorLog = forwarded_attribute("_life.log")
+    until: float = forwarded_attribute("_life.until")
+    left: float = forwarded_attribute("_life.left")
+    is_closed: bool = forwarded_attribute("_life.is_closed")
+    failure: BaseException | None = forwarded_attribute("_life.scopes.failure")
+    working_tasks = forwarded_attribute("_life.scopes.working_tasks")
+    ended_by = forwarded_attribute("_life.ended_by")
+    ordinal = forwarded_attribute("_life.ordinal")
+    after_commit = forwarded_attribute("_life.after_commit")
+    _span: tracing.Span = forwarded_attribute("_life.span")
+    _scopes: ScopeTree = forwarded_attribute("_life.scopes")
+    fail = forwarded_method(LifeCycle.fail, "_life")
+    check_open = forwarded_method(LifeCycle.check_open, "_life")
+    mark_last_step = forwarded_method(LifeCycle.mark_last_step, "_life")
+
+    def __init__(self, life: LifeCycle, participants: Participants, suffix: str = "") -> None:
         """Creates the context. `suffix` is appended to this process's branch ids to distinguish them from those of other processes."""
-        self.log = log
+        self._life = life
         self.participants = participants
-        self.gid = gid
-        self._status = Status.NEW
-        self.outcome = Outcome.UNDECIDED
-        self.differences: tuple[str, ...] = ()
-        """One line of text for each branch that did not follow the decision or has not been undone yet. The lines are filled in when the
-        transaction block ends.
-        """
-        self.until = 0.0
-        """The deadline, on the event loop's clock."""
         self._requested: dict[str, ResourceManager] = {}
         """The resources in which a branch has begun or is about to begin, keyed by name."""
         self.local: ResourceManager | None = None
@@ -144,12 +99,6 @@ class TransactionContext(RenamedMembers, ABC):
         """The ids of the branches that were registered but had no effect."""
         self.votes: list[str] = []
         """The ids of the branches that voted yes in services that this process has called."""
-        self.after_commit: list[Callable[[], Awaitable[None]]] = []
-        """The acknowledgements of messages that take effect if the transaction commits.
-
-        :meta private:
-        """
-        self._scopes = ScopeTree()
         self._suffix = suffix
         self._opening = asyncio.Lock()
         """The lock that makes branches begin one at a time, in the order in which the application requests them.
@@ -158,9 +107,6 @@ class TransactionContext(RenamedMembers, ABC):
         """
         self._registering = asyncio.Lock()
         self._registering_early: asyncio.Task[None] | None = None
-        self.ended_by: asyncio.Task[object] | None = None
-        self._last_step = ""
-        """The description of the step that caused LAST_STEP_DONE, for error messages."""
         self._remote_writes: set[tuple[str, str]] = set()
         """The service and the resource of each branch in the votes of called services that have written something."""
         self._withdrawn: set[str] = set()
@@ -171,49 +117,6 @@ class TransactionContext(RenamedMembers, ABC):
         passed.
         """
 
-    def _become(self, status: Status) -> None:
-        assert status in TRANSITIONS.get(self._status, ()), f"transaction {self.gid} cannot go from {self._status.name} to {status.name}"
-        self._status = status
-        if isolation.on_transition is not None:
-            isolation.on_transition(self, status)
-
-    def _close(self, stage: Stage) -> None:
-        """Ends the block. This method is idempotent, because `abandon` can be called after `prepare`, or concurrently from another task."""
-        self._scopes.advance(stage)
-        if self._status in OPEN:
-            self._become(Status.CLOSED)
-
-    async def _wait_for_decision(self) -> bool:
-        """Waits until the transaction has released or revoked the tasks that outlive its block. Returns False if that is impossible."""
-        await self._scopes.wait_until(lambda: self._scopes.stage > Stage.CLOSED)
-        return True
-
-    @property
-    def failure(self) -> BaseException | None:
-        """The first error that has made the transaction fail.
-
-        :meta private:
-        """
-        return self._scopes.failure
-
-    @property
-    def working_tasks(self) -> "list[asyncio.Task[object] | None]":
-        """The tasks that are running an action or an AT session.
-
-        :meta private:
-        """
-        return [child.task for child in self._scopes.children if child.effect is not None]
-
-    @property
-    def is_closed(self) -> bool:
-        """True once the transaction block has ended."""
-        return self._status >= Status.CLOSED
-
-    @property
-    def left(self) -> float:
-        """The number of seconds until the deadline."""
-        return max(0.001, self.until - asyncio.get_running_loop().time())
-
     def inner_response(self) -> PendingResponse | None:
         """Returns the `PendingResponse` with which the calling task must register its sessions, so that they end together with this
         transaction block.
@@ -221,27 +124,6 @@ class TransactionContext(RenamedMembers, ABC):
         Returns None if this transaction block is not responsible for ending the task's sessions.
         """
         return None
-
-    def _work_span(self, operation: str, target: str, mode: str = "") -> tracing.Span:
-        """Starts the span of an action or a session under the current span, which can be the application's."""
-        return tracing.span(f"{operation} {target}", {"quorate.transaction.id": self.gid, "quorate.branch.mode": mode})
-
-    def check_open(self) -> None:
-        self._scopes.admit()
-        if self._last_step:
-            raise BadRequest(
-                f"no work can follow {self._last_step}: it has no compensation, so it must be the last step; do this work "
-                "earlier, or declare a `cancel` handler for that step"
-            )
-        if self._status < Status.ACTIVE:
-            raise BadRequest(
-                "this Transaction object is not active, so its work would never be committed; use the object that `async with "
-                "coordinator.begin() as tx` binds to `tx`"
-            )
-
-    def fail(self, error: BaseException) -> None:
-        """Marks the transaction as failed, so that it rolls back even if the application catches the exception."""
-        self._scopes.fail(error)
 
     @asynccontextmanager
     async def work_on(self, resource: ResourceManager) -> AsyncIterator[Work]:
@@ -293,19 +175,6 @@ class TransactionContext(RenamedMembers, ABC):
         except BadRequest as error:
             self.fail(error)
             raise
-
-    def _acknowledge_on_commit(self, acknowledge: Callable[[], Awaitable[None]]) -> None:
-        if self._scopes.failed_scope is None:
-            self._append(self.after_commit, acknowledge, "an acknowledgement")
-
-    def _append(self, pending: list[T], item: T, description: str) -> None:
-        """Adds work to a list, from which it is removed if its scope fails."""
-
-        async def remove() -> None:
-            pending.remove(item)
-
-        pending.append(item)
-        self._scopes.record(Effect(description, remove))
 
     def check_compatible(self, resource: ResourceManager) -> None:
         """Raises BadRequest if a branch in this resource cannot be combined with the transaction's other branches."""
@@ -435,15 +304,9 @@ class TransactionContext(RenamedMembers, ABC):
         del self.branches[branch]
         self.refused.append(branch)
 
-    def mark_last_step(self, action: str) -> None:
-        self._last_step = action
-        # A step in another task may finish after the block has ended, or after another step without a compensation.
-        if self._status is Status.ACTIVE:
-            self._become(Status.LAST_STEP_DONE)
-
     def defer(self, check: Callable[[], Awaitable[None]], run: Callable[[], Awaitable[object]]) -> None:
         """Defers an action to the end of the transaction block. At that point, all check handlers run first, and then the actions."""
-        self._append(self._deferred, (check, run), "a deferred action")
+        self._scopes.append(self._deferred, (check, run), "a deferred action")
 
     async def _register(self, branches: list[Branch]) -> None:
         async with self._registering:
@@ -493,7 +356,7 @@ class TransactionContext(RenamedMembers, ABC):
     async def _end_work(self) -> None:
         """Waits for the children, runs the deferred actions, and then stops accepting work."""
         scopes = self._scopes
-        self._close(Stage.WAITING)
+        self._life.advance(Status.WAITING)
         if scopes.children or scopes.discarded:
             await scopes.wait_for_children(self.ended_by)
         while self._deferred:
@@ -504,7 +367,7 @@ class TransactionContext(RenamedMembers, ABC):
                 scopes.check_intact()
                 await run()
             await scopes.wait_for_children(self.ended_by)
-        scopes.advance(Stage.CLOSED)
+        self._life.advance(Status.PREPARING)
 
     async def prepare(self) -> None:
         """Runs phase one, in which every branch votes. Raises the error of the first branch that votes no."""
@@ -547,7 +410,7 @@ class TransactionContext(RenamedMembers, ABC):
 
     async def abandon(self) -> None:
         """Waits for the children, and rolls back the branches that are not being prepared, which is safe without a decision."""
-        self._close(Stage.REVOKED)
+        self._life.advance(Status.ABANDONED)
         if self._scopes.children:
             await self._scopes.wait_for_children(self.ended_by)
         if self._registering_early is not None:

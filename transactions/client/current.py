@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
 from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.responses import is_ending
 from quorate.transactions.client.scopes import Stage
 from quorate.transactions.errors import NoTransaction
@@ -38,9 +39,13 @@ def current_context(log: CoordinatorLog | None = None) -> TransactionContext:
 def owning_transaction() -> TransactionContext | None:
     """Returns the transaction that must admit work which could also run without one, or None if the work is independent."""
     context = current.get()
-    if context is None or context._is_stale:
+    if context is None or context._life.is_stale:
         return None
     return None if context._scopes.stage is Stage.RELEASED and context._scopes.failed_scope is None else context
+
+
+def owning_life_cycle() -> LifeCycle | None:
+    return None if (context := owning_transaction()) is None else context._life
 
 
 def open_transaction() -> TransactionContext | None:
@@ -58,7 +63,7 @@ async def decided_owner(log: CoordinatorLog) -> TransactionContext | None:
     context = current.get()
     if context is None or context.log is not log:
         return None
-    if _is_being_decided(context) and not await context._wait_for_decision():
+    if _is_being_decided(context) and not await context._life.wait_for_decision():
         _warn_of_unknown_decision(context)
         return None
     return owning_transaction()

@@ -15,10 +15,10 @@ from quorate.logs import application_logger
 from quorate.loops import running_loop
 from quorate.tasks import run_to_completion, timeout_after
 from quorate.transactions.client.calls import invite, require_yes_vote
-from quorate.transactions.client.context import Status, TransactionContext
+from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current
+from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.scopes import Stage
 from quorate.transactions.commands import Decision, LockConflict
 from quorate.transactions.encoding import Forgotten
 from quorate.transactions.errors import RolledBack, error_text
@@ -30,6 +30,35 @@ DECISION_BACKOFF_S = Backoff(0.01, 1.0)
 """The delays between the queries of a task that has outlived its request and waits for the caller's decision."""
 RESPONSE_DELAY_S_MAX = 0.5
 """How long after the vote work waits for the decision while the request is still being served, and might be waiting for that work."""
+
+
+class JoinedLifeCycle(LifeCycle):
+    """The life cycle in a service, which learns the decision only by querying the coordinator."""
+
+    voted_at = 0.0
+    is_responding = True
+    """True until the response is complete. The caller might need all of it before it decides."""
+
+    async def wait_for_decision(self) -> bool:
+        await super().wait_for_decision()
+        pause_s = DECISION_BACKOFF_S.first
+        while self.status is Status.VOTED:  # The coordinator decides by the deadline.
+            # A call is revoked before its transaction commits, so the decision must be read first.
+            found, *calls = [await self.log.outcome(id, timeout=CALL_TIMEOUT_S) for id in (self.gid, *self.call_ids)]
+            if any(isinstance(each, Decision) and each.state == State.ROLLED_BACK for each in (found, *calls)):
+                self.advance(Status.ABANDONED)
+            elif not isinstance(found, Decision):
+                return False
+            elif found.state == State.COMMITTED:
+                if any(isinstance(each, Forgotten) for each in calls):
+                    return False
+                self.advance(Status.COMMITTED)
+            elif self.is_responding and self.log.loop.time() >= self.voted_at + RESPONSE_DELAY_S_MAX:
+                return False
+            else:
+                await asyncio.sleep(pause_s)
+                pause_s = DECISION_BACKOFF_S.after(pause_s)
+        return True
 
 
 class JoinedTransaction(TransactionContext):
@@ -49,22 +78,21 @@ class JoinedTransaction(TransactionContext):
         ```
     """
 
+    _life: JoinedLifeCycle
+
     def __init__(self, log: CoordinatorLog, participants: Participants, invitation: TransactionHeader, suffix: str) -> None:
-        super().__init__(log, participants, invitation.gid, f".{suffix}")
+        super().__init__(JoinedLifeCycle(log, invitation.gid), participants, f".{suffix}")
         self._left = invitation.left
         self._caller = invitation.trace
-        self._call_ids = invitation.calls
+        self._life.call_ids = invitation.calls
         self._outer: TransactionContext | None = None
         self._vote = ""
-        self._voted_at = 0.0
         self._scopes.is_joined = True
-        self._is_responding = True
-        """True until the response is complete. The caller might need all of it before it decides."""
-        self._become(Status.ACTIVE)
+        self._life.become(Status.ACTIVE)
 
     async def __aenter__(self) -> "JoinedTransaction":
         self.until = asyncio.get_running_loop().time() + self._left
-        self.participants.transactions.add(self._scopes, self.gid, self.until)
+        self.participants.transactions.add(self._life)
         self._outer = current.get()
         current.set(self)
         self._span = tracing.request_span("join transaction", {"quorate.transaction.id": self.gid}, self._caller)
@@ -75,12 +103,12 @@ class JoinedTransaction(TransactionContext):
         if current.get() is self:  # A generator may be closed in another context.
             current.set(self._outer)
         self._span.deactivate()
-        self._is_responding = False
+        self._life.is_responding = False
         try:
-            if self._status is not Status.VOTED:
+            if not self._vote:
                 await self._leave_without_vote(kind, error)
         finally:
-            self.participants.transactions.remove(self._scopes)
+            self.participants.transactions.remove(self._life)
 
     async def _leave_without_vote(self, kind: type[BaseException] | None, error: BaseException | None) -> None:
         self.fail(error or RolledBack("the request ended without a vote"))
@@ -89,27 +117,6 @@ class JoinedTransaction(TransactionContext):
             await run_to_completion(self.abandon())
         elif running_loop() is not None:  # Without an event loop, no cleanup is possible.
             self.log.spawn(self.abandon())
-
-    async def _wait_for_decision(self) -> bool:
-        await super()._wait_for_decision()
-        pause_s = DECISION_BACKOFF_S.first
-        while self._scopes.stage is Stage.VOTED:  # The coordinator decides by the deadline.
-            # A call is revoked before its transaction commits, so the decision must be read first.
-            found, *calls = [await self.log.outcome(id, timeout=CALL_TIMEOUT_S) for id in (self.gid, *self._call_ids)]
-            if any(isinstance(each, Decision) and each.state == State.ROLLED_BACK for each in (found, *calls)):
-                self._scopes.advance(Stage.REVOKED)
-            elif not isinstance(found, Decision):
-                return False
-            elif found.state == State.COMMITTED:
-                if any(isinstance(each, Forgotten) for each in calls):
-                    return False
-                self._scopes.advance(Stage.RELEASED)
-            elif self._is_responding and self.log.loop.time() >= self._voted_at + RESPONSE_DELAY_S_MAX:
-                return False
-            else:
-                await asyncio.sleep(pause_s)
-                pause_s = DECISION_BACKOFF_S.after(pause_s)
-        return True
 
     def _on_step_ended(self, id: str) -> None:
         if id in self.branches:
@@ -161,7 +168,7 @@ class JoinedTransaction(TransactionContext):
         Raises:
             BadRequest: If it is called inside an action or an AT session, which must end before the vote.
         """
-        if self._status is not Status.VOTED:
+        if not self._vote:
             if asyncio.current_task() in self.working_tasks:
                 raise BadRequest(
                     "vote() must not be called inside an action or an AT session, because it waits for them to end; call it "
@@ -184,11 +191,9 @@ class JoinedTransaction(TransactionContext):
                 self._vote = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
                 if voted and not self._has_written():
                     self._vote += "; readonly=1"
-                self._voted_at = self.log.loop.time()
-                self._scopes.advance(Stage.VOTED)
+                self._life.voted_at = self.log.loop.time()
+                self._life.advance(Status.VOTED)
             if self.refused:
                 self._vote += f"; refused={','.join(self.refused)}"
-            if self._status is Status.CLOSED:  # Another task may have voted meanwhile.
-                self._become(Status.VOTED)
-                self._span.end(self.failure)
+            self._span.end(self.failure)
         return self._vote

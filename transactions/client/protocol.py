@@ -1,4 +1,4 @@
-"""The caller's side of the commit protocol: collects the votes, requests the decision and runs phase two. See `Status` in context.py.
+"""The caller's side of the commit protocol: collects the votes, requests the decision and runs phase two. See `Status` in life_cycle.py.
 
 Invariant: only this process can request a commit. Until it has done so, it can safely roll back without waiting for the coordinator. A
 branch that cannot be finished here is finished later by any process that has declared the branch's database or action.
@@ -14,11 +14,11 @@ from quorate.errors import BadRequest, QuorateError, Uncertain
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
 from quorate.tasks import gather_all, run_to_completion, timeout_after
-from quorate.transactions.client.context import Status, TransactionContext, local_mode_error
+from quorate.transactions.client.context import TransactionContext, local_mode_error
 from quorate.transactions.client.events import TransactionEvent
 from quorate.transactions.client.late_steps import saga_steps
+from quorate.transactions.client.life_cycle import Status
 from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
-from quorate.transactions.client.scopes import Stage
 from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import DuplicateTransaction, InDoubt, Mixed, Outcome, RolledBack, RollingBack, error_text
 from quorate.transactions.log import CoordinatorLog, Opening, check_same_service
@@ -145,11 +145,10 @@ class CommitProtocol:
             raise rollback_error(tx, reason) from error
         if not self.is_in_log and not tx.branches:
             tx.outcome = Outcome.COMMITTED  # The transaction is empty.
-            tx._scopes.advance(Stage.RELEASED)
-            tx._become(Status.ENDED)
+            tx._life.become(Status.COMMITTED)
             tx.log.remember(tx.gid, tx.outcome)
             return
-        tx._become(Status.DECIDING)
+        tx._life.become(Status.DECIDING)
         if tx._observer is not None:
             tx._observer.notify(TransactionEvent("ready"))
         if deciding is not None:
@@ -163,7 +162,7 @@ class CommitProtocol:
                 self.is_in_log = True
                 decision, reason = await tx.log.commit(tx.gid, tx.branches.values(), timeout=DECIDE_TIMEOUT_S, opening=self._opening_data)
         except QuorateError as error:
-            tx._become(Status.IN_DOUBT)
+            tx._life.become(Status.IN_DOUBT)
             tx._watch_steps(tx.branches.values())
             tx.log.remember(tx.gid, partial(_settle_in_log, tx.log, tx.gid, self._opening_data))
             raise InDoubt(
@@ -203,7 +202,7 @@ class CommitProtocol:
             with tx._span.child("commit", open_branch.resource.name, open_branch.id):
                 await open_branch.work.commit()
         except Uncertain as error:
-            tx._become(Status.IN_DOUBT)
+            tx._life.become(Status.IN_DOUBT)
             tx.log.remember(tx.gid, partial(_settle_in, tx.log, open_branch.resource, BranchId(tx.log.id, tx.gid, open_branch.id)))
             raise InDoubt(
                 f"transaction {tx.gid} is in doubt because the outcome of its commit is not known yet: {error}", gid=tx.gid
@@ -234,8 +233,7 @@ class CommitProtocol:
 
         Unless the decision is this process's own, it might have been made while a step was still running.
         """
-        tx._scopes.advance(Stage.RELEASED if commit else Stage.REVOKED)
-        tx._become(Status.COMMITTING if commit else Status.ROLLING_BACK)
+        tx._life.become(Status.COMMITTING if commit else Status.ROLLING_BACK)
         tx.outcome = Outcome.COMMITTED if commit else Outcome.ROLLING_BACK
         if tx._observer is not None:
             tx._observer.notify(TransactionEvent("commit" if commit else "rollback"))
@@ -260,7 +258,7 @@ class CommitProtocol:
             tx.outcome, tx.differences = await self._verdict(tx, Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
         if leftovers:
             tx.outcome, tx.differences = Outcome.MIXED, tuple(dict.fromkeys((*leftovers, *tx.differences)))
-        tx._become(Status.ENDED)
+        tx._life.become(Status.COMMITTED if commit else Status.ROLLED_BACK)
         if self.is_in_log:
             tx.log.own_outcomes.pop(tx.gid, None)
         else:

@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from types import TracebackType
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
@@ -30,6 +30,7 @@ UNWIND_S = 1.0
 """How long a cancelled block is given to end. A thread or a suspended generator can hold a block without noticing the cancellation."""
 DETACH = "Await this work inside the block, or start it in `with detached():` if it is independent of the transaction"
 
+T = TypeVar("T")
 Undo = Callable[[], Awaitable[None]]
 
 enclosing_scopes: ContextVar[tuple["Scope", ...]] = ContextVar("quorate_scopes", default=())
@@ -38,7 +39,7 @@ held_sessions: ContextVar[tuple["OpenSession", ...]] = ContextVar("quorate_sessi
 
 
 class Stage(IntEnum):
-    """What happens to new work. The stage only advances, and the last two are final."""
+    """What happens to new work. It follows from the `Status` in life_cycle.py. The last two stages are final."""
 
     OPEN = auto()
     WAITING = auto()
@@ -245,6 +246,15 @@ class ScopeTree:
             elif (effects := scope.effects) is not None:
                 effects.append(effect)
 
+    def append(self, pending: list[T], item: T, description: str) -> None:
+        """Adds work to a list, from which it is removed if its scope fails."""
+
+        async def remove() -> None:
+            pending.remove(item)
+
+        pending.append(item)
+        self.record(Effect(description, remove))
+
     def discard(self, scope: Scope, effects: list[Effect]) -> None:
         """Arranges for the effects of a failed scope to be undone."""
         for effect in effects:
@@ -302,8 +312,9 @@ class ScopeTree:
     # Children
 
     @property
-    def has_running_action(self) -> bool:
-        return any(child.effect is not None for child in self.children)
+    def working_tasks(self) -> "list[asyncio.Task[object] | None]":
+        """The tasks that are running an action or an AT session."""
+        return [child.task for child in self.children if child.effect is not None]
 
     def cancel_actions(self) -> None:
         for child in self.children:
@@ -339,7 +350,7 @@ class ScopeTree:
             for child in running():
                 child.cancel()
             await self.wait_until(lambda: not running(), UNWIND_S)
-            await self.wait_until(lambda: not self.has_running_action)
+            await self.wait_until(lambda: not self.working_tasks)
 
     # Stages
 

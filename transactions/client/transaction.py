@@ -8,19 +8,20 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import cast
 
-from quorate import tracing
+from quorate import isolation, tracing
 from quorate.errors import BadRequest, QuorateError, add_note
 from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
 from quorate.tasks import run_to_completion, timeout_at
 from quorate.transactions.client.calls import invite, require_yes_vote
-from quorate.transactions.client.context import Status, TransactionContext
+from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current, decided_owner
 from quorate.transactions.client.events import Observer
+from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.protocol import CommitProtocol, rollback_error
 from quorate.transactions.client.responses import PendingResponse, TransactionBlock
-from quorate.transactions.client.scopes import Child, Scope, Stage
+from quorate.transactions.client.scopes import Child, Scope
 from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import Outcome, RolledBack, error_text
 from quorate.transactions.log import CoordinatorLog
@@ -77,7 +78,7 @@ class Transaction(TransactionContext):
         idempotency_key: str = "",
         observer: Observer | None = None,
     ) -> None:
-        super().__init__(log, participants, "")
+        super().__init__(LifeCycle(log, ""), participants)
         self._observer = observer
         self._label = label
         self._idempotency_key = idempotency_key
@@ -96,7 +97,7 @@ class Transaction(TransactionContext):
     async def __aenter__(self) -> "Transaction":
         self._outer = current.get()
         outer = self._outer and await decided_owner(self.log)
-        if self._status is not Status.NEW:
+        if self._life.status is not Status.NEW:
             raise BadRequest(f"transaction {self.gid} can be entered only once; call `begin()` again for a new transaction")
         if outer is not None and isinstance(self._timeout, _Default):
             self._timeout = _Default(outer.left)
@@ -110,14 +111,16 @@ class Transaction(TransactionContext):
     async def _begin(self) -> None:
         suffix = self._idempotency_key and self.participants.gid_suffix()
         self.gid = self.log.new_gid(suffix)
-        self.participants.transactions.add(self._scopes, self.gid, self.until)
-        self._become(Status.ACTIVE)
+        self.participants.transactions.add(self._life)
+        self._life.become(Status.ACTIVE)
+        if isolation.on_begin is not None:
+            isolation.on_begin(self)
         self._span = tracing.span("transaction", {"quorate.transaction.id": self.gid, "quorate.transaction.label": self._label})
         try:
             if self._idempotency_key:
                 await self._protocol.take_idempotency_key(self, suffix)
         except BaseException:
-            self.participants.transactions.remove(self._scopes)
+            self.participants.transactions.remove(self._life)
             raise
         self.ordinal = next(ORDINALS)
         current.set(self)
@@ -145,7 +148,7 @@ class Transaction(TransactionContext):
         )
         self._child = Child(outer._scopes)
         await self._child.__aenter__()
-        self._become(Status.NESTED)
+        self._life.become(Status.NESTED)
         if self.phases == 3:
             self._checking = Scope(outer._scopes, "a nested block")
             self._checking.runs_checks = True
@@ -155,13 +158,13 @@ class Transaction(TransactionContext):
             return  # The event loop was closed without cancelling this task, so nothing can be awaited.
         try:
             if self._block.take() is None:  # The block was already ended when the response started.
-                if error is not None and self._status is not Status.NESTED and self._note not in getattr(error, "__notes__", ()):
+                if error is not None and self._life.status is not Status.NESTED and self._note not in getattr(error, "__notes__", ()):
                     add_note(error, self._note)
                 return
             if error is None:
                 self._block.warn_if_late()
             elif self._scopes.holder is not asyncio.current_task() or current.get() is not self:
-                self._is_stale = True
+                self._life.is_stale = True
             await self._leave(kind, error, trace)
         finally:
             if self.outcome is not Outcome.COMMITTED:
@@ -217,7 +220,7 @@ class Transaction(TransactionContext):
 
     @property
     def _outermost(self) -> TransactionContext:
-        return self._outer if self._outer is not None and self._status is Status.NESTED else self
+        return self._outer if self._outer is not None and self._life.status is Status.NESTED else self
 
     def inner_response(self) -> PendingResponse | None:
         """Returns the `PendingResponse` with which other tasks register their sessions, so that those sessions end when this transaction
@@ -232,12 +235,12 @@ class Transaction(TransactionContext):
 
     async def _end_before_response(self, error: BaseException | None) -> None:
         """Exits the transaction block before the HTTP response starts, on behalf of the task that entered the block."""
-        if self._status is not Status.NESTED:
+        if self._life.status is not Status.NESTED:
             current.set(self)  # Deferred three-phase actions look up the current transaction. The caller's context is a copy.
         await self._leave(None if error is None else type(error), error, None)
 
     async def _leave(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if self._status is Status.NESTED:
+        if self._life.status is Status.NESTED:
             await self._end_nested_block(kind, error, trace)
             return
         try:
@@ -248,7 +251,7 @@ class Transaction(TransactionContext):
         else:
             self._end_span(error)
         finally:
-            self.participants.transactions.remove(self._scopes)
+            self.participants.transactions.remove(self._life)
             while self.after_commit and self.outcome is Outcome.COMMITTED:
                 await self.after_commit.pop()()
 
@@ -272,7 +275,7 @@ class Transaction(TransactionContext):
 
     async def _end_block(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if error is not None:
-            self._scopes.advance(Stage.REVOKED)
+            self._life.abort()
         try:
             await self._timer.__aexit__(kind, error, trace)  # This never blocks.
         except TimeoutError:
@@ -285,7 +288,7 @@ class Transaction(TransactionContext):
             else:
                 await self._end(error)
         finally:
-            self._scopes.advance(Stage.REVOKED)
+            self._life.abort()
             self.log.group_commit.open_count -= 1
             self._block.on_ended()
 

@@ -14,8 +14,8 @@ from quorate.cluster.client import Subscription
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import application_logger, warn_once
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_set
+from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.scopes import ScopeTree, Stage
 from quorate.transactions.errors import Closed, error_text
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import CALLER_GONE, Branch, BranchState, Mode, capability
@@ -155,27 +155,27 @@ class Worker:
         """
         branch = Branch(*unpackb(packed))
         id = BranchId(self._log.id, gid, branch.id)
-        if not commit and branch.is_undone_in_turn and (trees := self._participants.transactions.in_action(gid)):
-            for tree in trees:
-                tree.fail(Closed(f"transaction {gid} was rolled back by the coordinator"))
-                tree.advance(Stage.REVOKED)
+        if not commit and branch.is_undone_in_turn and (shares := self._participants.transactions.in_action(gid)):
+            for life in shares:
+                life.fail(Closed(f"transaction {gid} was rolled back by the coordinator"))
+                life.abort()
             if id not in self._accepted:
                 self._accepted.add(id)
-                self._postponed.start(self._begin_after(trees, id, packed))
+                self._postponed.start(self._begin_after(shares, id, packed))
         elif id not in self._accepted and id not in self._participants.finishing and not self._log.is_unreported(gid, branch.id):
             needed = capability(branch)
             self._accepted.add(id)
             self._waiting[needed].append(Order(id, branch, commit))
             self._start_waiting(needed)
 
-    async def _begin_after(self, trees: list[ScopeTree], id: BranchId, packed: bytes) -> None:
+    async def _begin_after(self, shares: list[LifeCycle], id: BranchId, packed: bytes) -> None:
         """Postpones a compensation while the transaction's actions run. A transaction that began here then compensates them itself."""
-        own = next((tree for tree in trees if not tree.is_joined), None)
+        own = next((life.scopes for life in shares if not life.scopes.is_joined), None)
         with suppress(QuorateError):
             if own is not None and (record := await self._log.show(id.gid)) is not None and record.reason != CALLER_GONE:
                 own.cancel_actions()  # The deadline has passed, or an operator does not want to wait for it.
-        for tree in trees:
-            await tree.wait_for_children()
+        for life in shares:
+            await life.scopes.wait_for_children()
         self._accepted.remove(id)
         if own is None:
             self._begin(id.gid, False, packed)

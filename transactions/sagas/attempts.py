@@ -150,7 +150,7 @@ class ExternalAttempt(ActionAttempt):
         args, kwargs = decode(self._step.arguments)
         if self._is_compensable:
             self._journal.unreported = self._branch
-        with self._context._work_span("action", self._action.name, "saga"), _with_branch_key(self._id), running_step(self._writes):
+        with self._context._life.work_span("action", self._action.name, "saga"), _with_branch_key(self._id), running_step(self._writes):
             value = self._encode(await self._action._function(*args, **kwargs))
         if self._is_compensable:
             self._journal.unreported = self._branch._replace(details=value)
@@ -166,7 +166,7 @@ class DatabaseAttempt(ActionAttempt):
 
     async def _call(self) -> bytes:
         action, (args, kwargs) = self._action, decode(self._step.arguments)
-        with self._context._work_span("action", action.name, "tcc"):
+        with self._context._life.work_span("action", action.name, "tcc"):
             return await action._resource.try_once(self._id, lambda session: action._function(session, *args, **kwargs), self._encode)
 
     def _delay_s(self, error: Exception) -> float | None:

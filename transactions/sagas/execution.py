@@ -19,8 +19,9 @@ from quorate.tasks import cancellation_count
 from quorate.transactions.actions.actions import CompensableAction, TccAction
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current
+from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.participants import BranchFinisher, Participants
-from quorate.transactions.client.scopes import Effect, ScopeTree, Stage
+from quorate.transactions.client.scopes import Effect, ScopeTree
 from quorate.transactions.errors import error_text
 from quorate.transactions.owners import handlers_of, owner_of, plain_name
 from quorate.transactions.records import Branch
@@ -59,13 +60,14 @@ class Execution(TransactionContext):
     _is_durable = True
 
     def __init__(self, log: SagaLog, participants: Participants, run: Run) -> None:
-        super().__init__(log.log, participants, run.gid)
+        super().__init__(LifeCycle(log.log, run.gid), participants)
         self.run = run
         self.is_leaving = False
         """True if the run must be given up before its next operation."""
         self._journal = Journal(log, run)
         self._scopes = _SealedScopes()
         self._scopes.gid, self._scopes.holder = run.gid, asyncio.current_task()
+        self._life.become(Status.ACTIVE)
         self._is_in_operation = self._has_committed = self._was_cancelled = False
 
     async def execute(self, function: SagaFunction) -> None:
@@ -80,7 +82,7 @@ class Execution(TransactionContext):
                 await journal.close(is_patient=not cancellation_count())
                 self._report(error)
             finally:
-                self._scopes.advance(Stage.RELEASED if self._has_committed else Stage.REVOKED)
+                self._life.become(Status.COMMITTED if self._has_committed else Status.ABORTED)
                 self._scopes.holder = None
                 if journal.unreported is not None:
                     self._watch_steps([journal.unreported])
@@ -176,7 +178,7 @@ class Execution(TransactionContext):
             step = step or Step(StepKind.ACTION, name, 0, arguments)
             step = await attempt(self, journal, step, action, is_undecided=not self._has_committed).run()
         if step.state == StepState.DONE and "cancel" not in action.handlers:
-            self._last_step = action.name
+            self._life.last_step = action.name
         return step
 
     async def _qualified_name(self, action: BranchFinisher, earlier: Step | None) -> str:
@@ -192,8 +194,8 @@ class Execution(TransactionContext):
         return name
 
     def _check_reversible(self) -> None:
-        if self._last_step and not self._has_committed:
-            raise BadRequest(f"{self._last_step} has no cancel handler, so only `saga.commit()` can follow it; commit, or declare one")
+        if self._life.last_step and not self._has_committed:
+            raise BadRequest(f"{self._life.last_step} has no cancel handler, so only `saga.commit()` can follow it; commit, or declare one")
 
     async def record(self, name: str, function: Callable[[], object]) -> Step:
         step = self._journal.next_step(StepKind.RECORD, name) or Step(StepKind.RECORD, name, 0)

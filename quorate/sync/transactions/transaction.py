@@ -123,7 +123,7 @@ class _TransactionBlock(Handle[C], GuardedBlock, Generic[C]):
 
     def _leave(self, block: Block, error: BaseException | None) -> None:
         if error is not None and current.get() is not self._object:
-            self._object._is_stale = True
+            self._object._life.is_stale = True
         block.exit(error, on_interrupt=self._object.fail)  # An interrupted commit rolls back unless it has been decided.
         if block.is_inherited and error is None:
             raise self._inherited_error()

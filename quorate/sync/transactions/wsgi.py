@@ -193,11 +193,11 @@ class _Response:
         if self._vote is None or self._transaction.joined is None:
             return step()
         outer, joined = current.get(), self._transaction.joined._object
-        joined._is_responding = True
+        joined._life.is_responding = True
         current.set(self._current)
         try:
             return step()
         finally:
             self._current = current.get()
-            joined._is_responding = False
+            joined._life.is_responding = False
             current.set(outer)

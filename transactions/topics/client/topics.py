@@ -92,7 +92,7 @@ class EnclosingTransaction(Protocol):
 
     ordinal: int
 
-    def _acknowledge_on_commit(self, acknowledge: Callable[[], Awaitable[None]]) -> None: ...
+    def acknowledge_on_commit(self, acknowledge: Callable[[], Awaitable[None]]) -> None: ...
 
     @property
     def is_closed(self) -> bool: ...
@@ -143,7 +143,7 @@ class TopicMessage(RenamedMembers):
         if transaction is not None:
             # An older transaction might be receiving a series of messages, each of which waits for the previous acknowledgement.
             if transaction.ordinal > self._ordinal:
-                transaction._acknowledge_on_commit(self.ack)
+                transaction.acknowledge_on_commit(self.ack)
                 return
             advise(
                 transaction.is_closed,

@@ -12,9 +12,10 @@ from quorate.errors import BadRequest, Unavailable
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions import Closed, Coordinator, InDoubt, Mixed, RolledBack
 from quorate.transactions.client.calls import record_vote, request_header
-from quorate.transactions.client.context import TRANSITIONS, Status, TransactionContext
-from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.transaction import Transaction
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.life_cycle import TRANSITIONS, LifeCycle, Status
+from quorate.transactions.client.scopes import Stage
+from quorate.transactions.topics.client.branch import MessagesWork
 from tests.support.transactions.memory_database import MemoryDatabase, Server
 
 
@@ -99,27 +100,80 @@ class Application:
         assert (await joined.vote()).endswith("failed=1")
         return joined
 
+    async def outlived_request(self, *, is_committed: bool = True) -> TransactionContext:
+        with suppress(LookupError):
+            async with self.tx.begin() as transaction:
+                async with self.tx.join(await transaction.invite()) as joined:
+                    transaction.record_vote(await joined.vote(), service="service")
+                    late = asyncio.create_task(self.tx.send("topic", 1))
+                if not is_committed:
+                    raise LookupError
+        with suppress(Closed):
+            await late
+        return joined
+
+    async def outlived_request_of_a_rollback(self) -> TransactionContext:
+        return await self.outlived_request(is_committed=False)
+
+    async def failure_in_a_child(self) -> TransactionContext:
+        async def child() -> None:
+            async with self.tx.begin():
+                await asyncio.sleep(0.1)
+                transaction.fail(LookupError())
+
+        with pytest.raises(RolledBack):
+            async with self.tx.begin() as transaction:
+                task = asyncio.create_task(child())
+                await asyncio.sleep(0)
+        await task
+        return transaction
+
+    async def abandoned_while_waiting(self) -> TransactionContext:
+        async def child() -> None:
+            async with self.tx.begin():
+                await asyncio.sleep(0.2)
+
+        async with self.tx.begin() as transaction:
+            async with self.tx.join(await transaction.invite()) as joined:
+                tasks = [asyncio.create_task(child()), asyncio.create_task(joined.vote())]
+                await asyncio.sleep(0.1)
+            await asyncio.gather(*tasks, return_exceptions=True)
+        return joined
+
+    async def refused_local_commit(self) -> TransactionContext:
+        with pytest.raises(RolledBack), patch.object(MessagesWork, "commit", side_effect=Unavailable("no leader")):
+            async with self.tx.begin() as transaction:
+                await transaction.send("topic", 1)
+        return transaction
+
 
 PATHS = {
-    Application.commit: "NEW ACTIVE CLOSED DECIDING COMMITTING ENDED",
-    Application.empty: "NEW ACTIVE CLOSED ENDED",
+    Application.commit: "NEW ACTIVE WAITING PREPARING DECIDING COMMITTING COMMITTED",
+    Application.empty: "NEW ACTIVE WAITING PREPARING COMMITTED",
     Application.nested: "NEW NESTED",
-    Application.timeout: "NEW ACTIVE CLOSED ROLLING_BACK ENDED",
-    Application.last_step: "NEW ACTIVE LAST_STEP_DONE CLOSED DECIDING COMMITTING ENDED",
-    Application.failure_after_the_last_step: "NEW ACTIVE LAST_STEP_DONE CLOSED ROLLING_BACK ENDED",
-    Application.refused_commit: "NEW ACTIVE CLOSED DECIDING ROLLING_BACK ENDED",
-    Application.lost_decision: "NEW ACTIVE CLOSED DECIDING IN_DOUBT",
-    Application.concurrent_votes: "NEW ACTIVE CLOSED VOTED",
-    Application.vote_after_the_request: "NEW ACTIVE CLOSED VOTED",
+    Application.timeout: "NEW ACTIVE ABORTED ABANDONED ROLLING_BACK ROLLED_BACK",
+    Application.last_step: "NEW ACTIVE WAITING PREPARING DECIDING COMMITTING COMMITTED",
+    Application.failure_after_the_last_step: "NEW ACTIVE ABANDONED ROLLING_BACK ROLLED_BACK",
+    Application.failure_in_a_child: "NEW ACTIVE WAITING PREPARING ABANDONED ROLLING_BACK ROLLED_BACK",
+    Application.refused_commit: "NEW ACTIVE WAITING PREPARING DECIDING ROLLING_BACK ROLLED_BACK",
+    Application.refused_local_commit: "NEW ACTIVE WAITING PREPARING DECIDING ABANDONED ROLLING_BACK ROLLED_BACK",
+    Application.lost_decision: "NEW ACTIVE WAITING PREPARING DECIDING IN_DOUBT",
+    Application.concurrent_votes: "NEW ACTIVE WAITING PREPARING VOTED",
+    Application.vote_after_the_request: "NEW ACTIVE ABANDONED",
+    Application.abandoned_while_waiting: "NEW ACTIVE WAITING ABANDONED",
+    Application.outlived_request: "NEW ACTIVE WAITING PREPARING VOTED COMMITTED",
+    Application.outlived_request_of_a_rollback: "NEW ACTIVE WAITING PREPARING VOTED ABANDONED",
 }
-TAKEN = {(Status[old], Status[new]) for path in PATHS.values() for old, new in pairwise(path.split())}
+DURABLE_RUN = {(Status.ACTIVE, Status.COMMITTED)}
+"""Every committed run in the tests of durable sagas takes this transition."""
+TAKEN = DURABLE_RUN | {(Status[old], Status[new]) for path in PATHS.values() for old, new in pairwise(path.split())}
 
 
 @pytest.mark.parametrize("scenario", PATHS, ids=lambda scenario: scenario.__name__)
 def test_a_scenario_takes_its_path(scenario: Callable[[Application], Awaitable[TransactionContext]]) -> None:
     with (
         quiet_cluster(1) as cluster,
-        patch.object(TransactionContext, "_become", autospec=True, side_effect=TransactionContext._become) as become,
+        patch.object(LifeCycle, "become", autospec=True, side_effect=LifeCycle.become) as become,
     ):
         client, process = cluster.client("application")
         application = Application(Coordinator(client))
@@ -130,17 +184,23 @@ def test_a_scenario_takes_its_path(scenario: Callable[[Application], Awaitable[T
 
         transaction = cluster.run(process.spawn(run()))
 
-    assert PATHS[scenario].split() == ["NEW", *(call.args[1].name for call in become.call_args_list if call.args[0] is transaction)]
+    assert PATHS[scenario].split() == ["NEW", *(call.args[1].name for call in become.call_args_list if call.args[0] is transaction._life)]
 
 
 def test_the_scenarios_take_every_transition_of_the_table_and_each_leads_forward() -> None:
-    assert {(old, new) for old, following in TRANSITIONS.items() for new in following} == TAKEN
+    assert {(old, new) for old, (_, following) in TRANSITIONS.items() for new in following} == TAKEN
     assert all(old < new for old, new in TAKEN)
 
 
+def test_no_transition_reopens_a_stage_or_changes_a_final_one() -> None:
+    for old, new in TAKEN:
+        before, after = TRANSITIONS[old][0], TRANSITIONS[new][0]
+        assert before is after or before < min(after, Stage.RELEASED), (old, new)
+
+
 def test_every_other_transition_is_refused() -> None:
-    transaction = Transaction(None, Participants(), timeout=1, phases=2)
+    life = LifeCycle(None, "")
     for old, new in set(product(Status, Status)) - TAKEN:
-        transaction._status = old
+        life.status = old
         with pytest.raises(AssertionError, match=f"from {old.name} to {new.name}"):
-            transaction._become(new)
+            life.become(new)
