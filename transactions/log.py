@@ -55,6 +55,7 @@ from quorate.transactions.records import (
     TIMEOUT_MS_MIN,
     Branch,
     BranchState,
+    Mode,
     State,
     TransactionRecord,
     began_ms,
@@ -255,10 +256,13 @@ class CoordinatorLog:
         """Returns True if this process has finished the branch, and the report has not been written yet."""
         return (gid, branch) in self._reports or (gid, branch) in self._reports_in_flight
 
-    async def undone(self, gid: str, branch: str, state: BranchState, note: str) -> None:
-        """Reports the outcome of a rollback immediately, because the report releases row locks or makes the outcome mixed."""
+    async def report(self, gid: str, branch: Branch, state: BranchState, note: str, *, commit: bool) -> None:
+        """Works like `finished`, but writes the report of a rollback at once if it releases row locks or makes the outcome mixed."""
+        if commit or not (branch.mode == Mode.AT or state is BranchState.HEURISTIC):
+            self.finished(gid, branch.id, state, note)
+            return
         with suppress(QuorateError):
-            await self._write(Finish([Report(gid, branch, state, storable(note, TEXT_LENGTH_MAX))]), CALL_TIMEOUT_S)
+            await self._write(Finish([Report(gid, branch.id, state, storable(note, TEXT_LENGTH_MAX))]), CALL_TIMEOUT_S)
 
     async def _report(self) -> None:
         try:

@@ -359,7 +359,7 @@ class InProcessCluster:
             label: If given, only the transactions with this label are included.
         """
         self._check_running()
-        return [each.outcome for each in self._transactions.begun if label in (None, each._label)]
+        return [each.outcome for each in self._transactions.begun if label in (None, each._registrar.label)]
 
     def messages(self, topic: str) -> list[Any]:
         """Returns the bodies of the messages that have been published to one of the cluster's topics, whether or not they were consumed.

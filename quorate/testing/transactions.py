@@ -51,7 +51,7 @@ class Transactions:
 
     def on_transition(self, life: LifeCycle, status: Status) -> None:
         transaction = next((each for each in self.begun if each._life is life), None) if status is self.crash_at else None
-        if transaction is not None and self.crash_label in (None, transaction._label):
+        if transaction is not None and self.crash_label in (None, transaction._registrar.label):
             self.crash_at = None
             self._crashed.append(transaction)
             life.status = Status.IN_DOUBT

@@ -253,7 +253,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
             result: T = await transaction._call_durably(self, args, kwargs)
             return result
         # A refusal on entry does not fail the transaction. Once a step without a compensation has run, committing is better.
-        async with Child(transaction._scopes, Effect(f"a call of {self.name}", lambda: transaction._withdraw(id))):
+        async with Child(transaction._scopes, Effect(f"a call of {self.name}", lambda: transaction._branches.withdraw(id))):
             transaction.check_open()
             try:
                 self._check_call(transaction, args, kwargs)
@@ -339,7 +339,9 @@ class SagaStep(CompensableAction[P, T]):
             result = await self._call(transaction, branch, args, kwargs)
             await self._store_result(transaction, branch, kwargs, result)
         finally:
-            transaction._on_step_ended(branch.branch)
+            registered = transaction.branches.get(branch.branch)
+            if registered is not None and transaction._scopes.is_joined:  # The caller learns the decision when its block ends.
+                transaction.participants.watch_steps(transaction.log, transaction.gid, [registered])
         if self._cancel is None:
             transaction.mark_last_step(self.described(args, kwargs))
         return result
@@ -391,7 +393,7 @@ class SagaStep(CompensableAction[P, T]):
         elif self._confirm is not None:  # A commit would confirm the call, so it is compensated at once.
             try:
                 await transaction._scopes.undo_discarded()
-                await transaction._withdraw(branch.branch)
+                await transaction._branches.withdraw(branch.branch)
             except Exception as error:
                 transaction.fail(error)  # The rollback retries the compensation.
                 if is_interruption(error):

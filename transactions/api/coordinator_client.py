@@ -23,7 +23,8 @@ from quorate.transactions.actions.actions import SagaStep
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
 from quorate.transactions.administration import Administration
-from quorate.transactions.client.context import SUFFIX_BYTES, TransactionContext
+from quorate.transactions.client.branches import SUFFIX_BYTES
+from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current_context, decided_owner, owning_life_cycle
 from quorate.transactions.client.events import Observer, TransactionEvent
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server

@@ -146,7 +146,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
             if branch is not None and branch.branch in transaction.branches:
                 if any(gid == transaction.gid for gid, _ in self._open_blocks):
                     raise Refused("another session of the database is open")
-                await transaction._withdraw(branch.branch)
+                await transaction._branches.withdraw(branch.branch)
 
         async with Child(transaction._scopes, Effect(f"a session of {self.name}", undo)):
             try:

@@ -23,7 +23,7 @@ def guard_objects(session: Session, transaction: TransactionContext, branch: Bra
 
     def check(_: Session, instance: object) -> None:
         gid, id = object_state(instance).info.get(WRITTEN_BY, ("", ""))
-        if gid == branch.gid and id in transaction._withdrawn:
+        if gid == branch.gid and id in transaction._branches.withdrawn:
             raise BadRequest(
                 f"this {type(instance).__name__} object looks saved, but its changes were undone with a failed attempt or savepoint; "
                 "create or load the object again in each attempt"
@@ -31,5 +31,5 @@ def guard_objects(session: Session, transaction: TransactionContext, branch: Bra
 
     if enclosing_scopes.get():
         event.listen(session, "after_flush", mark)
-    if transaction._withdrawn:
+    if transaction._branches.withdrawn:
         event.listen(session, "before_attach", check)

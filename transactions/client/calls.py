@@ -99,7 +99,7 @@ def require_yes_vote(transaction: TransactionContext, header: str | None, servic
 
 def _record_branches(transaction: TransactionContext, service: str, ids: Sequence[str], *, has_written: bool) -> None:
     resources = {(service, id.rpartition(".")[0]) for id in ids}
-    for _, name in resources & transaction._remote_writes:
+    for _, name in resources & transaction._registrar.remote_writes:
         advise(
             name == TOPICS or name.rpartition(".")[2].isdecimal(),  # Actions and AT sessions are numbered, and their changes are visible.
             "each request has its own XA branch or key transaction, so this one cannot see what an earlier request of the transaction "
@@ -107,6 +107,6 @@ def _record_branches(transaction: TransactionContext, service: str, ids: Sequenc
             f"{name} at {service}",
         )
     if ids and has_written:
-        transaction._remote_writes |= resources
+        transaction._registrar.remote_writes |= resources
         transaction._scopes.record(Effect(f"a call to {service}"))
     transaction.votes.extend(ids)

@@ -5,7 +5,6 @@ this process dies.
 """
 
 import asyncio
-from collections.abc import Sequence
 from types import TracebackType
 
 from quorate import tracing
@@ -14,17 +13,19 @@ from quorate.errors import BadRequest
 from quorate.logs import application_logger
 from quorate.loops import running_loop
 from quorate.tasks import run_to_completion, timeout_after
+from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.calls import invite, require_yes_vote
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current
 from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.commands import Decision, LockConflict
+from quorate.transactions.client.registrar import Registrar
+from quorate.transactions.commands import Decision
 from quorate.transactions.encoding import Forgotten
 from quorate.transactions.errors import RolledBack, error_text
 from quorate.transactions.header import TransactionHeader, no_vote
 from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
-from quorate.transactions.records import Branch, Mode, State
+from quorate.transactions.records import Mode, State
 
 DECISION_BACKOFF_S = Backoff(0.01, 1.0)
 """The delays between the queries of a task that has outlived its request and waits for the caller's decision."""
@@ -81,7 +82,8 @@ class JoinedTransaction(TransactionContext):
     _life: JoinedLifeCycle
 
     def __init__(self, log: CoordinatorLog, participants: Participants, invitation: TransactionHeader, suffix: str) -> None:
-        super().__init__(JoinedLifeCycle(log, invitation.gid), participants, f".{suffix}")
+        super().__init__(Branches(Registrar(JoinedLifeCycle(log, invitation.gid), participants), f".{suffix}"))
+        self._registrar.is_in_log = True
         self._left = invitation.left
         self._caller = invitation.trace
         self._life.call_ids = invitation.calls
@@ -118,34 +120,16 @@ class JoinedTransaction(TransactionContext):
         elif running_loop() is not None:  # Without an event loop, no cleanup is possible.
             self.log.spawn(self.abandon())
 
-    def _on_step_ended(self, id: str) -> None:
-        if id in self.branches:
-            self._watch_steps([self.branches[id]])
-
     def _has_written(self) -> bool:
         in_sessions = any(each.work.has_written for each in self.open_branches.values())
-        return in_sessions or bool(self._remote_writes) or any(each.mode != Mode.XA for each in self.branches.values())
-
-    async def write_branches(self, branches: list[Branch]) -> None:
-        """Registers branches in the coordinator's log.
-
-        :meta private:
-        """
-        await self.log.register(self.gid, branches, timeout=self.left)
-
-    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | LockConflict:
-        """Registers an AT branch and requests its global row locks.
-
-        :meta private:
-        """
-        return await self.log.lock(self.gid, branch, keys, lasts=None, phases=self.phases, timeout=self.left)
+        return in_sessions or bool(self._registrar.remote_writes) or any(each.mode != Mode.XA for each in self.branches.values())
 
     async def abandon(self) -> None:
         """Rolls back the branches that are not being prepared, and logs any changes that could not be undone.
 
         :meta private:
         """
-        await super().abandon()
+        await self._branches.abandon()
         for leftover in self.leftovers():
             application_logger().error("rollback is incomplete", gid=self.gid, difference=leftover)
 

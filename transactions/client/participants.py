@@ -14,14 +14,16 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack
+from functools import partial
 from itertools import combinations
 
 from msgpack import unpackb
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
-from quorate.transactions.client.late_steps import LateSteps
+from quorate.transactions.client.late_steps import LateSteps, saga_steps
 from quorate.transactions.client.open_transactions import OpenTransactions
+from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.owners import AGAIN, Claims, gid_suffix, owner_of, plain_name, qualified
 from quorate.transactions.records import Branch, BranchState, Mode, capability
 from quorate.transactions.resources import BranchId, BranchResult, DatabaseResource, ResourceManager, UndoingResource
@@ -232,6 +234,11 @@ class Participants:
             return result
         finally:
             self.finishing.discard(id)
+
+    def watch_steps(self, log: CoordinatorLog, gid: str, branches: Iterable[Branch]) -> None:
+        """Hands the saga steps among a transaction's branches to `LateSteps`."""
+        if steps := saga_steps(branches):
+            self.late_steps.watch(log, gid, steps, partial(self.finish, log.id, gid, commit=False))
 
     async def _owner(self, coordinator: str, branch: Branch) -> ResourceManager | BranchFinisher:
         """Returns the participant that owns a branch. Its database is checked first, because a wrong one would find nothing to undo."""

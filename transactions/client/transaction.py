@@ -4,7 +4,6 @@ Invariant: a nested block is a child of the outer transaction, and its failure f
 """
 
 import asyncio
-from collections.abc import Sequence
 from types import TracebackType
 from typing import cast
 
@@ -13,19 +12,19 @@ from quorate.errors import BadRequest, QuorateError, add_note
 from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
 from quorate.tasks import run_to_completion, timeout_at
+from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.calls import invite, require_yes_vote
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current, decided_owner
 from quorate.transactions.client.events import Observer
 from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.protocol import CommitProtocol, rollback_error
+from quorate.transactions.client.protocol import CommitProtocol
+from quorate.transactions.client.registrar import Registrar
 from quorate.transactions.client.responses import PendingResponse, TransactionBlock
 from quorate.transactions.client.scopes import Child, Scope
-from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import Outcome, RolledBack, error_text
 from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import Branch
 from quorate.transactions.topics.client.topics import ORDINALS
 
 
@@ -78,12 +77,8 @@ class Transaction(TransactionContext):
         idempotency_key: str = "",
         observer: Observer | None = None,
     ) -> None:
-        super().__init__(LifeCycle(log, ""), participants)
-        self._observer = observer
-        self._label = label
-        self._idempotency_key = idempotency_key
-        self._protocol = CommitProtocol(label, idempotency_key)
-        self.phases = phases or 2
+        super().__init__(Branches(Registrar(LifeCycle(log, ""), participants, phases or 2, label, idempotency_key), observer=observer))
+        self._protocol = CommitProtocol(self._branches)
         self._given_phases = phases
         self._timeout = timeout
         self._timer: asyncio.Timeout
@@ -109,16 +104,16 @@ class Transaction(TransactionContext):
         return cast(Transaction, outer or self)  # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
 
     async def _begin(self) -> None:
-        suffix = self._idempotency_key and self.participants.gid_suffix()
+        suffix = self._registrar.idempotency_key and self.participants.gid_suffix()
         self.gid = self.log.new_gid(suffix)
         self.participants.transactions.add(self._life)
         self._life.become(Status.ACTIVE)
         if isolation.on_begin is not None:
             isolation.on_begin(self)
-        self._span = tracing.span("transaction", {"quorate.transaction.id": self.gid, "quorate.transaction.label": self._label})
+        self._span = tracing.span("transaction", {"quorate.transaction.id": self.gid, "quorate.transaction.label": self._registrar.label})
         try:
-            if self._idempotency_key:
-                await self._protocol.take_idempotency_key(self, suffix)
+            if self._registrar.idempotency_key:
+                await self._protocol.take_idempotency_key(suffix)
         except BaseException:
             self.participants.transactions.remove(self._life)
             raise
@@ -132,10 +127,12 @@ class Transaction(TransactionContext):
         """Makes the block a child of the outer transaction. Each of its options is applied, refused or warned about."""
         self.gid = outer.gid
         outer._scopes.admit()
-        if self._idempotency_key:
+        if self._registrar.idempotency_key:
             raise BadRequest(f"a nested block joins transaction {self.gid}, so only the outermost `begin` can have an idempotency key")
-        advise(not self._label, "a nested `begin` has no label of its own; pass `label` to the outermost one", self._label)
-        advise(self._observer is None, "a nested `begin` has no events; pass `on_event` to the outermost one", self.gid)
+        advise(
+            not self._registrar.label, "a nested `begin` has no label of its own; pass `label` to the outermost one", self._registrar.label
+        )
+        advise(self._branches.observer is None, "a nested `begin` has no events; pass `on_event` to the outermost one", self.gid)
         advise(
             (self._given_phases, outer.phases) != (2, 3),
             "a nested `begin` with phases=2 follows the outer phases=3, so its database actions are deferred and return None",
@@ -281,7 +278,7 @@ class Transaction(TransactionContext):
         except TimeoutError:
             timeout_text = f"timed out after {self._timeout:g} s"
             await run_to_completion(self._conclude(timeout_text))
-            raise rollback_error(self, timeout_text) from error
+            raise self._protocol.rollback_error(timeout_text) from error
         else:
             if kind is GeneratorExit:  # A generator is being closed or a task was destroyed, and neither can await.
                 self.log.spawn(self._conclude("its generator was closed"))
@@ -298,7 +295,7 @@ class Transaction(TransactionContext):
             await self._block.end_inner_blocks(RolledBack(reason) if reason else self.failure)
         except Exception as error:
             self.fail(error)
-        await (self._protocol.roll_back(self, reason) if reason else self._protocol.commit(self))
+        await (self._protocol.roll_back(reason) if reason else self._protocol.commit())
 
     async def _end(self, error: BaseException | None) -> None:
         self.ended_by = asyncio.current_task()
@@ -316,38 +313,9 @@ class Transaction(TransactionContext):
         if self._protocol.interruption is not None:
             add_note(self._protocol.interruption, self._note)
             raise self._protocol.interruption
-        if self._flush_error is not None and self._flush_error is error:
-            raise rollback_error(self, error_text(self._flush_error)) from error
+        if self._branches.flush_error is not None and self._branches.flush_error is error:
+            raise self._protocol.rollback_error(error_text(self._branches.flush_error)) from error
 
     @property
     def _note(self) -> str:
         return f"transaction {self.gid}: {self.outcome.value}"
-
-    async def announce(self) -> None:
-        """Writes the transaction to the log, so that other services can join it.
-
-        :meta private:
-        """
-        await self._protocol.announce(self)
-
-    @property
-    def can_be_decided_here(self) -> bool:  # type: ignore[override]
-        """True if a local commit can decide the transaction, without the coordinator's log.
-
-        :meta private:
-        """
-        return not self._protocol.is_in_log and self.phases == 2
-
-    async def write_branches(self, branches: list[Branch]) -> None:
-        """Registers branches in the coordinator's log, and begins the transaction there if necessary.
-
-        :meta private:
-        """
-        await self._protocol.write_branches(self, branches)
-
-    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | LockConflict:
-        """Registers an AT branch and requests its global row locks.
-
-        :meta private:
-        """
-        return await self._protocol.write_lock(self, branch, keys)

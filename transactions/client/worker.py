@@ -18,7 +18,7 @@ from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import Closed, error_text
 from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import CALLER_GONE, Branch, BranchState, Mode, capability
+from quorate.transactions.records import CALLER_GONE, Branch, BranchState, capability
 from quorate.transactions.resources import BranchId
 
 HEARTBEAT_INTERVAL_S = 1.0
@@ -203,7 +203,4 @@ class Worker:
             application_logger().warning("could not finish a branch yet", gid=gid, branch=branch.id, reason=error_text(error))
             await self._log.failed(gid, branch.id, f"{type(error).__name__}: {error_text(error)}")
         else:
-            if branch.mode == Mode.AT and not commit:
-                await self._log.undone(gid, branch.id, state, note)
-            else:
-                self._log.finished(gid, branch.id, state, note)
+            await self._log.report(gid, branch, state, note, commit=commit)

@@ -17,14 +17,15 @@ from quorate.errors import BadRequest, Refused, Unavailable
 from quorate.logs import application_logger
 from quorate.tasks import cancellation_count
 from quorate.transactions.actions.actions import CompensableAction, TccAction
+from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current
 from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.participants import BranchFinisher, Participants
+from quorate.transactions.client.registrar import Registrar
 from quorate.transactions.client.scopes import Effect, ScopeTree
 from quorate.transactions.errors import error_text
 from quorate.transactions.owners import handlers_of, owner_of, plain_name
-from quorate.transactions.records import Branch
 from quorate.transactions.refusals import is_application_refusal
 from quorate.transactions.sagas.attempts import DatabaseAttempt, ExternalAttempt, RecordAttempt
 from quorate.transactions.sagas.commands import EventKind
@@ -60,7 +61,7 @@ class Execution(TransactionContext):
     _is_durable = True
 
     def __init__(self, log: SagaLog, participants: Participants, run: Run) -> None:
-        super().__init__(LifeCycle(log.log, run.gid), participants)
+        super().__init__(Branches(Registrar(LifeCycle(log.log, run.gid), participants)))
         self.run = run
         self.is_leaving = False
         """True if the run must be given up before its next operation."""
@@ -85,7 +86,7 @@ class Execution(TransactionContext):
                 self._life.become(Status.COMMITTED if self._has_committed else Status.ABORTED)
                 self._scopes.holder = None
                 if journal.unreported is not None:
-                    self._watch_steps([journal.unreported])
+                    self.participants.watch_steps(self.log, self.gid, [journal.unreported])
 
     async def _call(self, function: SagaFunction) -> BaseException | None:
         """Runs the function until the journal has stopped. Returns the function's exception, if it was unexpected."""
@@ -215,9 +216,3 @@ class Execution(TransactionContext):
             await self._journal.write(self._journal.event(EventKind.COMMIT))
         self._has_committed = True
         return Step(StepKind.COMMIT, "", 0, state=StepState.DONE)
-
-    async def write_branches(self, branches: list[Branch]) -> NoReturn:
-        raise BadRequest(CANNOT_JOIN)
-
-    async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> NoReturn:
-        raise BadRequest(CANNOT_JOIN)

@@ -73,7 +73,7 @@ async def coordinator() -> list[str]:
     await log.locks()
     client.snapshot()
     await log.decide(FIRST, commit=True, ready=["a"], refused=["c"], timeout=1)
-    await log.undone(FIRST, "b", BranchState.COMMITTED, "")
+    await log.report(FIRST, Branch("b", Mode.AT, "b"), BranchState.COMMITTED, "", commit=False)
     await log.show(FIRST)
     await log.resolve(FIRST, "b", "by hand")
     await log.commit(THIRD, [xa], timeout=1)

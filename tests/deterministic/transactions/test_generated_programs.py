@@ -3,7 +3,7 @@
 import pytest
 
 from quorate.transactions import RolledBack
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.late_steps import LateSteps
 from quorate.transactions.client.open_transactions import OpenTransactions
 from quorate.transactions.client.scopes import Scope, ScopeTree, Stage
@@ -83,7 +83,7 @@ def sessions_do_not_flush(patch: pytest.MonkeyPatch) -> None:
 
 
 def messages_are_dropped(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(TransactionContext, "send", lambda *arguments, **options: nothing())
+    patch.setattr(Branches, "send", lambda *arguments, **options: nothing())
 
 
 ABLATIONS = {

@@ -9,7 +9,7 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.loop import Process
 from quorate.transactions import Coordinator
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.registrar import Registrar
 from quorate.transactions.client.status_checks import StatusCheckResponder
 from quorate.transactions.coordinator import groups
 from quorate.transactions.log import CoordinatorLog
@@ -211,6 +211,6 @@ def test_a_step_during_which_its_process_dies_is_compensated_by_another_process(
 
 
 def test_a_step_that_is_not_logged_before_it_runs_is_never_compensated(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(TransactionContext, "_register", nothing)
+    monkeypatch.setattr(Registrar, "register", nothing)
 
     assert {"12A"} == seats_booked_after_death()

@@ -19,8 +19,8 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.host import Host
 from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
+from quorate.transactions.client.registrar import Registrar
 from quorate.transactions.coordinator.driver import Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.log import CoordinatorLog
@@ -389,10 +389,10 @@ def no_expiry(patch: pytest.MonkeyPatch) -> None:
 def prepares_before_logging(patch: pytest.MonkeyPatch) -> None:
     """Branches are prepared although the log does not know them."""
 
-    async def register_locally(participation: TransactionContext, branches: list) -> None:
-        participation.branches.update((branch.id, branch) for branch in branches)
+    async def register_locally(registrar: Registrar, branches: list) -> None:
+        registrar.branches.update((branch.id, branch) for branch in branches)
 
-    patch.setattr(TransactionContext, "_register", register_locally)
+    patch.setattr(Registrar, "register", register_locally)
 
 
 def error_counts_as_yes(patch: pytest.MonkeyPatch) -> None:

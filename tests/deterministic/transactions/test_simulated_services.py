@@ -489,7 +489,8 @@ async def nothing(*_: object) -> None: ...
 
 
 def no_database_identity(patch: Patch) -> None:
-    patch.setattr("quorate.transactions.client.context.qualified", lambda name, owner: name)
+    for module in "client.branches", "at.row_locks":
+        patch.setattr(f"quorate.transactions.{module}.qualified", lambda name, owner: name)
     patch.setattr(DecidingResource, "deciders", property(lambda database: (database.name,)))
 
 

@@ -17,7 +17,7 @@ from quorate import transactions
 from quorate.interruptions import _WatchedHandler
 from quorate.sync.bridge.calls import Channel, call_in_thread, shared_channel
 from quorate.sync.transactions import Coordinator, Outcome
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.current import current
 from tests.support.sync.bank import Store, add
 from tests.support.waiting import until, wait_until
@@ -107,9 +107,9 @@ def test_the_caller_sees_a_limit_that_expires_in_a_tcc_phase(coordinator: Coordi
 
 
 def test_a_limit_that_expires_before_the_decision_rolls_back(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls, prepare = [], TransactionContext.prepare
+    calls, prepare = [], Branches.prepare
 
-    async def prepare_slowly(context: TransactionContext) -> None:
+    async def prepare_slowly(context: Branches) -> None:
         await prepare(context)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGVTALRM)
         await until(lambda: context.failure is not None, "the thread is interrupted")
@@ -118,7 +118,7 @@ def test_a_limit_that_expires_before_the_decision_rolls_back(coordinator: Coordi
     def charge() -> None: ...
 
     charge.cancel(lambda: calls.append("refund"))
-    monkeypatch.setattr(TransactionContext, "prepare", prepare_slowly)
+    monkeypatch.setattr(Branches, "prepare", prepare_slowly)
     with pytest.raises(TimeoutError, match="the limit"), coordinator.begin() as tx:
         charge()
 
