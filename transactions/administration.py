@@ -120,13 +120,13 @@ class Administration(CoordinatorLog):
     async def unfinished(self, *, timeout: float = CALL_TIMEOUT_S) -> AsyncIterator[TransactionRecord]:
         """Yields all unfinished transactions, ordered by gid."""
         after = ""
-        while page := (await self._ask(ListUnfinished(after, PAGE_COUNT), timeout)).transactions:
+        while page := (await self.ask(ListUnfinished(after, PAGE_COUNT), timeout)).transactions:
             for each in page:
                 yield each
             after = page[-1].gid
 
     async def _labels(self, query: GetLabels | FindLabel, timeout: float) -> Mapping[str, str]:
-        result = await self._ask(query, timeout)
+        result = await self.ask(query, timeout)
         return result.labels if isinstance(result, Labels) else {}
 
     async def current_outcome(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> Outcome:
@@ -144,7 +144,7 @@ class Administration(CoordinatorLog):
 
         At most `LOCKS_SHOWN_MAX` branches are included.
         """
-        result = await self._ask(ListLocks("", LOCKS_SHOWN_MAX), timeout)
+        result = await self.ask(ListLocks("", LOCKS_SHOWN_MAX), timeout)
         held = result.branches if isinstance(result, ListLocksResult) else ()
         return {(each.gid, each.branch): _describe_rows(each.row_count, each.keys) for each in held}
 
@@ -191,7 +191,7 @@ class Administration(CoordinatorLog):
     async def _reassign(self, branches: set[tuple[str, str]], old: str, new: str, timeout: float) -> set[tuple[str, str]]:
         gids, reassigned = sorted({gid for gid, _ in branches}), set[tuple[str, str]]()
         for start in range(0, len(gids), REASSIGNED_MAX):
-            reply = await self._call_if_supported("transactions_reassign", gids[start : start + REASSIGNED_MAX], old, new, timeout=timeout)
+            reply = await self.call_if_supported("transactions_reassign", gids[start : start + REASSIGNED_MAX], old, new, timeout=timeout)
             if not isinstance(reply, list):
                 raise Refused("the coordinator's leader runs an older release, which cannot reassign branches; upgrade the nodes first")
             reassigned.update(map(tuple, reply))
@@ -209,5 +209,5 @@ class Administration(CoordinatorLog):
 
         The transaction's outcome is mixed unless the note begins with the entry of `RESOLUTIONS` for its decision.
         """
-        if not isinstance(await self._write(Resolve(gid, branch, storable(note, TEXT_LENGTH_MAX)), timeout), Done):
+        if not isinstance(await self.write(Resolve(gid, branch, storable(note, TEXT_LENGTH_MAX)), timeout), Done):
             raise Refused(f"transaction {gid} has ended or does not exist, so there is nothing to resolve")

@@ -121,7 +121,7 @@ class CoordinatorLog:
 
     async def open(self) -> None:
         loop = self.loop = asyncio.get_running_loop()
-        identity = await self._write(Identify(self._make_id(8)), CALL_TIMEOUT_S)
+        identity = await self.write(Identify(self._make_id(8)), CALL_TIMEOUT_S)
         self.id, self._ahead_ms = identity.id, identity.now_ms - int(loop.time() * 1000)
         track(self)
 
@@ -181,7 +181,7 @@ class CoordinatorLog:
         """
         await self.group_commit.wait()
         lasts_ms = _duration_ms(lasts) if lasts is not None else 0
-        result = await self._write(Lock(gid, self.worker, lasts_ms, phases, registration(branch), self._row_keys(keys)), timeout, opening)
+        result = await self.write(Lock(gid, self.worker, lasts_ms, phases, registration(branch), self._row_keys(keys)), timeout, opening)
         if isinstance(result, Locked):
             return result.branch_index
         if isinstance(result, LockConflict):
@@ -190,7 +190,7 @@ class CoordinatorLog:
 
     async def taken(self, gid: str, keys: Sequence[bytes], *, timeout: float) -> "LockConflict | None":
         """Returns a `LockConflict` for the first row in `keys` that another transaction has locked, or None."""
-        result = await self._ask(FindLockConflict(gid, self._row_keys(keys)), min(timeout, TIMEOUT_S_MAX))
+        result = await self.ask(FindLockConflict(gid, self._row_keys(keys)), min(timeout, TIMEOUT_S_MAX))
         return result if isinstance(result, LockConflict) else None
 
     def _row_keys(self, keys: Sequence[bytes]) -> list[bytes]:
@@ -220,26 +220,26 @@ class CoordinatorLog:
         """
         self.group_commit.end()
         return _decision(
-            await self._write(
+            await self.write(
                 Decide(gid, commit, list(ready), list(refused), reason and storable(reason, TEXT_LENGTH_MAX)), timeout, opening
             )
         )
 
     async def commit(self, gid: str, branches: Iterable[Branch], *, timeout: float, opening: Opening | None = None) -> tuple[Outcome, str]:
         """Begins and commits a transaction in one entry, unless it has already been rolled back. See `Commit`."""
-        return _decision(await self._write(Commit(gid, self.worker, list(map(registration, branches))), timeout, opening))
+        return _decision(await self.write(Commit(gid, self.worker, list(map(registration, branches))), timeout, opening))
 
     async def store_result(self, gid: str, branch: str, value: bytes, *, timeout: float) -> None:
-        await self._write(StoreResult(gid, branch, value), timeout)
+        await self.write(StoreResult(gid, branch, value), timeout)
 
     async def outcome(self, gid: str, *, timeout: float) -> Decision | Forgotten | Unknown:
         """Returns the state of a transaction according to the log."""
-        result = await self._ask(GetOutcome(check_gid(gid)), timeout)
+        result = await self.ask(GetOutcome(check_gid(gid)), timeout)
         # A placeholder such as the all-zero id precedes every horizon, although no transaction has ever had it.
         return Unknown() if isinstance(result, Forgotten) and began_ms(gid) == 0 else result
 
     async def look_up(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> ShowResult | Ended | Unknown:
-        return await self._ask(Show(gid), timeout)
+        return await self.ask(Show(gid), timeout)
 
     async def show(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> TransactionRecord | None:
         """Returns an unfinished transaction, or None if it has ended or never existed."""
@@ -262,7 +262,7 @@ class CoordinatorLog:
             self.finished(gid, branch.id, state, note)
             return
         with suppress(QuorateError):
-            await self._write(Finish([Report(gid, branch.id, state, storable(note, TEXT_LENGTH_MAX))]), CALL_TIMEOUT_S)
+            await self.write(Finish([Report(gid, branch.id, state, storable(note, TEXT_LENGTH_MAX))]), CALL_TIMEOUT_S)
 
     async def _report(self) -> None:
         try:
@@ -274,7 +274,7 @@ class CoordinatorLog:
                 rows = sorted(self._reports_in_flight.values(), key=itemgetter(0))
                 with suppress(QuorateError):  # If the reports are lost, the leader retries these branches, which produces new reports.
                     for start in range(0, len(rows), REPORTS_MAX):
-                        await self._write(Finish(rows[start : start + REPORTS_MAX]), CALL_TIMEOUT_S)
+                        await self.write(Finish(rows[start : start + REPORTS_MAX]), CALL_TIMEOUT_S)
                 self._reports_in_flight = {}
         finally:
             self._reporting = None
@@ -299,7 +299,7 @@ class CoordinatorLog:
     async def alive(self) -> bool:
         """Sends a heartbeat to the leader, and learns its time. Returns False if this process must subscribe again."""
         loop = asyncio.get_running_loop()
-        match await self._call_if_supported("transactions_heartbeat", self.worker, urgent=True):
+        match await self.call_if_supported("transactions_heartbeat", self.worker, urgent=True):
             case [is_registered, int(now_ms), int() | None as recorded_count, *_]:
                 self._ahead_ms, self._recorded_count = now_ms - int(loop.time() * 1000), recorded_count
             case _:
@@ -312,15 +312,15 @@ class CoordinatorLog:
 
     async def claim(self, claims: Claims, *, checks: bool, timeout: float = CALL_TIMEOUT_S) -> Claims:
         """Replaces this process's claims. With `checks`, returns the colliding claims of another process instead, if there are any."""
-        collisions = await self._call_if_supported("transactions_claim", self.worker, packb(claims), checks, timeout=timeout)
+        collisions = await self.call_if_supported("transactions_claim", self.worker, packb(claims), checks, timeout=timeout)
         return collisions if isinstance(collisions, dict) else {}
 
     async def cleanup_horizon_ms(self) -> int:
         """Returns the time before which the records of transactions are no longer in use, or 0 if no such time is known yet."""
-        horizon_ms = await self._call_if_supported("transactions_horizon")
+        horizon_ms = await self.call_if_supported("transactions_horizon")
         return horizon_ms if isinstance(horizon_ms, int) else 0
 
-    async def _call_if_supported(self, method: str, *params: object, timeout: float = CALL_TIMEOUT_S, urgent: bool = False) -> object:
+    async def call_if_supported(self, method: str, *params: object, timeout: float = CALL_TIMEOUT_S, urgent: bool = False) -> object:
         """Calls an idempotent method of the leader. Returns None if the leader runs an older release that lacks the method."""
         try:
             return await self._client.call(method, *params, timeout=timeout, repeatable=True, urgent=urgent)
@@ -339,10 +339,10 @@ class CoordinatorLog:
     # Requests
 
     async def _register(self, command: Begin | Register, timeout: float, opening: Opening | None = None) -> None:
-        if not isinstance(result := await self._write(command, timeout, opening), Registered):
+        if not isinstance(result := await self.write(command, timeout, opening), Registered):
             raise _closed(command.gid, result)
 
-    async def _write(self, command: Request[R], timeout: float, opening: Opening | None = None) -> R:
+    async def write(self, command: Request[R], timeout: float, opening: Opening | None = None) -> R:
         """Replicates a command and returns its result. Raises BadRequest if the coordinator rejects it."""
         if timeout > TIMEOUT_S_MAX:  # A transaction may last longer than a request.
             timeout = TIMEOUT_S_MAX
@@ -362,7 +362,7 @@ class CoordinatorLog:
         row: list[Any] = unpackb(reply[1:])
         return row
 
-    async def _ask(self, query: Request[R], timeout: float) -> R:
+    async def ask(self, query: Request[R], timeout: float) -> R:
         return query.result(unpackb(await self._client.query(pack(query.row), timeout=timeout)))
 
 

@@ -111,7 +111,7 @@ class _OrmAction(Action[P, T]):
         context, connection = open_transaction(), connections[self._alias]
         if context is not None and is_in_transaction(connection):
             refusal = atomic_block_error(f"action {self.name} cannot run", connection)
-            context.fail(refusal)
+            context.life.fail(refusal)
             raise refusal
         return super().__call__(*args, **kwargs)
 

@@ -13,8 +13,8 @@ from django.db.backends.utils import CursorWrapper
 from quorate.sync.atomic_blocks import note_write
 from quorate.sync.django_internals import has_commit_hook
 from quorate.transactions.actions.writes import StepWrites, admit_write
-from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import owning_transaction
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.sql.routines import is_reading_call
 from quorate.transactions.sql.savepoints import follow_statement
 from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
@@ -78,7 +78,7 @@ def _text(sql: Any, connection: BaseDatabaseWrapper) -> str:
     return text.decode(errors="replace") if isinstance(text, bytes) else str(text)
 
 
-def _admit(transaction: TransactionContext, connection: BaseDatabaseWrapper, sql: str) -> StepWrites | None:
+def _admit(transaction: ActionHost, connection: BaseDatabaseWrapper, sql: str) -> StepWrites | None:
     """Applies `admit_write` to a statement, unless it only reads or it writes a database cache."""
 
     def query(text: str) -> Sequence[object]:

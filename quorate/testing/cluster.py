@@ -375,7 +375,7 @@ class InProcessCluster:
 
 def _own_gid() -> str:
     """Returns the id of the caller's transaction. A step that advances time must not wait for its own run."""
-    return "" if (own := open_transaction()) is None else own.gid
+    return "" if (own := open_transaction()) is None else own.life.gid
 
 
 def _unskippable_loop() -> asyncio.AbstractEventLoop | None:

@@ -28,11 +28,12 @@ from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy, durable_policy
 from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
 from quorate.transactions.actions.writes import StepWrites, WriteOutsideAction, running_step
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.current import detached
+from quorate.transactions.client.host import ActionHost, HostedAction
+from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.origins import origin_of, source_checksum
-from quorate.transactions.client.participants import BranchFinisher
-from quorate.transactions.client.scopes import Child, Effect, Scope, Stage
+from quorate.transactions.client.scopes import Scope, Stage
 from quorate.transactions.errors import Closed, NotJoined
 from quorate.transactions.log import unfinished_upgrade
 from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name, qualified
@@ -74,7 +75,7 @@ def branch_key() -> str:
 
 
 @contextmanager
-def _with_branch_key(branch: BranchId) -> Iterator[None]:
+def with_branch_key(branch: BranchId) -> Iterator[None]:
     """Sets the value that `branch_key` returns for the duration of the `with` block."""
     token = _branch.set(branch)
     try:
@@ -89,12 +90,10 @@ class Action(ABC, Generic[P, T]):
     _takes_session = True
     """True if the action and its handlers receive an AsyncSession as their first argument."""
 
-    def __init__(
-        self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], TransactionContext]
-    ) -> None:
+    def __init__(self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], ActionHost]) -> None:
         self.name = name
         """The action's name as stored in the log, for example "book", or "shop.reserve" for an action of the database "shop"."""
-        self._function: Function[T] = as_function(function, role=f"action {name}", takes_session=self._takes_session)
+        self.function: Function[T] = as_function(function, role=f"action {name}", takes_session=self._takes_session)
         self._current = current
 
     def __repr__(self) -> str:
@@ -112,18 +111,16 @@ class Action(ABC, Generic[P, T]):
         return f"{self.name}({', '.join(parts)})"
 
 
-class CompensableAction(Action[P, T], BranchFinisher):
+class CompensableAction(Action[P, T], HostedAction):
     """An action that takes effect immediately. The log stores its arguments for the confirm and cancel handlers."""
 
     _is_logged_as_step = False
     """True if the log stores the branches as saga steps, which are the only actions that a leader of release 0.4 compensates in turn."""
 
-    def __init__(
-        self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], TransactionContext]
-    ) -> None:
+    def __init__(self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], ActionHost]) -> None:
         super().__init__(name, function, current)
-        self.origins = {"": origin_of(self._function.declared)}
-        self.checksums = {"": source_checksum(self._function.declared)}
+        self.origins = {"": origin_of(self.function.declared)}
+        self.checksums = {"": source_checksum(self.function.declared)}
         self._previous_checksums: set[str] = set()
         self._confirm: Function[object] | None = None
         self._cancel: Function[object] | None = None
@@ -133,21 +130,15 @@ class CompensableAction(Action[P, T], BranchFinisher):
 
     @property
     def handlers(self) -> tuple[str, ...]:
-        """The kinds of handlers that are declared.
-
-        :meta private:
-        """
+        """The kinds of handlers that are declared."""
         return ("confirm",) * (self._confirm is not None) + ("cancel",) * (self._cancel is not None)
 
     @property
     def description(self) -> Mapping[str, str]:
-        """The respects in which another service's action of the same name would differ.
-
-        :meta private:
-        """
+        """The respects in which another service's action of the same name would differ."""
         if self._cancel is None:
             return {}
-        required = [name for name, parameter in _parameters(self._function.declared).items() if parameter.default is parameter.empty]
+        required = [name for name, parameter in _parameters(self.function.declared).items() if parameter.default is parameter.empty]
         return {"parameters": f"({', '.join(required)})", "cancel handler": self._cancel.name}
 
     def confirm(self, handler: H) -> H:
@@ -196,15 +187,12 @@ class CompensableAction(Action[P, T], BranchFinisher):
         advise(kind not in self.handlers, f"{self.name} already has a {kind} handler, which will no longer run", function.name)
         self.origins[kind] = origin_of(function.declared)
         self.checksums[kind] = source_checksum(function.declared)
-        if _takes_result(function.declared, self._function.declared, role=f"the {kind} handler of {self.name}"):
+        if _takes_result(function.declared, self.function.declared, role=f"the {kind} handler of {self.name}"):
             self._result_takers.add(function)
         return function
 
     async def finish(self, id: BranchId, branch: Branch, *, commit: bool) -> BranchState:
-        """Confirms or compensates a branch.
-
-        :meta private:
-        """
+        """Confirms or compensates a branch."""
         handler = self._confirm if commit else self._cancel
         if commit and owner_of(branch.action) and "confirm" not in handlers_of(branch.action):
             handler = None  # The release that made the call had no confirm handler, so its function has done all the work.
@@ -248,67 +236,50 @@ class CompensableAction(Action[P, T], BranchFinisher):
         """Runs the confirm or the cancel handler, and interrupts it after `HANDLER_TIMEOUT_S`. See also `UNREPORTED_RESULT`."""
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        transaction, id = self._current(), ""
-        if transaction._is_durable:
-            result: T = await transaction._call_durably(self, args, kwargs)
-            return result
-        # A refusal on entry does not fail the transaction. Once a step without a compensation has run, committing is better.
-        async with Child(transaction._scopes, Effect(f"a call of {self.name}", lambda: transaction._branches.withdraw(id))):
-            transaction.check_open()
-            try:
-                self._check_call(transaction, args, kwargs)
-                resource = "" if self._is_logged_as_step else self.database
-                branch = await transaction.register_action(self, self._packed(transaction, args, kwargs), resource=resource)
-            except BaseException as error:
-                transaction.fail(error)
-                raise
-            id = branch.branch
-            return await self._run(transaction, branch, args, kwargs)
+        result: T = await self._current().call(self, args, kwargs)
+        return result
+
+    async def register(self, branches: Branches, args: tuple[object, ...], kwargs: Mapping[str, object]) -> BranchId:
+        self.check_call(branches.life, args, kwargs, phases=branches.registrar.phases)
+        check_size((args, kwargs), f"the argument list of {self.name}")
+        # Without a name or a database, only a path identifies the service, and containers tend to share one path.
+        is_identified = branches.registrar.participants.service or branches.registrar.participants.databases
+        packed = pack_arguments(self.name, args, kwargs, *(() if is_identified else (self.checksums,)))
+        check_size(packed, f"the argument list of {self.name}")
+        return await branches.register_action(self, packed, resource="" if self._is_logged_as_step else self.database)
 
     @abstractmethod
-    async def _run(self, transaction: TransactionContext, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
-        """Runs a call that has been registered."""
-
-    @abstractmethod
-    def _check_irreversible_call(self, transaction: TransactionContext) -> None:
+    def _check_irreversible_call(self, life: LifeCycle, phases: int) -> None:
         """Raises an error unless the action may be called without a cancel handler."""
 
-    def _check_call(
-        self, transaction: TransactionContext, args: tuple[object, ...], kwargs: Mapping[str, object], *, has_committed: bool = False
+    def check_call(
+        self, life: LifeCycle, args: tuple[object, ...], kwargs: Mapping[str, object], *, phases: int = 2, has_committed: bool = False
     ) -> None:
         """Refuses a call that could not be finished. Its failing handler would hold up the compensation of all earlier calls."""
         if has_committed and self._confirm is not None:
             raise BadRequest(f"{self.name} has a confirm handler, so it must be called before `saga.commit()`")
         if self._cancel is None and not has_committed:
-            self._check_irreversible_call(transaction)
+            self._check_irreversible_call(life, phases)
         if self._is_retired:
             raise BadRequest(f"action {self.name} has been retired, so it cannot be called")
-        if self._result_takers and RESULT not in kwargs and not transaction.log.is_upgraded:
+        if self._result_takers and RESULT not in kwargs and not life.log.is_upgraded:
             raise unfinished_upgrade(f"the `{RESULT}` parameter of a handler of {self.name}")
-        self._function.check_binds(len(args) + self._takes_session, kwargs)
+        self.function.check_binds(len(args) + self._takes_session, kwargs)
         for function in filter(None, (self._confirm, self._cancel)):
             function.check_binds(len(args) + self._takes_session, (*kwargs, RESULT) if function in self._result_takers else kwargs)
 
-    async def _store_result(self, transaction: TransactionContext, branch: BranchId, kwargs: Mapping[str, object], result: object) -> None:
+    async def _store_result(self, branches: Branches, branch: BranchId, kwargs: Mapping[str, object], result: object) -> None:
         """Stores the function's result if a handler needs it. If that fails, the transaction fails too."""
         try:
             if self._result_takers and RESULT not in kwargs and result is not None:
                 try:
-                    await transaction.store_result(branch.branch, pack_value(result))
+                    await branches.registrar.store_result(branch.branch, pack_value(result))
                 except QuorateError as error:
                     message = f"the result of {self.name} could not be stored for its handlers: {error.message}"
                     raise type(error)(message, **error.details) from None
         except BaseException as error:
-            transaction.fail(error)
+            branches.life.fail(error)
             raise
-
-    def _packed(self, transaction: TransactionContext, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
-        check_size((args, kwargs), f"the argument list of {self.name}")
-        # Without a name or a database, only a path identifies the service, and containers tend to share one path.
-        is_identified = transaction.participants.service or transaction.participants.databases
-        packed = pack_arguments(self.name, args, kwargs, *(() if is_identified else (self.checksums,)))
-        check_size(packed, f"the argument list of {self.name}")
-        return packed
 
 
 class SagaStep(CompensableAction[P, T]):
@@ -320,52 +291,54 @@ class SagaStep(CompensableAction[P, T]):
         self,
         name: str,
         function: Callable[..., Awaitable[T]] | Callable[..., T],
-        current: Callable[[], TransactionContext],
+        current: Callable[[], ActionHost],
         retries: RetryOptions,
     ) -> None:
         super().__init__(name, function, current)
-        self._retries, self._durable_retries = RetryPolicy(**retries), durable_policy(retries)
+        self._retries, self.durable_retries = RetryPolicy(**retries), durable_policy(retries)
 
-    def _check_irreversible_call(self, transaction: TransactionContext) -> None:
-        if transaction.phases == 3:
+    def _check_irreversible_call(self, life: LifeCycle, phases: int) -> None:
+        if phases == 3:
             raise BadRequest(
                 f"{self.name} has no compensation, but with phases=3 a database can still vote no after the step has run; "
                 f"declare a compensation with `@{self.name}.cancel`, or use phases=2"
             )
-        transaction._scopes.check_intact()
+        life.scopes.check_intact()
 
-    async def _run(self, transaction: TransactionContext, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
+    async def run(self, branches: Branches, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
         try:
-            result = await self._call(transaction, branch, args, kwargs)
-            await self._store_result(transaction, branch, kwargs, result)
+            result = await self._call(branches, branch, args, kwargs)
+            await self._store_result(branches, branch, kwargs, result)
         finally:
-            registered = transaction.branches.get(branch.branch)
-            if registered is not None and transaction._scopes.is_joined:  # The caller learns the decision when its block ends.
-                transaction.participants.watch_steps(transaction.log, transaction.gid, [registered])
+            registered = branches.registrar.branches.get(branch.branch)
+            if registered is not None and branches.life.scopes.is_joined:  # The caller learns the decision when its block ends.
+                branches.registrar.participants.watch_steps(branches.life.log, branches.life.gid, [registered])
         if self._cancel is None:
-            transaction.mark_last_step(self.described(args, kwargs))
+            branches.life.mark_last_step(self.described(args, kwargs))
         return result
 
-    async def _call(self, transaction: TransactionContext, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
+    async def _call(self, branches: Branches, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
         """Calls the function, and retries it while its outcome is unknown. Each attempt is a scope."""
         attempt = 1
         while True:
-            writes, scope = StepWrites(self.name), Scope(transaction._scopes, f"an attempt of {self.name}")
+            writes, scope = StepWrites(self.name), Scope(branches.life.scopes, f"an attempt of {self.name}")
             scope.compensated_action = "" if self._cancel is None else self.name
             try:
-                with transaction._life.work_span("action", self.name, "saga"), _with_branch_key(branch), running_step(writes):
-                    return await self._function(*args, **kwargs)
+                with branches.life.work_span("action", self.name, "saga"), with_branch_key(branch), running_step(writes):
+                    return await self.function(*args, **kwargs)
             except Exception as error:
                 # The transaction's own refusals can come from the middle of a step, so they do not prove that it had no effect.
-                is_refusal = isinstance(error, Refused) and not isinstance(error, Closed | NotJoined) and transaction.failure is not error
+                is_refusal = (
+                    isinstance(error, Refused) and not isinstance(error, Closed | NotJoined) and branches.life.scopes.failure is not error
+                )
                 if is_refusal and attempt == 1 and not is_interruption(error):
                     scope.end(has_failed=True)
-                    await self._on_refused(transaction, branch, writes, error)
+                    await self._on_refused(branches, branch, writes, error)
                     raise
                 # If a retry is refused, an earlier attempt may still have succeeded. For example, that attempt may have booked the seat.
                 is_final = isinstance(error, Refused | WriteOutsideAction) or is_interruption(error)
                 if is_final or not self._retries.allows_retry(error, attempt) or not await self._back_off(scope, attempt, error):
-                    transaction.fail(error)
+                    branches.life.fail(error)
                     raise
             finally:
                 scope.end()
@@ -386,16 +359,16 @@ class SagaStep(CompensableAction[P, T]):
             add_note(error, f"{self.name} was not retried, because the transaction has failed: {scopes.failure}")
         return not is_doomed()
 
-    async def _on_refused(self, transaction: TransactionContext, branch: BranchId, writes: StepWrites, refusal: Exception) -> None:
+    async def _on_refused(self, branches: Branches, branch: BranchId, writes: StepWrites, refusal: Exception) -> None:
         """Drops a refused call. If it may have left an effect behind, a commit keeps that effect and a rollback compensates it."""
         if not writes.lasting_write() and (self._cancel is None or is_application_refusal(refusal)):
-            transaction.mark_no_effect(branch.branch)
+            branches.registrar.mark_no_effect(branch.branch)
         elif self._confirm is not None:  # A commit would confirm the call, so it is compensated at once.
             try:
-                await transaction._scopes.undo_discarded()
-                await transaction._branches.withdraw(branch.branch)
+                await branches.life.scopes.undo_discarded()
+                await branches.withdraw(branch.branch)
             except Exception as error:
-                transaction.fail(error)  # The rollback retries the compensation.
+                branches.life.fail(error)  # The rollback retries the compensation.
                 if is_interruption(error):
                     raise
 
@@ -410,7 +383,7 @@ class SagaStep(CompensableAction[P, T]):
         is_unreported: bool,
     ) -> BranchState:
         if handler is not None:
-            with _with_branch_key(branch):
+            with with_branch_key(branch):
                 await handler.call(args, kwargs, timeout_s=HANDLER_TIMEOUT_S)
         elif not commit:
             return BranchState.HEURISTIC
@@ -424,31 +397,31 @@ class TccAction(CompensableAction[P, T]):
     """The function that stands in for a missing confirm handler, if the resource writes the phase's barrier row only around a function."""
 
     def __init__(
-        self, name: str, function: Callable[..., Awaitable[T]], current: Callable[[], TransactionContext], resource: LocalResource
+        self, name: str, function: Callable[..., Awaitable[T]], current: Callable[[], ActionHost], resource: LocalResource
     ) -> None:
         super().__init__(name, function, current)
         self.database = name.partition(".")[0]
-        self._resource = resource
+        self.resource = resource
 
-    def _check_irreversible_call(self, transaction: TransactionContext) -> None:
-        raise BadRequest(f"{self.name} commits immediately, so it needs a cancel handler; declare one with `@{self._function.name}.cancel`")
+    def _check_irreversible_call(self, life: LifeCycle, phases: int) -> None:
+        raise BadRequest(f"{self.name} commits immediately, so it needs a cancel handler; declare one with `@{self.function.name}.cancel`")
 
-    async def _run(self, transaction: TransactionContext, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
+    async def run(self, branches: Branches, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
         async def work(session: object) -> tuple[T]:
-            return (await self._function(session, *args, **kwargs),)
+            return (await self.function(session, *args, **kwargs),)
 
-        scope = Scope(transaction._scopes, f"the try phase of {self.name}")
+        scope = Scope(branches.life.scopes, f"the try phase of {self.name}")
         scope.compensated_action = self.name
         try:
-            with transaction._life.work_span("action", self.name, "tcc"):
-                done = await self._resource.run(branch, Operation.TRY, work)
+            with branches.life.work_span("action", self.name, "tcc"):
+                done = await self.resource.run(branch, Operation.TRY, work)
         except BaseException as error:
-            transaction.fail(error)
+            branches.life.fail(error)
             raise
         finally:
             scope.end()
         assert done is not None, f"{branch} is new, so its try phase cannot have run before"
-        await self._store_result(transaction, branch, kwargs, done[0])
+        await self._store_result(branches, branch, kwargs, done[0])
         return done[0]
 
     async def _finish(
@@ -473,9 +446,9 @@ class TccAction(CompensableAction[P, T]):
 
         async with timeout_after(HANDLER_TIMEOUT_S) as limit:
             if is_unreported:
-                await self._resource.cancel_with_result(branch, work, unpack_value)
+                await self.resource.cancel_with_result(branch, work, unpack_value)
             else:
-                await self._resource.run(branch, Operation.CONFIRM if commit else Operation.CANCEL, work)
+                await self.resource.run(branch, Operation.CONFIRM if commit else Operation.CANCEL, work)
         return BranchState.COMMITTED if commit else BranchState.ROLLED_BACK
 
 

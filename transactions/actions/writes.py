@@ -18,8 +18,8 @@ from typing import Any, NamedTuple, TypeVar, cast, overload
 
 from quorate.errors import BadRequest, Refused
 from quorate.logs import application_logger
-from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current, decided_owner_in_thread, owning_transaction
+from quorate.transactions.client.host import ActionHost
 
 F = TypeVar("F", bound=Callable[..., object])
 Check = Callable[[], bool]
@@ -60,7 +60,7 @@ def _excerpt(sql: str) -> str:
 class _Rights(NamedTuple):
     """What the running code may write. These rights apply to one transaction only."""
 
-    transaction: TransactionContext | None = None
+    transaction: ActionHost | None = None
     allowed: tuple[object, ...] = ()
     """Database names, Django aliases and Django connections. None stands for every database."""
     step: StepWrites | None = None
@@ -150,7 +150,7 @@ def running_step(step: StepWrites) -> Iterator[None]:
                 "compensate it. Roll the write back first, or wrap it in `with allow_writes():` if it should remain"
             )
             error.add_note(reason)  # The message stays unchanged, because applications show it to their users.
-            application_logger().warning("a refused step has left a write behind", gid=rights.transaction.gid, reason=reason)
+            application_logger().warning("a refused step has left a write behind", gid=rights.transaction.life.gid, reason=reason)
         raise
     finally:
         step.is_running = False
@@ -160,15 +160,15 @@ def running_step(step: StepWrites) -> Iterator[None]:
 def admit_inbox_record(message_id: str, name: str) -> None:
     """Refuses an inbox record that commits before the transaction does, unless its id is specific to that transaction."""
     transaction = owning_transaction()
-    if transaction is None or transaction.gid in str(message_id) or any(each in _current_rights().allowed for each in (None, name)):
+    if transaction is None or transaction.life.gid in str(message_id) or any(each in _current_rights().allowed for each in (None, name)):
         return
-    if action := next(filter(None, (scope.compensated_action for scope in transaction._scopes.enclosing())), ""):
+    if action := next(filter(None, (scope.compensated_action for scope in transaction.life.scopes.enclosing())), ""):
         refusal = WriteOutsideAction(
             f"is_first_delivery cannot be used in {action}, because its record would survive a rollback, and the redelivered message "
             "would be dropped; use `coordinator.begin(idempotency_key=message_id)` instead, or wrap the call in `with allow_writes():` "
             "if the record should remain"
         )
-        transaction.fail(refusal)
+        transaction.life.fail(refusal)
         raise refusal
 
 
@@ -178,14 +178,14 @@ def current_step() -> StepWrites | None:
 
 
 def admit_write(
-    transaction: TransactionContext,
+    transaction: ActionHost,
     sql: str,
     name: str,
     *synonyms: object,
     remedy: str,
     only_reads: Check,
     is_temporary: Check,
-    decided: Callable[[TransactionContext], object] = decided_owner_in_thread,
+    decided: Callable[[ActionHost], object] = decided_owner_in_thread,
 ) -> StepWrites | None:
     """Returns the saga step that must record the write, or None if the write is allowed. Raises WriteOutsideAction otherwise.
 
@@ -201,14 +201,14 @@ def admit_write(
     if is_temporary() or decided(transaction) is None:
         return None
     if SCHEMA_CHANGE.match(sql):  # No session of the transaction could make this change instead.
-        application_logger().warning("a schema change is not part of the transaction", gid=transaction.gid, statement=_excerpt(sql))
+        application_logger().warning("a schema change is not part of the transaction", gid=transaction.life.gid, statement=_excerpt(sql))
         return None
-    if not transaction._scopes.is_in_vote:
-        transaction._scopes.admit()
+    if not (scopes := transaction.join().life.scopes).is_in_vote:
+        scopes.admit()
     refusal = WriteOutsideAction(
-        f"this write to database {name!r} is not part of transaction {transaction.gid}, so a rollback would not undo it: "
+        f"this write to database {name!r} is not part of transaction {transaction.life.gid}, so a rollback would not undo it: "
         f"{_excerpt(sql)} {remedy}, move the write out of the transaction, or wrap it in `with allow_writes():` if it should survive a "
         "rollback or is a call that only reads"
     )
-    transaction.fail(refusal)
+    transaction.life.fail(refusal)
     raise refusal

@@ -9,7 +9,7 @@ from quorate.tasks import run_in_context
 from quorate.transactions.actions.actions import Action, H, P, T
 from quorate.transactions.actions.functions import Function
 from quorate.transactions.actions.values import pack_value
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.scopes import Child
 from quorate.transactions.errors import RolledBack
 
@@ -27,7 +27,7 @@ class XaAction(Action[P, T]):
         self,
         name: str,
         function: Callable[..., Awaitable[T]],
-        current: Callable[[], TransactionContext],
+        current: Callable[[], ActionHost],
         session: OpenSession,
         reading_session: OpenSession,
     ) -> None:
@@ -42,34 +42,34 @@ class XaAction(Action[P, T]):
         return handler
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        transaction = self._current()
-        if transaction.phases == 2:
-            async with Child(transaction._scopes):
-                if any(scope.runs_checks for scope in transaction._scopes.enclosing()):
+        branches = self._current().join()
+        if branches.registrar.phases == 2:
+            async with Child(branches.life.scopes):
+                if any(scope.runs_checks for scope in branches.life.scopes.enclosing()):
                     await self._can(args, kwargs)
                 return await self._run(args, kwargs)
-        transaction.check_open()
+        branches.life.check_open()
         context = copy_context()
         called = [_snapshot(value) for value in (*args, *kwargs.values())]
 
         def check() -> Awaitable[None]:
             """Compares the arguments before any handler has started, because handlers and actions may change them."""
             if any(old and old != _snapshot(value) for old, value in zip(called, (*args, *kwargs.values()))):
-                transaction.fail(BadRequest(f"an argument of {self.name} changed before phases=3 could run the action; pass a copy"))
+                branches.life.fail(BadRequest(f"an argument of {self.name} changed before phases=3 could run the action; pass a copy"))
             return run_in_context(context, self._can(args, kwargs))
 
-        transaction.defer(check, lambda: run_in_context(context, self._run(args, kwargs)))
+        branches.defer(check, lambda: run_in_context(context, self._run(args, kwargs)))
         return None  # type: ignore[return-value]
 
     async def _run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> T:
-        with self._current()._life.work_span("action", self.name):
+        with self._current().life.work_span("action", self.name):
             async with self._session() as session:
-                return await self._function(session, *args, **kwargs)
+                return await self.function(session, *args, **kwargs)
 
     async def _can(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         if self._check is None:
             return
-        with self._current()._life.work_span("check", self.name):
+        with self._current().life.work_span("check", self.name):
             async with self._reading_session() as session:
                 if not await self._check(session, *args, **kwargs):
                     raise RolledBack(f"the check of {self.described(args, kwargs)} failed: {self._check.name} returned false")

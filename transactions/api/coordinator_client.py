@@ -24,9 +24,9 @@ from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
 from quorate.transactions.administration import Administration
 from quorate.transactions.client.branches import SUFFIX_BYTES
-from quorate.transactions.client.context import TransactionContext
-from quorate.transactions.client.current import current_context, decided_owner, owning_life_cycle
+from quorate.transactions.client.current import current_host, decided_owner, owning_life_cycle
 from quorate.transactions.client.events import Observer, TransactionEvent
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
 from quorate.transactions.client.joining import JoinedTransaction
 from quorate.transactions.client.outcomes import find_outcome
@@ -440,8 +440,8 @@ class Coordinator:
             raise BadRequest("the Coordinator must be entered first; use `async with coordinator:`")
         return self._log
 
-    def _current(self) -> TransactionContext:
-        return current_context(self._opened())
+    def _current(self) -> ActionHost:
+        return current_host(self._opened())
 
     # Durable sagas
 
@@ -509,7 +509,7 @@ class Coordinator:
             Uncertain: If the message may have been published. A retry is safe if both calls pass the same `id`.
         """
         if (context := await decided_owner(self._opened())) is not None:
-            await context.send(topic, body, key=key, id=id)
+            await context.join().send(topic, body, key=key, id=id)
         else:
             await self._messages.opened().send(topic, body, key, id)
 

@@ -15,7 +15,7 @@ from quorate.transactions.actions.actions import TccAction
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.xa import XaAction
 from quorate.transactions.api.write_guard import guard_engines
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.origins import origin_of
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.request_session import RequestSession
@@ -66,7 +66,7 @@ class Database(RenamedMembers, Generic[S]):
         url: str | URL | AsyncEngine | Callable[..., S],
         mode: Literal["xa", "local", "at"],
         participants: Participants,
-        current: Callable[[], TransactionContext],
+        current: Callable[[], ActionHost],
         check_declaring: Callable[[str], None],
         sessionmaker: Callable[..., S] | None = None,
     ) -> None:
@@ -122,13 +122,14 @@ class Database(RenamedMembers, Generic[S]):
 
     @asynccontextmanager
     async def _session(self) -> AsyncIterator[S]:
-        with self._current()._life.work_span("session", self.name, self.mode):
+        host = self._current()
+        with host.life.work_span("session", self.name, self.mode):
             if self._at is not None:
-                async with self._at.session(self._current()) as session:
+                async with self._at.session(host.join()) as session:
                     with holding(session.sync_session):
                         yield cast(S, session)
                 return
-            async with self._current().work_on(self._resource) as work:
+            async with host.join().work_on(self._resource) as work:
                 with holding(cast(S, work.session).sync_session):
                     yield cast(S, work.session)
 

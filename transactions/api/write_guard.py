@@ -14,8 +14,8 @@ from sqlalchemy.engine import AdaptedConnection, Connection, Engine
 
 from quorate.loops import running_loop
 from quorate.transactions.actions.writes import StepWrites, admit_write, current_step
-from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import decided_owner, decided_owner_in_thread, owning_transaction
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.location import Location, may_write_to
@@ -63,10 +63,10 @@ def _before_statement(cursor: object, sql: str, *arguments: Any) -> None:
             _record(step, connection, sql, context)
 
 
-def _decided(connection: Connection, transaction: TransactionContext) -> TransactionContext | None:
+def _decided(connection: Connection, transaction: ActionHost) -> ActionHost | None:
     driver: object = connection.connection.dbapi_connection
-    if isinstance(driver, AdaptedConnection) and running_loop() is transaction.log.loop:
-        return driver.run_async(lambda _: decided_owner(transaction.log))
+    if isinstance(driver, AdaptedConnection) and running_loop() is transaction.life.log.loop:
+        return driver.run_async(lambda _: decided_owner(transaction.life.log))
     return decided_owner_in_thread(transaction)
 
 

@@ -13,6 +13,7 @@ from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.errors import Refused, Unavailable, Uncertain
+from quorate.transactions.at import row_locks
 from quorate.transactions.at.catalog import Table
 from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.at.dialects.mariadb import MariaDBImageDialect
@@ -26,7 +27,7 @@ from quorate.transactions.at.rows import Identity
 from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.undo_table import UndoTable
 from quorate.transactions.at.undone_objects import guard_objects
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.scopes import Child, Effect
 from quorate.transactions.owners import identity_digest
 from quorate.transactions.records import Mode, row_key, row_scope
@@ -135,32 +136,34 @@ class ATDatabase(SqlDatabase, UndoingResource):
     # Phase one
 
     @asynccontextmanager
-    async def session(self, transaction: TransactionContext) -> AsyncIterator[AsyncSession]:
+    async def session(self, branches: Branches) -> AsyncIterator[AsyncSession]:
         """Opens a session whose local transaction commits when the `async with` block ends. A nested session in the same task joins the
         outer one.
         """
-        key = transaction.gid, asyncio.current_task()
+        life, registrar = branches.life, branches.registrar
+        key = life.gid, asyncio.current_task()
         branch: BranchId | None = None
 
         async def undo() -> None:
-            if branch is not None and branch.branch in transaction.branches:
-                if any(gid == transaction.gid for gid, _ in self._open_blocks):
+            if branch is not None and branch.branch in registrar.branches:
+                if any(gid == life.gid for gid, _ in self._open_blocks):
                     raise Refused("another session of the database is open")
-                await transaction._branches.withdraw(branch.branch)
+                await branches.withdraw(branch.branch)
 
-        async with Child(transaction._scopes, Effect(f"a session of {self.name}", undo)):
+        async with Child(life.scopes, Effect(f"a session of {self.name}", undo)):
             try:
                 if (outer := self._open_blocks.get(key)) is not None:
                     yield outer.session
                     return
-                await transaction.participants.open(self, transaction.log.id)
-                transaction.check_open()
-                branch = transaction.next_branch(self.name)
-                work = self._open_blocks[key] = await self.work(branch, timeout=transaction.left, check_free=transaction.check_free)
+                await registrar.participants.open(self, life.log.id)
+                life.check_open()
+                branch = branches.next_branch(self.name)
+                check_free = partial(row_locks.check_free, registrar)
+                work = self._open_blocks[key] = await self.work(branch, timeout=life.left, check_free=check_free)
                 try:
-                    guard_objects(work.session.sync_session, transaction, branch)
+                    guard_objects(work.session.sync_session, branches, branch)
                     yield work.session
-                    transaction._scopes.admit()  # After a rollback in another task, there is no point in committing.
+                    life.scopes.admit()  # After a rollback in another task, there is no point in committing.
                 except GeneratorExit:  # A generator that is closed early counts as failed only if it has written something.
                     await work.abandon()
                     if not work.has_written:
@@ -171,9 +174,9 @@ class ATDatabase(SqlDatabase, UndoingResource):
                     raise
                 finally:
                     del self._open_blocks[key]
-                await work.commit(partial(transaction.lock, branch, self.name, wait_s=self.images.wait_s))
+                await work.commit(partial(row_locks.lock, registrar, branch, self.name, wait_s=self.images.wait_s))
             except BaseException as error:
-                transaction.fail(error)
+                life.fail(error)
                 raise
 
     async def work(self, branch: BranchId, *, timeout: float, check_free: WaitForGlobalLocks) -> "ATLocalTransaction":
@@ -214,11 +217,11 @@ class ATDatabase(SqlDatabase, UndoingResource):
         check_branch(branch)
         rollback = BranchRollback(self.images, self.undo_table, branch)
         try:
-            return await self._in_local_transaction(rollback.run)
+            return await self.in_local_transaction(rollback.run)
         except Refused as error:
             if "FOREIGN KEY constraint failed" not in str(error):
                 raise
-            await self._in_local_transaction(rollback.park)  # SQLite checks a deferred foreign key only at commit time.
+            await self.in_local_transaction(rollback.park)  # SQLite checks a deferred foreign key only at commit time.
             return f"not undone: {error}"
 
     async def forget(self, branch: BranchId) -> None:
@@ -247,7 +250,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
         finally:
             self._cleanup_task = None
 
-    async def _in_local_transaction(self, work: Callable[[AsyncConnection], Awaitable[T]]) -> T:
+    async def in_local_transaction(self, work: Callable[[AsyncConnection], Awaitable[T]]) -> T:
         """Runs `work` in an internal local transaction, whose result is evidence (sql/evidence.py).
 
         `work` must be idempotent, because it can be retried even after the transaction has committed.
@@ -333,9 +336,7 @@ class ATLocalTransaction:
         if not self.has_written:
             return True
         try:
-            return not await database._in_local_transaction(
-                lambda connection: database.undo_table.insert_tombstone(connection, self.branch)
-            )
+            return not await database.in_local_transaction(lambda connection: database.undo_table.insert_tombstone(connection, self.branch))
         except Exception as error:
             raise Uncertain(f"branch {self.branch} may have committed: {database.connections.explained(error)}") from None
 

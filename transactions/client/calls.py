@@ -12,7 +12,8 @@ from quorate import tracing
 from quorate.errors import BadRequest, Unavailable
 from quorate.inputs.arguments import advise, require
 from quorate.loops import running_loop
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.host import ActionHost
+from quorate.transactions.client.registrar import Registrar
 from quorate.transactions.client.scopes import Child, Effect
 from quorate.transactions.errors import Closed, NotJoined, RolledBack
 from quorate.transactions.header import TransactionHeader, parse_header, voted_branches, votes_of
@@ -23,83 +24,86 @@ LOOP_PATIENCE_S = 5.0
 """How long after a transaction's deadline a thread still waits for the transaction's event loop, which may have stopped."""
 
 
-def request_header(transaction: TransactionContext) -> str:
+def request_header(transaction: ActionHost) -> str:
     """Returns the `Quorate-Transaction` header for an outgoing request."""
-    call_ids = transaction._life.call_ids
-    if any(transaction._scopes.enclosing()):
-        call_ids += (transaction.log.new_gid(),)
-        transaction._scopes.record(Effect("a call to a service", partial(_revoke, transaction.log, call_ids[-1])))
-    return str(TransactionHeader(transaction.gid, transaction.left, tracing.carried(), call_ids))
+    life, call_ids = transaction.life, transaction.life.call_ids
+    if any(life.scopes.enclosing()):
+        call_ids += (life.log.new_gid(),)
+        life.scopes.record(Effect("a call to a service", partial(_revoke, life.log, call_ids[-1])))
+    return str(TransactionHeader(life.gid, life.left, tracing.carried(), call_ids))
 
 
 async def _revoke(log: CoordinatorLog, call_id: str) -> None:
     await log.decide(call_id, commit=False, timeout=CALL_TIMEOUT_S, opening=await log.opening("", ""))
 
 
-async def invite(transaction: TransactionContext) -> str:
+async def invite(transaction: ActionHost) -> str:
     """Prepares the transaction for a call to another service, and returns the header for that call. Any event loop can await this."""
-    transaction.check_open()
-    if asyncio.get_running_loop() is not transaction.log.loop:
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(invite(transaction), transaction.log.loop))
-    async with Child(transaction._scopes):
-        await transaction.announce()
+    registrar, life = transaction.join().registrar, transaction.life
+    life.check_open()
+    if asyncio.get_running_loop() is not life.log.loop:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(invite(transaction), life.log.loop))
+    async with Child(life.scopes):
+        await registrar.announce()
     return request_header(transaction)
 
 
-def invite_from_thread(transaction: TransactionContext) -> str:
+def invite_from_thread(transaction: ActionHost) -> str:
     """Works like `invite`, in a thread that has inherited the transaction from a task, for example through `asyncio.to_thread`."""
-    transaction.check_open()
+    life = transaction.join().life
+    life.check_open()
     if running_loop() is not None:
         raise BadRequest(
-            f"a synchronous HTTP client would block the event loop inside transaction {transaction.gid}; use httpx.AsyncClient, or make "
+            f"a synchronous HTTP client would block the event loop inside transaction {life.gid}; use httpx.AsyncClient, or make "
             "this call in another thread with `asyncio.to_thread`"
         )
-    loop = transaction.log.loop
+    loop = life.log.loop
     try:
-        return asyncio.run_coroutine_threadsafe(invite(transaction), loop).result(transaction.until - loop.time() + LOOP_PATIENCE_S)
+        return asyncio.run_coroutine_threadsafe(invite(transaction), loop).result(life.until - loop.time() + LOOP_PATIENCE_S)
     except TimeoutError:
-        raise Unavailable(f"the event loop of transaction {transaction.gid} did not respond, so the request was not sent") from None
+        raise Unavailable(f"the event loop of transaction {life.gid} did not respond, so the request was not sent") from None
 
 
-def record_vote(transaction: TransactionContext, header: str | None, service: str, status: int | None = None) -> None:
+def record_vote(transaction: ActionHost, header: str | None, service: str, status: int | None = None) -> None:
     """Records the vote that a service returned in its response header.
 
     Raises NotJoined if the service did not join the transaction. In that case, the service's changes cannot be rolled back.
     """
+    registrar, life = transaction.join().registrar, transaction.life
     try:
         gid, values = parse_header(header or "")
     except BadRequest:
         gid, values = "", {}
-    if gid != transaction.gid:
-        problem = f"did not join transaction {transaction.gid}"
+    if gid != life.gid:
+        problem = f"did not join transaction {life.gid}"
         if status is None:
             missing = NotJoined(f"{service} {problem}, so anything that it changed remains; it needs the middleware or `join`")
         else:
             cause = "failed, or it " * (status >= 500) + "does not use the transaction middleware"
             missing = NotJoined(f"{service} responded with status {status} and {problem}: the service {cause}")
-        transaction.fail(missing)
+        life.fail(missing)
         raise missing
     if "failed" in values:
-        transaction.fail(RolledBack(f"{service} failed and voted no"))
-    _record_branches(transaction, service, voted_branches(values), has_written="readonly" not in values)
-    transaction.refused.extend(voted_branches(values, "refused"))
-    if "failed" in values and transaction.is_closed:  # The block can no longer report this failure, and the status might be 200.
-        raise Closed(f"{service} voted no after the block of transaction {transaction.gid} had ended; await the request inside the block")
+        life.fail(RolledBack(f"{service} failed and voted no"))
+    _record_branches(registrar, service, voted_branches(values), has_written="readonly" not in values)
+    registrar.refused.extend(voted_branches(values, "refused"))
+    if "failed" in values and life.is_closed:  # The block can no longer report this failure, and the status might be 200.
+        raise Closed(f"{service} voted no after the block of transaction {life.gid} had ended; await the request inside the block")
 
 
-def require_yes_vote(transaction: TransactionContext, header: str | None, service: str) -> tuple[str, ...]:
+def require_yes_vote(transaction: ActionHost, header: str | None, service: str) -> tuple[str, ...]:
     """Implements `Transaction.record_vote`."""
     require(isinstance(header, str | None), "header", "the text of the service's vote, or None", header)
     require(isinstance(service, str), "service", "the name of the called service", service)
     record_vote(transaction, header, service)
-    if (branches := votes_of(transaction.gid, header)) is None:
-        raise Closed(f"{service} voted no, so transaction {transaction.gid} will be rolled back")
+    if (branches := votes_of(gid := transaction.life.gid, header)) is None:
+        raise Closed(f"{service} voted no, so transaction {gid} will be rolled back")
     return branches
 
 
-def _record_branches(transaction: TransactionContext, service: str, ids: Sequence[str], *, has_written: bool) -> None:
+def _record_branches(registrar: Registrar, service: str, ids: Sequence[str], *, has_written: bool) -> None:
     resources = {(service, id.rpartition(".")[0]) for id in ids}
-    for _, name in resources & transaction._registrar.remote_writes:
+    for _, name in resources & registrar.remote_writes:
         advise(
             name == TOPICS or name.rpartition(".")[2].isdecimal(),  # Actions and AT sessions are numbered, and their changes are visible.
             "each request has its own XA branch or key transaction, so this one cannot see what an earlier request of the transaction "
@@ -107,6 +111,6 @@ def _record_branches(transaction: TransactionContext, service: str, ids: Sequenc
             f"{name} at {service}",
         )
     if ids and has_written:
-        transaction._registrar.remote_writes |= resources
-        transaction._scopes.record(Effect(f"a call to {service}"))
-    transaction.votes.extend(ids)
+        registrar.remote_writes |= resources
+        registrar.life.scopes.record(Effect(f"a call to {service}"))
+    registrar.votes.extend(ids)

@@ -1,15 +1,11 @@
 """The base class of the transaction objects that applications hold. It only forwards the members that earlier releases have promised."""
 
-from collections.abc import Mapping
-from typing import Any
-
 from quorate._renamed import RenamedMembers, forwarded_attribute, forwarded_method
 from quorate.transactions.at import row_locks
 from quorate.transactions.client.branches import Branches
+from quorate.transactions.client.host import ActionHost, TransactionHost
 from quorate.transactions.client.life_cycle import LifeCycle, Status
-from quorate.transactions.client.participants import BranchFinisher
 from quorate.transactions.client.registrar import Registrar
-from quorate.transactions.client.responses import PendingResponse
 from quorate.transactions.client.scopes import ScopeTree
 from quorate.transactions.errors import Outcome
 
@@ -17,16 +13,11 @@ from quorate.transactions.errors import Outcome
 class TransactionContext(RenamedMembers):
     """A global transaction in a process that began or joined it."""
 
-    _is_durable = False
-
     def __init__(self, branches: Branches) -> None:
         self._branches, self._registrar, self._life = branches, branches.registrar, branches.life
-
-    def inner_response(self) -> PendingResponse | None:
-        return None
-
-    async def _call_durably(self, action: BranchFinisher, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
-        raise NotImplementedError(type(self).__name__)
+        self._host = TransactionHost(branches)
+        self._outer: ActionHost | None = None
+        """The host that was current when the block was entered."""
 
     gid: str = forwarded_attribute("_life.gid")
     outcome: Outcome = forwarded_attribute("_life.outcome")
@@ -50,11 +41,10 @@ class TransactionContext(RenamedMembers):
     refused = forwarded_attribute("_registrar.refused")
     votes = forwarded_attribute("_registrar.votes")
     open_branches = forwarded_attribute("_branches.open")
-    _span = forwarded_attribute("_life.span")
-    _scopes: ScopeTree = forwarded_attribute("_life.scopes")
     interrupt = forwarded_method(ScopeTree.cancel_actions, "_life.scopes")
     check_open = forwarded_method(LifeCycle.check_open, "_life")
     fail = forwarded_method(LifeCycle.fail, "_life")
+    inner_response = forwarded_method(LifeCycle.inner_response, "_life")
     mark_last_step = forwarded_method(LifeCycle.mark_last_step, "_life")
     announce = forwarded_method(Registrar.announce, "_registrar")
     mark_no_effect = forwarded_method(Registrar.mark_no_effect, "_registrar")

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 
 from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.responses import is_ending
 from quorate.transactions.client.scopes import Stage
@@ -20,75 +20,76 @@ from quorate.transactions.log import CoordinatorLog
 DECISION_WAIT_S = 30.0
 """How long after a transaction's deadline a thread still waits for the decision. The transaction's event loop may have stopped."""
 
-current: ContextVar[TransactionContext | None] = ContextVar("quorate_transaction", default=None)
-"""The transaction in whose block the calling code runs or its task was created, even if that block has ended."""
+current: ContextVar[ActionHost | None] = ContextVar("quorate_transaction", default=None)
+"""The transaction or durable run in whose block the calling code runs or its task was created, even if that block has ended."""
 
 
-def current_context(log: CoordinatorLog | None = None) -> TransactionContext:
+def current_host(log: CoordinatorLog | None = None) -> ActionHost:
     """Returns the transaction for work that needs one. Raises NoTransaction if there is none, or if it belongs to another coordinator."""
-    context = current.get()
-    if context is None:
+    host = current.get()
+    if host is None:
         raise NoTransaction("this operation must run inside a transaction; wrap it in `async with coordinator.begin():`")
-    if log is not None and context.log is not log:
+    if log is not None and host.life.log is not log:
         raise NoTransaction(
             "the current transaction belongs to another Coordinator; begin the transaction on the Coordinator that this operation uses"
         )
-    return context
+    return host
 
 
-def owning_transaction() -> TransactionContext | None:
+def owning_transaction() -> ActionHost | None:
     """Returns the transaction that must admit work which could also run without one, or None if the work is independent."""
-    context = current.get()
-    if context is None or context._life.is_stale:
+    host = current.get()
+    if host is None or host.life.is_stale:
         return None
-    return None if context._scopes.stage is Stage.RELEASED and context._scopes.failed_scope is None else context
+    return None if host.life.scopes.stage is Stage.RELEASED and host.life.scopes.failed_scope is None else host
 
 
 def owning_life_cycle() -> LifeCycle | None:
-    return None if (context := owning_transaction()) is None else context._life
+    return None if (host := owning_transaction()) is None else host.life
 
 
-def open_transaction() -> TransactionContext | None:
+def open_transaction() -> ActionHost | None:
     """Returns the current transaction if it still accepts work."""
-    context = current.get()
-    return context if context is not None and context._scopes.stage < Stage.CLOSED else None
+    host = current.get()
+    return host if host is not None and host.life.scopes.stage < Stage.CLOSED else None
 
 
-def _is_being_decided(context: TransactionContext) -> bool:
-    return Stage.CLOSED <= context._scopes.stage < Stage.RELEASED and not (context._scopes.is_in_vote or context._scopes.failed_scope)
+def _is_being_decided(host: ActionHost) -> bool:
+    return Stage.CLOSED <= (scopes := host.life.scopes).stage < Stage.RELEASED and not (scopes.is_in_vote or scopes.failed_scope)
 
 
-async def decided_owner(log: CoordinatorLog) -> TransactionContext | None:
+async def decided_owner(log: CoordinatorLog) -> ActionHost | None:
     """Works like `owning_transaction` for one coordinator, but first waits for the decision if the transaction's block has ended."""
-    context = current.get()
-    if context is None or context.log is not log:
+    host = current.get()
+    if host is None or host.life.log is not log:
         return None
-    if _is_being_decided(context) and not await context._life.wait_for_decision():
-        _warn_of_unknown_decision(context)
+    if _is_being_decided(host) and not await host.life.wait_for_decision():
+        _warn_of_unknown_decision(host)
         return None
     return owning_transaction()
 
 
-def decided_owner_in_thread(context: TransactionContext) -> TransactionContext | None:
+def decided_owner_in_thread(host: ActionHost) -> ActionHost | None:
     """Works like `decided_owner` in synchronous code. On the transaction's own event loop, such code cannot wait."""
-    loop = context.log.loop
-    if not _is_being_decided(context):
+    loop = host.life.log.loop
+    if not _is_being_decided(host):
         return owning_transaction()
     if running_loop() is loop or not loop.is_running():
-        if context._scopes.stage is Stage.CLOSED:
-            return context
-        _warn_of_unknown_decision(context)
+        if host.life.scopes.stage is Stage.CLOSED:
+            return host
+        _warn_of_unknown_decision(host)
         return None
-    return asyncio.run_coroutine_threadsafe(decided_owner(context.log), loop).result(max(0, context.until - loop.time()) + DECISION_WAIT_S)
+    timeout_s = max(0, host.life.until - loop.time()) + DECISION_WAIT_S
+    return asyncio.run_coroutine_threadsafe(decided_owner(host.life.log), loop).result(timeout_s)
 
 
-def _warn_of_unknown_decision(context: TransactionContext) -> None:
+def _warn_of_unknown_decision(host: ActionHost) -> None:
     """Warns that a joined service runs work after its vote that cannot wait for the caller's decision."""
     advise(
         False,
         "work after a joined request's vote remains even if the caller rolls back; do it before the response or in a confirm handler, or "
         "wrap it in `with detached():` if it is independent",
-        context.gid,
+        host.life.gid,
     )
 
 

@@ -87,42 +87,41 @@ class JoinedTransaction(TransactionContext):
         self._left = invitation.left
         self._caller = invitation.trace
         self._life.call_ids = invitation.calls
-        self._outer: TransactionContext | None = None
         self._vote = ""
-        self._scopes.is_joined = True
+        self._life.scopes.is_joined = True
         self._life.become(Status.ACTIVE)
 
     async def __aenter__(self) -> "JoinedTransaction":
-        self.until = asyncio.get_running_loop().time() + self._left
-        self.participants.transactions.add(self._life)
+        self._life.until = asyncio.get_running_loop().time() + self._left
+        self._registrar.participants.transactions.add(self._life, self)
         self._outer = current.get()
-        current.set(self)
-        self._span = tracing.request_span("join transaction", {"quorate.transaction.id": self.gid}, self._caller)
-        self._span.activate()
+        current.set(self._host)
+        self._life.span = tracing.request_span("join transaction", {"quorate.transaction.id": self.gid}, self._caller)
+        self._life.span.activate()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if current.get() is self:  # A generator may be closed in another context.
+        if current.get() is self._host:  # A generator may be closed in another context.
             current.set(self._outer)
-        self._span.deactivate()
+        self._life.span.deactivate()
         self._life.is_responding = False
         try:
             if not self._vote:
                 await self._leave_without_vote(kind, error)
         finally:
-            self.participants.transactions.remove(self._life)
+            self._registrar.participants.transactions.remove(self._life)
 
     async def _leave_without_vote(self, kind: type[BaseException] | None, error: BaseException | None) -> None:
-        self.fail(error or RolledBack("the request ended without a vote"))
-        self._span.end(self.failure)
+        self._life.fail(error or RolledBack("the request ended without a vote"))
+        self._life.span.end(self._life.scopes.failure)
         if kind is not GeneratorExit:
             await run_to_completion(self.abandon())
         elif running_loop() is not None:  # Without an event loop, no cleanup is possible.
             self.log.spawn(self.abandon())
 
     def _has_written(self) -> bool:
-        in_sessions = any(each.work.has_written for each in self.open_branches.values())
-        return in_sessions or bool(self._registrar.remote_writes) or any(each.mode != Mode.XA for each in self.branches.values())
+        in_sessions = any(each.work.has_written for each in self._branches.open.values())
+        return in_sessions or bool(self._registrar.remote_writes) or any(each.mode != Mode.XA for each in self._registrar.branches.values())
 
     async def abandon(self) -> None:
         """Rolls back the branches that are not being prepared, and logs any changes that could not be undone.
@@ -130,16 +129,16 @@ class JoinedTransaction(TransactionContext):
         :meta private:
         """
         await self._branches.abandon()
-        for leftover in self.leftovers():
+        for leftover in self._branches.leftovers():
             application_logger().error("rollback is incomplete", gid=self.gid, difference=leftover)
 
     async def invite(self) -> str:
         """Returns the header for a request to a further service. See `Transaction.invite`."""
-        return await invite(self)
+        return await invite(self._host)
 
     def record_vote(self, header: str | None, *, service: str) -> tuple[str, ...]:
         """Records the vote of a further service, and returns the ids of its branches. See `Transaction.record_vote`."""
-        return require_yes_vote(self, header, service)
+        return require_yes_vote(self._host, header, service)
 
     async def vote(self) -> str:
         """Prepares this service's branches and returns its vote.
@@ -153,31 +152,31 @@ class JoinedTransaction(TransactionContext):
             BadRequest: If it is called inside an action or an AT session, which must end before the vote.
         """
         if not self._vote:
-            if asyncio.current_task() in self.working_tasks:
+            if asyncio.current_task() in self._life.scopes.working_tasks:
                 raise BadRequest(
                     "vote() must not be called inside an action or an AT session, because it waits for them to end; call it "
                     "after the action or session"
                 )
-            self.ended_by = asyncio.current_task()
-            if self.failure is None:
+            self._life.ended_by = asyncio.current_task()
+            if self._life.scopes.failure is None:
                 try:
-                    async with timeout_after(self.left):
-                        await self.prepare()
+                    async with timeout_after(self._life.left):
+                        await self._branches.prepare()
                 except Exception as error:
-                    self.fail(error)
+                    self._life.fail(error)
                     # Log the reason, because the header reports only that the service failed and no exception reaches the application.
                     application_logger().warning("this service could not prepare and votes no", gid=self.gid, reason=error_text(error))
-            if self.failure is not None:
+            if self._life.scopes.failure is not None:
                 await self.abandon()
                 self._vote = no_vote(self.gid)
             else:
-                voted = [*self.branches, *self.votes]
+                voted = [*self._registrar.branches, *self._registrar.votes]
                 self._vote = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
                 if voted and not self._has_written():
                     self._vote += "; readonly=1"
                 self._life.voted_at = self.log.loop.time()
                 self._life.advance(Status.VOTED)
-            if self.refused:
-                self._vote += f"; refused={','.join(self.refused)}"
-            self._span.end(self.failure)
+            if self._registrar.refused:
+                self._vote += f"; refused={','.join(self._registrar.refused)}"
+            self._life.span.end(self._life.scopes.failure)
         return self._vote

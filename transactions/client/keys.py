@@ -21,7 +21,7 @@ from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import too_large
 from quorate.errors import BadRequest, QuorateError, Refused, TooLarge
 from quorate.inputs.arguments import advise, check_flag, require
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.scopes import Effect, ScopeTree
 from quorate.transactions.records import began_ms
 from quorate.transactions.resources import BranchId, BranchResult, ResourceManager, Work, name_of_group
@@ -64,7 +64,7 @@ class GroupKeys(ResourceManager):
         """
         self.name = name_of_group(group)
         self.group = group
-        self._client = client
+        self.client = client
         self._refused: set[str] = set()
         """The branches that need no rollback, because their prepare request was definitely refused."""
 
@@ -93,7 +93,7 @@ class GroupKeys(ResourceManager):
         first, attempt = loop.time(), 0
         while True:
             try:
-                decoding.decode_prepare(await self._client().propose(command, timeout=work.left))
+                decoding.decode_prepare(await self.client().propose(command, timeout=work.left))
                 return
             except KeyLocked as locked:
                 until = work.until if began < locked.began else min(work.until, first + YOUNGER_WAIT_S)
@@ -113,7 +113,7 @@ class GroupKeys(ResourceManager):
             self._refused.remove(str(branch))
             return BranchResult.ROLLED_BACK
         command = commands.encode(commands.finish(str(branch), began_ms(branch.gid), commit=commit))
-        return FINISHED[decoding.decode_finish(await self._client().propose(command, timeout=FINISH_TIMEOUT_S)).outcome]
+        return FINISHED[decoding.decode_finish(await self.client().propose(command, timeout=FINISH_TIMEOUT_S)).outcome]
 
     async def prepared(self) -> list[BranchId]:
         found: list[str] = []
@@ -125,7 +125,7 @@ class GroupKeys(ResourceManager):
 
     async def _prepared_after(self, id: str) -> PreparedList:
         query = commands.encode(commands.prepared(after=id))
-        return decoding.decode_prepared(await self._client().query(query, timeout=FINISH_TIMEOUT_S))
+        return decoding.decode_prepared(await self.client().query(query, timeout=FINISH_TIMEOUT_S))
 
     async def close(self) -> None:
         """Does nothing, because the coordinator owns the client."""
@@ -260,7 +260,7 @@ class KeysWork(Work):
 
     @property
     def _client(self) -> Client:
-        return self._resource._client()
+        return self._resource.client()
 
 
 class Keys:
@@ -279,7 +279,7 @@ class Keys:
         ```
     """
 
-    def __init__(self, resource: GroupKeys, current: Callable[[], TransactionContext]) -> None:
+    def __init__(self, resource: GroupKeys, current: Callable[[], ActionHost]) -> None:
         self._resource = resource
         self._current = current
 
@@ -293,7 +293,7 @@ class Keys:
 
     @asynccontextmanager
     async def _work(self) -> AsyncIterator[KeysWork]:
-        async with self._current().work_on(self._resource) as work:
+        async with self._current().join().work_on(self._resource) as work:
             assert isinstance(work, KeysWork), work
             yield work
 
@@ -362,14 +362,14 @@ class Keys:
         await self._write(key, None, 0)
 
     async def _write(self, key: Text, value: Text | None, lease: int) -> None:
-        transaction = self._current()
-        work = await transaction.idle_work(self._resource)
+        branches = self._current().join()
+        work = await branches.idle_work(self._resource)
         assert isinstance(work, KeysWork), work
         try:
             require(isinstance(lease, int) and lease >= 0, "lease", "a Lease or its id", lease)
-            work.write(transaction._scopes, _checked(key), None if value is None else to_bytes(value), lease)
+            work.write(branches.life.scopes, _checked(key), None if value is None else to_bytes(value), lease)
         except (BadRequest, TooLarge) as error:
-            transaction.fail(error)
+            branches.life.fail(error)
             raise
 
     async def delete_range(self, start: Text = "", end: Text = "", *, prefix: Text | None = None) -> int:
@@ -395,7 +395,7 @@ class Keys:
             )
             found = await work.read_range(low, high, limit=0, descending=False)
             for item in found.items:
-                work.write(self._current()._scopes, item.key, None)
+                work.write(self._current().life.scopes, item.key, None)
             return len(found.items)
 
     async def compare_and_swap(self, key: Text, *, expected: Text | int | None, value: Text | None) -> bool:
@@ -425,7 +425,7 @@ class Keys:
                 is_expected = (None if item is None else item.value) == (None if expected is None else to_bytes(expected))
             if not is_expected:
                 return False
-            work.write(self._current()._scopes, name, None if value is None else to_bytes(value))
+            work.write(self._current().life.scopes, name, None if value is None else to_bytes(value))
             return True
 
 

@@ -19,17 +19,21 @@ class OpenTransactions:
 
     def __init__(self) -> None:
         self._is_closing = False
-        self._by_gid: dict[str, list[LifeCycle]] = {}
+        self._by_gid: dict[str, dict[LifeCycle, object]] = {}
+        """The object that the application holds for each share of a transaction."""
 
-    def add(self, life: LifeCycle) -> None:
+    def add(self, life: LifeCycle, block: object) -> None:
         if self._is_closing:
             raise Unavailable("no transaction can begin, because the Coordinator is closing")
         life.scopes.gid, life.scopes.until, life.scopes.holder = life.gid, life.until, asyncio.current_task()
-        self._by_gid.setdefault(life.gid, []).append(life)
+        self._by_gid.setdefault(life.gid, {})[life] = block
+
+    def block_of(self, life: LifeCycle) -> object:
+        return self._by_gid.get(life.gid, {}).get(life)
 
     def remove(self, life: LifeCycle) -> None:
-        if life in (shares := self._by_gid.get(life.gid, [])):
-            shares.remove(life)
+        if life in (shares := self._by_gid.get(life.gid, {})):
+            del shares[life]
             if not shares:
                 del self._by_gid[life.gid]
         life.scopes.holder = None  # The task's context refers to the transaction, which would create a reference cycle.

@@ -44,7 +44,7 @@ class RequestSession(Generic[S]):
         self._session = await self._block.__aenter__()
         transaction = current.get()
         assert transaction is not None, "a session block can be entered only inside a transaction"
-        self._open = OpenBlock(self._end, transaction.inner_response())
+        self._open = OpenBlock(self._end, transaction.life.inner_response())
         if self._open.holder.is_across_response:
             self._watch()
         return self._session

@@ -52,7 +52,7 @@ task_variables.append(is_ending)
 class OpenBlock:
     """The `async with` block of a transaction or session, which is ended either by its own exit or by the start of a response.
 
-    Create it when the block is entered. `inner` is the result of `TransactionContext.inner_response`, for a session or a nested block.
+    Create it when the block is entered. `inner` is the result of `LifeCycle.inner_response`, for a session or a nested block.
     """
 
     def __init__(self, end: End, inner: "PendingResponse | None" = None) -> None:
@@ -83,23 +83,11 @@ class OpenBlock:
 class TransactionBlock(OpenBlock):
     """The block of a transaction. An outermost block keeps its request informed of whether the response can still turn out to be wrong."""
 
-    _inner: "PendingResponse | None" = None
-
     def __init__(self, end: End, inner: "PendingResponse | None", *, is_outermost: bool) -> None:
         super().__init__(end, inner)
         self._is_outermost = is_outermost
         if self.request is not None and is_outermost:
             self.request.running_count += 1
-
-    def inner_response(self) -> "PendingResponse":
-        self._inner = self._inner or PendingResponse()
-        return self._inner
-
-    async def end_inner_blocks(self, reason: BaseException | None) -> None:
-        """Ends the blocks that other tasks have registered with `inner_response`."""
-        if self._inner is not None:
-            is_ending.set(True)  # The caller runs in its own task, so this setting lasts until the transaction has ended.
-            await self._inner.end_blocks(reason)
 
     def warn_if_late(self) -> None:
         if self._is_outermost and not self.responses:

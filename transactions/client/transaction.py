@@ -17,11 +17,12 @@ from quorate.transactions.client.calls import invite, require_yes_vote
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current, decided_owner
 from quorate.transactions.client.events import Observer
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.protocol import CommitProtocol
 from quorate.transactions.client.registrar import Registrar
-from quorate.transactions.client.responses import PendingResponse, TransactionBlock
+from quorate.transactions.client.responses import TransactionBlock, is_ending
 from quorate.transactions.client.scopes import Child, Scope
 from quorate.transactions.errors import Outcome, RolledBack, error_text
 from quorate.transactions.log import CoordinatorLog
@@ -82,56 +83,54 @@ class Transaction(TransactionContext):
         self._given_phases = phases
         self._timeout = timeout
         self._timer: asyncio.Timeout
-        self._outer: TransactionContext | None = None
-        """The transaction of the enclosing `async with` block, if there is one."""
         self._block: TransactionBlock
 
     def __repr__(self) -> str:
-        return f"<Transaction {self.gid} {self.outcome.value}>"
+        return f"<Transaction {self.gid} {self._life.outcome.value}>"
 
     async def __aenter__(self) -> "Transaction":
-        self._outer = current.get()
-        outer = self._outer and await decided_owner(self.log)
-        if self._life.status is not Status.NEW:
-            raise BadRequest(f"transaction {self.gid} can be entered only once; call `begin()` again for a new transaction")
+        life, self._outer = self._life, current.get()
+        outer = self._outer and await decided_owner(life.log)
+        if life.status is not Status.NEW:
+            raise BadRequest(f"transaction {life.gid} can be entered only once; call `begin()` again for a new transaction")
         if outer is not None and isinstance(self._timeout, _Default):
-            self._timeout = _Default(outer.left)
-        self.until = asyncio.get_running_loop().time() + self._timeout
-        await (self._begin() if outer is None else self._nest_in(outer))
-        self._timer = timeout_at(self.until)
+            self._timeout = _Default(outer.life.left)
+        life.until = asyncio.get_running_loop().time() + self._timeout
+        await (self._begin() if outer is None else self._nest_in(outer.join().registrar))
+        self._timer = timeout_at(life.until)
         await self._timer.__aenter__()
-        self._block = TransactionBlock(self._end_before_response, outer.inner_response() if outer else None, is_outermost=outer is None)
-        return cast(Transaction, outer or self)  # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
+        self._block = TransactionBlock(self._end_before_response, outer and outer.life.inner_response(), is_outermost=outer is None)
+        # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
+        return cast(Transaction, (outer and outer.participants.transactions.block_of(outer.life)) or self)
 
     async def _begin(self) -> None:
-        suffix = self._registrar.idempotency_key and self.participants.gid_suffix()
-        self.gid = self.log.new_gid(suffix)
-        self.participants.transactions.add(self._life)
-        self._life.become(Status.ACTIVE)
+        life, registrar = self._life, self._registrar
+        suffix = registrar.idempotency_key and registrar.participants.gid_suffix()
+        life.gid = life.log.new_gid(suffix)
+        registrar.participants.transactions.add(life, self)
+        life.become(Status.ACTIVE)
         if isolation.on_begin is not None:
             isolation.on_begin(self)
-        self._span = tracing.span("transaction", {"quorate.transaction.id": self.gid, "quorate.transaction.label": self._registrar.label})
+        life.span = tracing.span("transaction", {"quorate.transaction.id": life.gid, "quorate.transaction.label": registrar.label})
         try:
-            if self._registrar.idempotency_key:
+            if registrar.idempotency_key:
                 await self._protocol.take_idempotency_key(suffix)
         except BaseException:
-            self.participants.transactions.remove(self._life)
+            registrar.participants.transactions.remove(life)
             raise
-        self.ordinal = next(ORDINALS)
-        current.set(self)
-        self._span.activate()
-        self.log.group_commit.open_count += 1
-        self.log.remember(self.gid, Outcome.UNDECIDED)
+        life.ordinal = next(ORDINALS)
+        current.set(self._host)
+        life.span.activate()
+        life.log.group_commit.open_count += 1
+        life.log.remember(life.gid, Outcome.UNDECIDED)
 
-    async def _nest_in(self, outer: TransactionContext) -> None:
+    async def _nest_in(self, outer: Registrar) -> None:
         """Makes the block a child of the outer transaction. Each of its options is applied, refused or warned about."""
-        self.gid = outer.gid
-        outer._scopes.admit()
+        self.gid, label = outer.life.gid, self._registrar.label
+        outer.life.scopes.admit()
         if self._registrar.idempotency_key:
             raise BadRequest(f"a nested block joins transaction {self.gid}, so only the outermost `begin` can have an idempotency key")
-        advise(
-            not self._registrar.label, "a nested `begin` has no label of its own; pass `label` to the outermost one", self._registrar.label
-        )
+        advise(not label, "a nested `begin` has no label of its own; pass `label` to the outermost one", label)
         advise(self._branches.observer is None, "a nested `begin` has no events; pass `on_event` to the outermost one", self.gid)
         advise(
             (self._given_phases, outer.phases) != (2, 3),
@@ -143,11 +142,11 @@ class Transaction(TransactionContext):
             "the timeout of a nested `begin` does not limit the actions that the outer phases=3 defers",
             self._timeout,
         )
-        self._child = Child(outer._scopes)
+        self._child = Child(outer.life.scopes)
         await self._child.__aenter__()
         self._life.become(Status.NESTED)
-        if self.phases == 3:
-            self._checking = Scope(outer._scopes, "a nested block")
+        if self._registrar.phases == 3:
+            self._checking = Scope(outer.life.scopes, "a nested block")
             self._checking.runs_checks = True
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -160,14 +159,14 @@ class Transaction(TransactionContext):
                 return
             if error is None:
                 self._block.warn_if_late()
-            elif self._scopes.holder is not asyncio.current_task() or current.get() is not self:
+            elif self._life.scopes.holder is not asyncio.current_task() or current.get() is not self._host:
                 self._life.is_stale = True
             await self._leave(kind, error, trace)
         finally:
-            if self.outcome is not Outcome.COMMITTED:
+            if self._life.outcome is not Outcome.COMMITTED:
                 self._block.on_failed()
-            self._span.deactivate()
-            if current.get() is self:  # A generator may be closed in another context.
+            self._life.span.deactivate()
+            if current.get() is self._host:  # A generator may be closed in another context.
                 current.set(self._outer)
 
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
@@ -183,7 +182,7 @@ class Transaction(TransactionContext):
             BadRequest: If the body is too large or cannot be encoded. The transaction then rolls back.
             Closed: If the transaction's block has ended.
         """
-        await TransactionContext.send(self._outermost, topic, body, key=key, id=id)
+        await self._outermost.join().send(topic, body, key=key, id=id)
 
     async def invite(self) -> str:
         """Writes the transaction to the coordinator's log, so that a service can join it over a protocol that has no middleware.
@@ -216,24 +215,13 @@ class Transaction(TransactionContext):
         return require_yes_vote(self._outermost, header, service)
 
     @property
-    def _outermost(self) -> TransactionContext:
-        return self._outer if self._outer is not None and self._life.status is Status.NESTED else self
-
-    def inner_response(self) -> PendingResponse | None:
-        """Returns the `PendingResponse` with which other tasks register their sessions, so that those sessions end when this transaction
-        block ends.
-
-        If an `@app.middleware("http")` function begins the transaction, it exits the transaction block while the endpoint's task is still
-        sending the response.
-
-        :meta private:
-        """
-        return None if self._scopes.holder is asyncio.current_task() or self.is_closed else self._block.inner_response()
+    def _outermost(self) -> ActionHost:
+        return self._outer if self._outer is not None and self._life.status is Status.NESTED else self._host
 
     async def _end_before_response(self, error: BaseException | None) -> None:
         """Exits the transaction block before the HTTP response starts, on behalf of the task that entered the block."""
         if self._life.status is not Status.NESTED:
-            current.set(self)  # Deferred three-phase actions look up the current transaction. The caller's context is a copy.
+            current.set(self._host)  # Deferred three-phase actions look up the current transaction. The caller's context is a copy.
         await self._leave(None if error is None else type(error), error, None)
 
     async def _leave(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -248,13 +236,13 @@ class Transaction(TransactionContext):
         else:
             self._end_span(error)
         finally:
-            self.participants.transactions.remove(self._life)
-            while self.after_commit and self.outcome is Outcome.COMMITTED:
-                await self.after_commit.pop()()
+            self._registrar.participants.transactions.remove(self._life)
+            while self._life.after_commit and self._life.outcome is Outcome.COMMITTED:
+                await self._life.after_commit.pop()()
 
     def _end_span(self, error: BaseException | None) -> None:
-        self._span.set("quorate.transaction.outcome", self.outcome.value)
-        self._span.end(error)
+        self._life.span.set("quorate.transaction.outcome", self._life.outcome.value)
+        self._life.span.end(error)
 
     async def _end_nested_block(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         assert self._outer is not None, self
@@ -265,7 +253,7 @@ class Transaction(TransactionContext):
             raise error from cause
         finally:
             if error is not None:
-                self._outer.fail(error)
+                self._outer.life.fail(error)
             if self._checking is not None:
                 self._checking.end()
             await self._child.__aexit__(kind, error, trace)
@@ -281,24 +269,26 @@ class Transaction(TransactionContext):
             raise self._protocol.rollback_error(timeout_text) from error
         else:
             if kind is GeneratorExit:  # A generator is being closed or a task was destroyed, and neither can await.
-                self.log.spawn(self._conclude("its generator was closed"))
+                self._life.log.spawn(self._conclude("its generator was closed"))
             else:
                 await self._end(error)
         finally:
             self._life.abort()
-            self.log.group_commit.open_count -= 1
+            self._life.log.group_commit.open_count -= 1
             self._block.on_ended()
 
     async def _conclude(self, reason: str) -> None:
         """Commits the transaction, or rolls it back if there is a reason."""
-        try:
-            await self._block.end_inner_blocks(RolledBack(reason) if reason else self.failure)
-        except Exception as error:
-            self.fail(error)
+        if (inner := self._life.inner_blocks) is not None:
+            is_ending.set(True)  # This method runs in its own task, so the setting lasts until the transaction has ended.
+            try:
+                await inner.end_blocks(RolledBack(reason) if reason else self._life.scopes.failure)
+            except Exception as error:
+                self._life.fail(error)
         await (self._protocol.roll_back(reason) if reason else self._protocol.commit())
 
     async def _end(self, error: BaseException | None) -> None:
-        self.ended_by = asyncio.current_task()
+        self._life.ended_by = asyncio.current_task()
         try:
             await run_to_completion(self._conclude("" if error is None else f"{type(error).__name__}: {error_text(error)}"))
         except asyncio.CancelledError as cancellation:
@@ -318,4 +308,4 @@ class Transaction(TransactionContext):
 
     @property
     def _note(self) -> str:
-        return f"transaction {self.gid}: {self.outcome.value}"
+        return f"transaction {self.gid}: {self._life.outcome.value}"

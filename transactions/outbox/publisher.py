@@ -123,7 +123,7 @@ class Destination:
             call.exception()  # This stops asyncio from logging an error that no attempt reads.
 
     def is_rejection(self, error: BaseException) -> bool:
-        return isinstance(error, MessageRejected) or (self._publisher is not None and self._publisher._is_rejection(error))
+        return isinstance(error, MessageRejected) or (self._publisher is not None and self._publisher._is_rejection(error))  # noqa: SLF001
 
     async def close(self) -> None:
         """Closes the publisher without waiting for blocked threads, because those threads might not return until the publisher

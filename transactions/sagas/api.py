@@ -57,7 +57,7 @@ class SagaContext:
     @property
     def gid(self) -> str:
         """The id of the run's transaction."""
-        return self._execution.gid
+        return self._execution.run.gid
 
     async def sleep(self, seconds: float) -> None:
         """Suspends the run. It holds no task, thread or connection, and time passes even while nothing is running.
@@ -257,7 +257,7 @@ class Saga(Generic[P, T]):
             Overloaded: If the cluster's storage quota is exceeded.
             Uncertain: If the run may have been started. Repeating the call is safe.
         """
-        key, arguments = self.get(id)._key, encode(f"the arguments of the saga {self.name}", [list(args), kwargs])
+        key, arguments = self._key(id), encode(f"the arguments of the saga {self.name}", [list(args), kwargs])
         self._function.check_binds(1 + len(args), kwargs)
         log = await self._registry.outside_transaction("start")
         with tracing.span(f"start {self.name}", {"quorate.saga.run": key}) as span:
@@ -270,4 +270,7 @@ class Saga(Generic[P, T]):
         Args:
             id: The id that was passed to `start`.
         """
-        return SagaRun(self._registry, f"{self._registry.service}/{self.name}/{check_tag(id, 'id')}")
+        return SagaRun(self._registry, self._key(id))
+
+    def _key(self, id: str) -> str:
+        return f"{self._registry.service}/{self.name}/{check_tag(id, 'id')}"

@@ -13,10 +13,10 @@ from typing import Any
 from quorate.backoff import Backoff
 from quorate.errors import BadRequest
 from quorate.logs import application_logger
-from quorate.transactions.actions.actions import CompensableAction, SagaStep, TccAction, _with_branch_key
+from quorate.transactions.actions.actions import CompensableAction, SagaStep, TccAction, with_branch_key
 from quorate.transactions.actions.retries import DURABLE_BACKOFF_S_MAX, durable_policy
 from quorate.transactions.actions.writes import StepWrites, running_step
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.scopes import Scope
 from quorate.transactions.errors import error_text
 from quorate.transactions.records import TIMEOUT_MS_MAX
@@ -46,8 +46,8 @@ class Attempt(ABC):
     _is_result_stored = False
     """True if a crash cannot lose the result, which can then share the log entry of the next step."""
 
-    def __init__(self, context: TransactionContext, journal: Journal, step: Step) -> None:
-        self._context = context
+    def __init__(self, host: ActionHost, journal: Journal, step: Step) -> None:
+        self._life = host.life
         self._journal = journal
         self._step = step
         self._subject = describe(step.kind, step.name)
@@ -75,7 +75,7 @@ class Attempt(ABC):
         try:
             step = step._replace(state=StepState.DONE, value=await self._call())
         except Exception as error:
-            if not self._is_refusal(error) or self._context.failure is not None:
+            if not self._is_refusal(error) or self._life.scopes.failure is not None:
                 raise self._on_failed(error) from None
             journal.queue(refusal := journal.event(EventKind.REFUSED, error_text(error)))
             step = step._replace(state=StepState.REFUSED, error=refusal.text)
@@ -92,7 +92,7 @@ class Attempt(ABC):
         if delay_s is not None or not is_application_refusal(error):
             trace = error if self._number == 1 else None
             application_logger().warning("a saga's step failed", run=journal.run.key, step=self._subject, reason=text, exc_info=trace)
-        if misuse := error if isinstance(error, BadRequest) else self._context.failure:  # A corrected release can continue.
+        if misuse := error if isinstance(error, BadRequest) else self._life.scopes.failure:  # A corrected release can continue.
             return journal.stop(EventKind.HALT, f"{self._subject} failed: {error_text(misuse)}")
         if delay_s is None:
             return self._give_up(text)
@@ -103,8 +103,8 @@ class Attempt(ABC):
 
 
 class RecordAttempt(Attempt):
-    def __init__(self, context: TransactionContext, journal: Journal, step: Step, function: Callable[[], object]) -> None:
-        super().__init__(context, journal, step)
+    def __init__(self, host: ActionHost, journal: Journal, step: Step, function: Callable[[], object]) -> None:
+        super().__init__(host, journal, step)
         self._function = function
 
     async def _call(self) -> bytes:
@@ -118,24 +118,22 @@ class RecordAttempt(Attempt):
 class ActionAttempt(Attempt):
     """`is_undecided` is False after the run's commit, when no handler of the action can run."""
 
-    def __init__(
-        self, context: TransactionContext, journal: Journal, step: Step, action: CompensableAction[..., Any], *, is_undecided: bool
-    ) -> None:
-        super().__init__(context, journal, step)
+    def __init__(self, host: ActionHost, journal: Journal, step: Step, action: CompensableAction[..., Any], *, is_undecided: bool) -> None:
+        super().__init__(host, journal, step)
         self._action = action
+        self._finishing = host.participants.finishing
         self._is_compensable = is_undecided and "cancel" in action.handlers
-        self._branch = step.as_branch(journal.index, context.log.worker, journal.run.trace)
-        self._id = BranchId(context.log.id, context.gid, self._branch.id)
+        self._branch = step.as_branch(journal.index, host.life.log.worker, journal.run.trace)
+        self._id = BranchId(host.life.log.id, host.life.gid, self._branch.id)
 
     async def run(self) -> Step:
-        context = self._context
-        scope = Scope(context._scopes, f"an attempt of {self._action.name}")
+        scope = Scope(self._life.scopes, f"an attempt of {self._action.name}")
         scope.compensated_action = self._action.name if self._is_compensable else ""
-        context.participants.finishing.add(self._id)  # If this process is presumed dead, it must not compensate its own running step.
+        self._finishing.add(self._id)  # If this process is presumed dead, it must not compensate its own running step.
         try:
             return await super().run()
         finally:
-            context.participants.finishing.discard(self._id)
+            self._finishing.discard(self._id)
             scope.end()
 
 
@@ -143,15 +141,15 @@ class ExternalAttempt(ActionAttempt):
     _action: SagaStep[..., Any]
 
     async def run(self) -> Step:
-        self._retries, self._writes = self._action._durable_retries, StepWrites(self._action.name)
+        self._retries, self._writes = self._action.durable_retries, StepWrites(self._action.name)
         return await super().run()
 
     async def _call(self) -> bytes:
         args, kwargs = decode(self._step.arguments)
         if self._is_compensable:
             self._journal.unreported = self._branch
-        with self._context._life.work_span("action", self._action.name, "saga"), _with_branch_key(self._id), running_step(self._writes):
-            value = self._encode(await self._action._function(*args, **kwargs))
+        with self._life.work_span("action", self._action.name, "saga"), with_branch_key(self._id), running_step(self._writes):
+            value = self._encode(await self._action.function(*args, **kwargs))
         if self._is_compensable:
             self._journal.unreported = self._branch._replace(details=value)
         return value
@@ -166,8 +164,8 @@ class DatabaseAttempt(ActionAttempt):
 
     async def _call(self) -> bytes:
         action, (args, kwargs) = self._action, decode(self._step.arguments)
-        with self._context._life.work_span("action", action.name, "tcc"):
-            return await action._resource.try_once(self._id, lambda session: action._function(session, *args, **kwargs), self._encode)
+        with self._life.work_span("action", action.name, "tcc"):
+            return await action.resource.try_once(self._id, lambda session: action.function(session, *args, **kwargs), self._encode)
 
     def _delay_s(self, error: Exception) -> float | None:
         if is_refusal(error):

@@ -17,13 +17,10 @@ from quorate.errors import BadRequest, Refused, Unavailable
 from quorate.logs import application_logger
 from quorate.tasks import cancellation_count
 from quorate.transactions.actions.actions import CompensableAction, TccAction
-from quorate.transactions.client.branches import Branches
-from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current
+from quorate.transactions.client.host import ActionHost, HostedAction
 from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.participants import BranchFinisher, Participants
-from quorate.transactions.client.registrar import Registrar
-from quorate.transactions.client.scopes import Effect, ScopeTree
 from quorate.transactions.errors import error_text
 from quorate.transactions.owners import handlers_of, owner_of, plain_name
 from quorate.transactions.refusals import is_application_refusal
@@ -49,33 +46,24 @@ CANCELLED = "an operation was cancelled, which a replay could not repeat; handle
 SagaFunction = Callable[["Execution", Sequence[object], Mapping[str, object]], Awaitable[object]]
 
 
-class _SealedScopes(ScopeTree):
-    def admit(self, effect: Effect | None = None) -> NoReturn:
-        self.fail(refusal := BadRequest(CANNOT_JOIN))
-        raise refusal
-
-
-class Execution(TransactionContext):
-    """One epoch of a run in this process. It is the current transaction of the function and of its steps."""
-
-    _is_durable = True
+class Execution(ActionHost):
+    """One epoch of a run in this process. It is the host of the function and of its steps."""
 
     def __init__(self, log: SagaLog, participants: Participants, run: Run) -> None:
-        super().__init__(Branches(Registrar(LifeCycle(log.log, run.gid), participants)))
+        super().__init__(LifeCycle(log.log, run.gid), participants)
         self.run = run
         self.is_leaving = False
         """True if the run must be given up before its next operation."""
         self._journal = Journal(log, run)
-        self._scopes = _SealedScopes()
-        self._scopes.gid, self._scopes.holder = run.gid, asyncio.current_task()
-        self._life.become(Status.ACTIVE)
+        self.life.scopes.gid, self.life.scopes.holder = run.gid, asyncio.current_task()
+        self.life.become(Status.ACTIVE)
         self._is_in_operation = self._has_committed = self._was_cancelled = False
 
     async def execute(self, function: SagaFunction) -> None:
         """Calls the function, and logs how it has ended."""
         journal, run = self._journal, self.run
         attributes = {"quorate.transaction.id": run.gid, "quorate.saga.run": run.key, "quorate.saga.version": str(run.version)}
-        with tracing.span(f"saga {run.key.split('/')[1]}", attributes, run.trace) as self._span:
+        with tracing.span(f"saga {run.key.split('/')[1]}", attributes, run.trace) as self.life.span:
             try:
                 error = await self._call(function)
                 if self._was_cancelled and cancellation_count():  # The runner is stopping, or has lost the run.
@@ -83,10 +71,10 @@ class Execution(TransactionContext):
                 await journal.close(is_patient=not cancellation_count())
                 self._report(error)
             finally:
-                self._life.become(Status.COMMITTED if self._has_committed else Status.ABORTED)
-                self._scopes.holder = None
+                self.life.become(Status.COMMITTED if self._has_committed else Status.ABORTED)
+                self.life.scopes.holder = None
                 if journal.unreported is not None:
-                    self.participants.watch_steps(self.log, self.gid, [journal.unreported])
+                    self.participants.watch_steps(self.life.log, self.life.gid, [journal.unreported])
 
     async def _call(self, function: SagaFunction) -> BaseException | None:
         """Runs the function until the journal has stopped. Returns the function's exception, if it was unexpected."""
@@ -123,20 +111,20 @@ class Execution(TransactionContext):
         if event.kind == EventKind.HALT or (event.kind == EventKind.ROLL_BACK and self._has_committed):
             advice = "a saga is stuck; correct the cause, and then run `quorate sagas retry`"
             application_logger().error(advice, run=self.run.key, reason=event.text, exc_info=error)
-            self._span.end(error or "stuck")
+            self.life.span.end(error or "stuck")
         elif event.kind == EventKind.ROLL_BACK:
             application_logger().info("a saga rolls back", run=self.run.key, reason=event.text)
 
     def _check_intact(self) -> None:
-        if self.failure is not None:
-            raise BadRequest(error_text(self.failure))
+        if self.life.scopes.failure is not None:
+            raise BadRequest(error_text(self.life.scopes.failure))
 
     # Operations
 
     async def operate(self, operation: Callable[[], Awaitable[Step]]) -> Any:
         """Carries out or replays an operation, and returns or raises what its step records."""
         journal = self._journal
-        if self._is_in_operation or asyncio.current_task() is not self._scopes.holder:
+        if self._is_in_operation or asyncio.current_task() is not self.life.scopes.holder:
             journal.stop(EventKind.HALT, NOT_IN_SEQUENCE)
             raise BadRequest(NOT_IN_SEQUENCE)
         if self.is_leaving or journal.is_stopped:
@@ -162,7 +150,11 @@ class Execution(TransactionContext):
             raise TimeoutError(f"the signal {step.name!r} did not arrive in time")
         return value
 
-    async def _call_durably(self, action: BranchFinisher, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
+    def join(self) -> NoReturn:
+        self.life.fail(refusal := BadRequest(CANNOT_JOIN))
+        raise refusal
+
+    async def call(self, action: HostedAction, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
         assert isinstance(action, CompensableAction), action
         return await self.operate(partial(self._action, action, args, kwargs))
 
@@ -173,19 +165,19 @@ class Execution(TransactionContext):
             raise journal.mismatch("the function now passes other arguments")
         if step is None or step.state == StepState.PENDING:
             self._check_reversible()
-            action._check_call(self, args, kwargs, has_committed=self._has_committed)
+            action.check_call(self.life, args, kwargs, has_committed=self._has_committed)
             name = await self._qualified_name(action, step)
             attempt = DatabaseAttempt if isinstance(action, TccAction) else ExternalAttempt
             step = step or Step(StepKind.ACTION, name, 0, arguments)
             step = await attempt(self, journal, step, action, is_undecided=not self._has_committed).run()
         if step.state == StepState.DONE and "cancel" not in action.handlers:
-            self._life.last_step = action.name
+            self.life.last_step = action.name
         return step
 
     async def _qualified_name(self, action: BranchFinisher, earlier: Step | None) -> str:
         """Returns the action's name for the log. Raises BadRequest if an earlier attempt may have had another kind of effect."""
         try:
-            name = await self.participants.qualified_name(action, self.log.id)
+            name = await self.participants.qualified_name(action, self.life.log.id)
         except Unavailable as error:
             raise self._journal.stop(EventKind.RELEASE, error.message, delay_s=UNREACHABLE_DELAY_S) from None
         if earlier is not None:
@@ -195,8 +187,8 @@ class Execution(TransactionContext):
         return name
 
     def _check_reversible(self) -> None:
-        if self._life.last_step and not self._has_committed:
-            raise BadRequest(f"{self._life.last_step} has no cancel handler, so only `saga.commit()` can follow it; commit, or declare one")
+        if self.life.last_step and not self._has_committed:
+            raise BadRequest(f"{self.life.last_step} has no cancel handler, so only `saga.commit()` can follow it; commit, or declare one")
 
     async def record(self, name: str, function: Callable[[], object]) -> Step:
         step = self._journal.next_step(StepKind.RECORD, name) or Step(StepKind.RECORD, name, 0)

@@ -23,11 +23,11 @@ class SagaLog:
         self._timeout = timeout
 
     async def write(self, command: Request[R]) -> R:
-        return await _if_supported(self.log._write(command, self._timeout))
+        return await _if_supported(self.log.write(command, self._timeout))
 
     async def get(self, run: str, *, with_values: bool = False) -> Run:
         """Reads a run. Like the other methods, it raises UnknownRun if there is no such run."""
-        found = await _if_supported(self.log._ask(commands.GetRun(run, with_values), self._timeout))
+        found = await _if_supported(self.log.ask(commands.GetRun(run, with_values), self._timeout))
         if not found.runs:
             raise _unknown(run)
         return found.runs[0]
@@ -38,13 +38,13 @@ class SagaLog:
         """Returns the oldest matching runs, each with only its last step."""
         found: list[Run] = []
         query = commands.ListRuns(key_prefix, list(states), only_failing, "", limit, version, action)
-        while query.limit > 0 and (page := (await _if_supported(self.log._ask(query, self._timeout))).runs):
+        while query.limit > 0 and (page := (await _if_supported(self.log.ask(query, self._timeout))).runs):
             found += page
             query.after, query.limit = page[-1].gid, limit - len(found)
         return found
 
     async def summaries(self) -> list[SagaSummary]:
-        rows: Any = await self.log._call_if_supported("transactions_sagas", timeout=self._timeout)
+        rows: Any = await self.log.call_if_supported("transactions_sagas", timeout=self._timeout)
         return list(map(SagaSummary._make, rows or ()))
 
     async def signal(self, run: str, name: str, value: bytes, is_equal: Callable[[bytes, bytes], bool]) -> None:
@@ -61,14 +61,14 @@ class SagaLog:
 
     async def poll(self, runner: str, sagas: Iterable[str], free_count: int, executing: Iterable[str]) -> PollResult:
         parameters = runner, " ".join(sagas), free_count, " ".join(executing)
-        match await self.log._call_if_supported("transactions_poll_runs", *parameters, urgent=True):
+        match await self.log.call_if_supported("transactions_poll_runs", *parameters, urgent=True):
             case [list(offers), list(revoked), bool(has_backlog), *_]:
                 return PollResult(list(map(Offer._make, offers)), revoked, has_backlog)
         return PollResult([], [], False)
 
     async def watch(self, gid: str) -> bool:
         """Returns True if the run is not settled yet, and the leader will notify this process when it is."""
-        return bool(await self.log._call_if_supported("transactions_watch_run", self.log.worker, gid))
+        return bool(await self.log.call_if_supported("transactions_watch_run", self.log.worker, gid))
 
 
 async def _if_supported(request: Awaitable[R]) -> R:

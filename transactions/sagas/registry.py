@@ -69,8 +69,8 @@ class SagaRegistry:
         await decided_owner(self._opened())
         if (owner := owning_transaction()) is not None:
             raise BadRequest(
-                f"`{operation}` cannot be called in transaction {owner.gid}, because a rollback would not undo it; call it afterwards, "
-                "from the consumer of a message, or inside `with detached():`"
+                f"`{operation}` cannot be called in transaction {owner.life.gid}, because a rollback would not undo it; call it "
+                "afterwards, from the consumer of a message, or inside `with detached():`"
             )
         return self.log
 

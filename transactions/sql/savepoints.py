@@ -34,7 +34,7 @@ def follow_statement(connection: object, sql: str, *, is_final: bool = False) ->
     """Begins or ends scopes as a statement does. In SQL, a savepoint survives a rollback to it. With `is_final`, it is not used again."""
     if (statement := STATEMENT.match(sql)) is None or (transaction := open_transaction()) is None:
         return
-    name, stack = statement["name"].lower(), transaction._scopes.savepoints.setdefault(connection, [])
+    name, stack = statement["name"].lower(), transaction.life.scopes.savepoints.setdefault(connection, [])
     if not statement["begin"] and any(each.name == name for each in reversed(stack)):
         ended = ""
         while ended != name:
@@ -47,7 +47,7 @@ def follow_statement(connection: object, sql: str, *, is_final: bool = False) ->
         if len(stack) >= SCOPES_MAX and (shared := stack[-1].scope) in enclosing_scopes.get():
             stack.append(Savepoint(name, shared, len(shared.effects or ())))
         else:
-            stack.append(Savepoint(name, _begin(transaction._scopes, connection)))
+            stack.append(Savepoint(name, _begin(transaction.life.scopes, connection)))
 
 
 def follow_sessions() -> None:
@@ -61,7 +61,7 @@ def follow_sessions() -> None:
 
 def _on_begin(session: Session, transaction: SessionTransaction) -> None:
     if transaction.nested and (owner := open_transaction()) is not None:
-        _scopes[transaction] = _begin(owner._scopes, session.bind)
+        _scopes[transaction] = _begin(owner.life.scopes, session.bind)
     elif transaction.origin is SessionTransactionOrigin.SUBTRANSACTION and (writes := writes_of(session)) is not None:
         writes.on_flush(has_begun=True)
 

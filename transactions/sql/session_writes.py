@@ -54,12 +54,12 @@ class SessionWrites(OpenSession):
         return changes
 
     def on_flush(self, *, has_begun: bool) -> None:
-        self._is_flushing = has_begun and self._record_pending()
+        self._is_flushing = has_begun and self.record_pending()
 
-    def _record_pending(self) -> bool:
+    def record_pending(self) -> bool:
         if enclosing_scopes.get() == self.outer_scopes or (owner := open_transaction()) is None or not (pending := self.pending()):
             return False
-        owner._scopes.record_write(self, pending)
+        owner.life.scopes.record_write(self, pending)
         return True
 
     def on_statement(self, connection: Connection, sql: str) -> None:
@@ -68,7 +68,7 @@ class SessionWrites(OpenSession):
         if (is_in_scope or (self.is_branch and not self.has_written)) and is_write(sql, is_mysql=is_mysql):
             self.has_written = True
             if is_in_scope and (owner := open_transaction()) is not None:
-                owner._scopes.record_write(self)
+                owner.life.scopes.record_write(self)
 
 
 def writes_of(session: Session) -> SessionWrites | None:
@@ -81,14 +81,14 @@ def holding(session: Session) -> Iterator[None]:
     """Wraps the code that has been given a session, so that the scopes in that code notice their changes to its objects."""
     writes = writes_of(session)
     assert writes is not None, "the session belongs to an open transaction"
-    sessions = {} if (owner := open_transaction()) is None else owner._scopes.sessions
+    sessions = {} if (owner := open_transaction()) is None else owner.life.scopes.sessions
     sessions[writes] = None
     if is_outermost := not writes.is_held:
         held_sessions.set((*(each for each in held_sessions.get() if each.is_held), writes))
         writes.is_held = True
     try:
         yield
-        writes._record_pending()
+        writes.record_pending()
     finally:
         if is_outermost:
             writes.is_held = False

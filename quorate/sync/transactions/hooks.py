@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Any
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.transaction import in_transaction
 from quorate.transactions.client.calls import invite, invite_from_thread
-from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import owning_transaction
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.http import read_vote, set_header
 
 if TYPE_CHECKING:
     import httpx
 
 
-def header_for(transaction: TransactionContext) -> str:
+def header_for(transaction: ActionHost) -> str:
     """Returns the header for an outgoing request. The transaction can belong to a synchronous or an asyncio coordinator."""
-    if transaction.log.loop is getattr(current_runtime(), "loop", None):
+    if transaction.life.log.loop is getattr(current_runtime(), "loop", None):
         return in_transaction(partial(invite, transaction))
     return invite_from_thread(transaction)
 

@@ -124,7 +124,7 @@ class Instance:
     async def close(self) -> None:
         if (own := open_transaction()) is not None and own.participants is self.coordinator._participants:
             # The calling thread cannot end its own block while it waits here.
-            own.participants.transactions.remove(own._life)
+            own.participants.transactions.remove(own.life)
         if self._retrying is not None:
             self._retrying.cancel()
         await self._wait_for_change()

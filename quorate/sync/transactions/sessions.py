@@ -29,7 +29,7 @@ class _ThreadSession(AsyncSession):
     async def run_sync(self, fn: Callable[..., T], *arg: Any, **kw: Any) -> T:
         """Runs the function in a thread. The asyncio implementation calls this method to flush the session before the commit."""
         context = current.get()
-        async with nullcontext() if context is None else state_of(context).flushing:
+        async with nullcontext() if context is None else state_of(context.life).flushing:
             return await call_in_thread(partial(fn, self.sync_session, *arg, **kw))
 
 
@@ -51,14 +51,14 @@ class ThreadSessions(Sessions):
     async def connect(self, engine: AsyncEngine, connection_class: type[AsyncConnection]) -> AsyncConnection:
         context = current.get()
         # A transaction's own deadline comes first. This limit is for confirm and cancel handlers, which have no other.
-        timeout_s = ACTION_TIMEOUT_S + (context.left if context is not None else 0)
+        timeout_s = ACTION_TIMEOUT_S + (context.life.left if context is not None else 0)
         return connection_class(engine, await greenlet_spawn(ThreadConnection, engine.sync_engine, timeout_s))
 
     def joining(self, connection: AsyncConnection) -> AsyncSession:
         own = connection.sync_connection
         assert isinstance(own, ThreadConnection), own
         if (context := current.get()) is not None:
-            state_of(context).unlockers.append(own._time_out)
+            state_of(context.life).unlockers.append(own._time_out)
         binds = {key: own if bind is self.engine else bind for key, bind in (self.maker.kw.get("binds") or {}).items()}
         session = self.maker(bind=own, binds=binds, **JOINING)
         refuse_other_connections(session)

@@ -24,6 +24,8 @@ from quorate.transactions.client import joining, transaction
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current, open_transaction
 from quorate.transactions.client.current import detached as hiding_transaction
+from quorate.transactions.client.host import TransactionHost
+from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.errors import Outcome, RolledBack
 from quorate.transactions.sagas.journal import Suspended
 
@@ -37,9 +39,9 @@ def interrupted() -> BaseException:
     """Returns the error that a thread gets where a coroutine would have been cancelled."""
     if (context := open_transaction()) is None:
         return Unavailable("the operation timed out, or it was cancelled because its Coordinator was closed")
-    if context._is_durable:
+    if not isinstance(context, TransactionHost):
         return Suspended()
-    return RolledBack(f"transaction {context.gid} has timed out or was interrupted, and will be rolled back")
+    return RolledBack(f"transaction {context.life.gid} has timed out or was interrupted, and will be rolled back")
 
 
 def in_transaction(work: Callable[[], Awaitable[T]]) -> T:
@@ -72,13 +74,13 @@ class ThreadState:
         """The functions that release the database locks of each session at the deadline."""
 
 
-_states: WeakKeyDictionary[TransactionContext, ThreadState] = WeakKeyDictionary()
+_states: WeakKeyDictionary[LifeCycle, ThreadState] = WeakKeyDictionary()
 _entered: WeakValueDictionary[int, "Transaction | JoinedTransaction"] = WeakValueDictionary()
 """The wrappers by the `id` of their asyncio objects, so that a nested block can return the wrapper of the outer transaction."""
 
 
-def state_of(context: TransactionContext) -> ThreadState:
-    return _states.get(context) or _states.setdefault(context, ThreadState())
+def state_of(life: LifeCycle) -> ThreadState:
+    return _states.get(life) or _states.setdefault(life, ThreadState())
 
 
 class _WithDeadline(AbstractAsyncContextManager[TransactionContext]):
@@ -99,7 +101,7 @@ class _WithDeadline(AbstractAsyncContextManager[TransactionContext]):
     @staticmethod
     def _on_deadline(context: TransactionContext) -> None:
         if not context.is_closed:
-            for unlock in state_of(context).unlockers:
+            for unlock in state_of(context._life).unlockers:
                 context.log.spawn(unlock())
 
 
@@ -122,7 +124,7 @@ class _TransactionBlock(Handle[C], GuardedBlock, Generic[C]):
             raise
 
     def _leave(self, block: Block, error: BaseException | None) -> None:
-        if error is not None and current.get() is not self._object:
+        if error is not None and current.get() is not self._object._host:
             self._object._life.is_stale = True
         block.exit(error, on_interrupt=self._object.fail)  # An interrupted commit rolls back unless it has been decided.
         if block.is_inherited and error is None:
@@ -131,8 +133,8 @@ class _TransactionBlock(Handle[C], GuardedBlock, Generic[C]):
     def _clean_up(self) -> None:
         super()._clean_up()
         # The thread's context variables do not change if its generator was closed, or if it stopped waiting for the end of the block.
-        self._object._span.deactivate()
-        if current.get() is self._object:
+        self._object._life.span.deactivate()
+        if current.get() is self._object._host:
             current.set(self._object._outer)
 
     def _inherited_error(self) -> Exception:

@@ -13,8 +13,8 @@ from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from quorate.errors import BadRequest
 from quorate.sync.bridge.wrappers import check_plain
 from quorate.sync.transactions.serving import CanJoin, RequestTransaction
-from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current, open_transaction
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.http import check_can_join
 from quorate.transactions.errors import RolledBack
 from quorate.transactions.header import HEADER, no_vote
@@ -95,7 +95,7 @@ class _Response:
         self._transaction = transaction
         self._outer = None if is_head else open_transaction()
         """The transaction of an outer middleware or of a caller in the same thread. It ends after the response, so it cannot be awaited."""
-        self._had_failed = self._outer is not None and self._outer.failure is not None
+        self._had_failed = self._outer is not None and self._outer.life.scopes.failure is not None
         self._start_response = start_response
         self._stage = _Stage.WORKING
         self._exc_info: Any = None
@@ -103,7 +103,7 @@ class _Response:
         self._body: Iterable[bytes] = ()
         self._chunks: Iterator[bytes] | None = None
         self._first_chunk: bytes | None = None
-        self._current: TransactionContext | None = None
+        self._current: ActionHost | None = None
         """The transaction that the body sees. It has ended, so any work that the body tries to add raises Closed instead of escaping it."""
 
     def run(self, app: WSGIApplication, environ: WSGIEnvironment) -> None:
@@ -148,8 +148,10 @@ class _Response:
             status, outer = int(self._status.split()[0]), self._outer
             self._vote = self._transaction.finish(status, self._exc_info and self._exc_info[1])
             if outer is not None and status < 400:
-                if outer.failure is not None and not self._had_failed:
-                    raise RolledBack(f"transaction {outer.gid} will be rolled back, because an operation failed") from outer.failure
+                if outer.life.scopes.failure is not None and not self._had_failed:
+                    raise RolledBack(
+                        f"transaction {outer.life.gid} will be rolled back, because an operation failed"
+                    ) from outer.life.scopes.failure
                 # Without a length, the client notices a body that is aborted because the commit has failed.
                 self._headers = [(key, value) for key, value in self._headers if key.lower() != "content-length"]
             self._stage = _Stage.FINISHED

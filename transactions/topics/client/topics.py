@@ -209,7 +209,8 @@ class ConsumerLoop:
     def forget(self, message: TopicMessage) -> None:
         known, timer = self.unsettled.get(message.sequence, (None, None))
         if known is message and timer is not None:
-            message._span.end("superseded")  # It is still open only if a replay or another delivery has replaced this one.
+            # The span is still open only if a replay or another delivery has replaced this one.
+            message._span.end("superseded")  # noqa: SLF001
             timer.cancel()
             del self.unsettled[message.sequence]
 
@@ -473,7 +474,7 @@ class Topics:
                         await claim(topic, group)
                     async with aclosing(self._subscribed(consumer, window)) as messages:
                         async for message in messages:
-                            consumer.span = message._span
+                            consumer.span = message._span  # noqa: SLF001
                             consumer.span.activate()
                             try:
                                 yield message

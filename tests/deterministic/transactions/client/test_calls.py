@@ -62,7 +62,7 @@ async def test_only_the_task_that_a_failed_attempt_has_left_in_a_service_is_refu
 
     async def call(left_count=service_count):
         if left_count:
-            await shop.call(current.get(), lambda: call(left_count - 1))
+            await shop.call(current.get().participants.transactions.block_of(current.get().life), lambda: call(left_count - 1))
         else:
             tasks.append(asyncio.create_task(announce()))
 

@@ -87,10 +87,10 @@ class Application:
     async def concurrent_votes(self) -> TransactionContext:
         async with self.tx.begin() as transaction:
             await transaction.announce()
-            async with self.tx.join(request_header(transaction)) as joined:
+            async with self.tx.join(request_header(transaction._host)) as joined:
                 await self.write(joined)
                 assert 1 == len(set(await asyncio.gather(joined.vote(), joined.vote())))
-            record_vote(transaction, await joined.vote(), "service", 200)
+            record_vote(transaction._host, await joined.vote(), "service", 200)
         return joined
 
     async def vote_after_the_request(self) -> TransactionContext:

@@ -29,7 +29,7 @@ async def in_a_joined_request(tx: Coordinator, block: Block) -> None:
 
     async with tx.begin() as caller:
         await caller.announce()
-        record_vote(caller, await asyncio.create_task(serve(request_header(caller)), context=Context()), "the service", 200)
+        record_vote(caller._host, await asyncio.create_task(serve(request_header(caller._host)), context=Context()), "the service", 200)
 
 
 @pytest.fixture(params=[in_a_block, in_a_joined_request])

@@ -62,7 +62,7 @@ async def test_tasks_and_threads_are_refused_even_after_the_rollback(coordinator
 
 
 async def test_a_service_that_has_joined_votes_no_after_a_refusal(coordinator: Coordinator, bank: Database, store: Store) -> None:
-    async with coordinator, coordinator.begin() as tx, coordinator.join(await invite(tx)) as joined:
+    async with coordinator, coordinator.begin() as tx, coordinator.join(await invite(tx._host)) as joined:
         with pytest.raises(WriteOutsideAction):
             await note(bank.engine, "stray")
         assert "failed" in await joined.vote()

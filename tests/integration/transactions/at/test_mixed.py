@@ -55,7 +55,7 @@ async def test_rollback_is_correct_when_a_called_service_reverted_the_callers_ch
             async with shop.tx.begin(timeout=PATIENCE_S) as deal:
                 async with shop.database.session() as session:
                     await run(session, "UPDATE item SET n = n + 1")
-                await asyncio.get_running_loop().create_task(serve(request_header(deal)), context=Context())
+                await asyncio.get_running_loop().create_task(serve(request_header(deal._host)), context=Context())
                 raise Stop
         await until(lambda: has_rows(shop, "SELECT gid FROM quorate_undo WHERE length(changes) > 0", []), "no undo record is left")
     assert START == await shop.rows(ALL)
@@ -79,7 +79,7 @@ async def test_changes_of_a_called_service_are_undone_before_the_callers(shop: S
             async with shop.tx.begin(timeout=PATIENCE_S) as deal:
                 async with shop.database.session() as session:
                     await run(session, "UPDATE item SET n = n + 1")
-                answer = await asyncio.get_running_loop().create_task(serve(request_header(deal)), context=Context())
+                answer = await asyncio.get_running_loop().create_task(serve(request_header(deal._host)), context=Context())
                 deal.votes.extend(answer.partition("voted=")[2].split(","))
                 if not commit:
                     raise Stop

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.at import row_locks
 from quorate.transactions.records import unscoped
 from tests.support.databases import as_administrator
 from tests.support.transactions.at.shop import Shop, Stop, run
@@ -22,7 +22,7 @@ async def test_a_record_of_format_1_is_undone_and_its_rows_have_the_same_locks(k
         await as_administrator(server, "CREATE DATABASE format_1")  # The record names its database.
         url = server.url("format_1", server.drivers[0])
     shop = Shop(kind, url, tmp_path / "log")
-    locks, lock = [], TransactionContext.lock
+    locks, lock = [], row_locks.lock
 
     async def noting_lock(self, branch, resource, keys, **options):
         locks.extend(unscoped(key).hex() for key in keys)  # A key conflicts with its form without a scope.
@@ -31,7 +31,7 @@ async def test_a_record_of_format_1_is_undone_and_its_rows_have_the_same_locks(k
     async def dump() -> list[object]:
         return [await shop.rows(f"SELECT * FROM {table} ORDER BY 1") for table in ("item", "rate")]
 
-    monkeypatch.setattr(TransactionContext, "lock", noting_lock)
+    monkeypatch.setattr(row_locks, "lock", noting_lock)
     await shop.execute(*recorded["schema"])
     before = await dump()
     async with shop.tx:

@@ -10,8 +10,7 @@ from sqlalchemy import Integer, column, delete, table
 from sqlalchemy.util import await_only
 
 from quorate.errors import Refused
-from quorate.transactions.at import recorder
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.at import recorder, row_locks
 from quorate.transactions.log import CoordinatorLog
 from tests.support.transactions.at.shop import Shop, Stop, change, in_gate_on, run
 from tests.support.waiting import PATIENCE_S
@@ -116,7 +115,7 @@ async def test_a_row_that_a_trigger_or_an_expression_index_skips_is_not_refused(
 @in_gate_on("sqlite")
 async def test_a_write_that_skips_nothing_does_not_query_the_locks(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     await shop.execute(*SETUP)
-    monkeypatch.setattr(TransactionContext, "check_free", None)
+    monkeypatch.setattr(row_locks, "check_free", None)
     async with shop.tx:
         for statement in ignoring(shop, "(4, 'x', 7)"), *skipping(shop)[2:]:
             await change(shop, statement)

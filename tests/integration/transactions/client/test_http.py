@@ -147,7 +147,7 @@ async def test_a_malformed_response_header_means_that_the_service_did_not_join(w
         async with world.shop_tx.begin() as deal:
             await world.add(world.shop_tx, world.shop, 3)
             with suppress(QuorateError):  # as an application may do
-                record_vote(deal, "joined", "http://echo", 200)
+                record_vote(deal._host, "joined", "http://echo", 200)
 
     assert [10, 10] == world.values()
 
@@ -160,7 +160,7 @@ async def test_a_request_that_is_left_by_closing_its_generator_leaves_nothing_op
 
     async with world.shop_tx.begin(timeout=10 * PATIENCE_S) as deal:  # The rollback must not wait for the deadline.
         await deal.announce()
-        handling = handle(request_header(deal))
+        handling = handle(request_header(deal._host))
         await anext(handling)
         await handling.aclose()
         await until(lambda: not world.stock_server.locks, "its branch is rolled back")

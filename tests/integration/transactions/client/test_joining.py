@@ -17,9 +17,9 @@ from tests.support.waiting import until
 
 @asynccontextmanager
 async def request(caller: TransactionContext, service: Coordinator) -> AsyncIterator[TransactionContext]:
-    async with service.join(await invite(caller)) as joined:
+    async with service.join(await invite(caller._host)) as joined:
         yield joined
-        record_vote(caller, await joined.vote(), "the service", 200)
+        record_vote(caller._host, await joined.vote(), "the service", 200)
 
 
 async def test_the_messages_of_every_service_are_published(tmp_path: Path) -> None:

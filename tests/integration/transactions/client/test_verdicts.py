@@ -39,7 +39,7 @@ async def write_in_a_service(shop: Shop, deal: transaction.Transaction) -> None:
             await joined.vote()
 
     await deal.announce()
-    await asyncio.create_task(serve(request_header(deal)), context=Context())
+    await asyncio.create_task(serve(request_header(deal._host)), context=Context())
 
 
 async def unreachable(branch: object) -> str:
@@ -119,5 +119,5 @@ async def test_a_step_without_a_compensation_is_named_in_the_error(shop: Shop) -
 async def test_a_vote_inside_an_at_session_is_refused_instead_of_waiting_for_the_deadline(shop: Shop) -> None:
     async with shop.tx:
         with pytest.raises(BadRequest, match="call it after the action or session"):
-            async with shop.tx.begin() as deal, shop.tx.join(request_header(deal)) as joined, shop.database.session():
+            async with shop.tx.begin() as deal, shop.tx.join(request_header(deal._host)) as joined, shop.database.session():
                 await joined.vote()

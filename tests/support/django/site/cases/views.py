@@ -24,7 +24,7 @@ class Joining(ActionCase):
         caller = current.get()
 
         async def header() -> str:
-            await caller.announce()
+            await caller.join().registrar.announce()
             return request_header(caller)
 
         self.client.raise_request_exception = False

@@ -27,7 +27,7 @@ class Points:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        write, propose, apply, execute = CoordinatorLog._write, Replica.propose, CoordinatorMachine._execute, Connection.execute
+        write, propose, apply, execute = CoordinatorLog.write, Replica.propose, CoordinatorMachine._execute, Connection.execute
         applied: set[tuple[int, str]] = set()
 
         async def writing(log, command, *arguments, **options):
@@ -56,7 +56,7 @@ class Points:
             return result
 
         with (
-            patch.object(CoordinatorLog, "_write", writing),
+            patch.object(CoordinatorLog, "write", writing),
             patch.object(Replica, "propose", proposing),
             patch.object(CoordinatorMachine, "_execute", applying),
             patch.object(Connection, "execute", executing),

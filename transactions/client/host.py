@@ -1,0 +1,63 @@
+"""The interface through which the code inside a transaction or a durable run calls actions and adds other work."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Any
+
+from quorate.transactions.client.branches import Branches
+from quorate.transactions.client.life_cycle import LifeCycle
+from quorate.transactions.client.participants import BranchFinisher, Participants
+from quorate.transactions.client.scopes import Child, Effect
+from quorate.transactions.resources import BranchId
+
+
+class HostedAction(BranchFinisher):
+    """An action that takes effect immediately, as its host sees it."""
+
+    @abstractmethod
+    async def register(self, branches: Branches, args: tuple[object, ...], kwargs: Mapping[str, object]) -> BranchId:
+        """Checks a call in a transaction, and writes it to the log."""
+
+    @abstractmethod
+    async def run(self, branches: Branches, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
+        """Runs a call that has been registered."""
+
+
+class ActionHost(ABC):
+    """A transaction or the run of a durable saga. `current` in current.py holds the host of the calling code."""
+
+    def __init__(self, life: LifeCycle, participants: Participants) -> None:
+        self.life = life
+        self.participants = participants
+
+    @abstractmethod
+    async def call(self, action: HostedAction, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
+        """Calls an action so that a rollback compensates it, and returns its result."""
+
+    @abstractmethod
+    def join(self) -> Branches:
+        """Returns the branches to which sessions, keys, messages and calls to services are added. Raises BadRequest if there are none."""
+
+
+class TransactionHost(ActionHost):
+    """The host in a transaction that this process has begun or joined. Each call of an action is a branch."""
+
+    def __init__(self, branches: Branches) -> None:
+        super().__init__(branches.life, branches.registrar.participants)
+        self._branches = branches
+
+    async def call(self, action: HostedAction, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
+        branches, id = self._branches, ""
+        # A refusal on entry does not fail the transaction. Once a step without a compensation has run, committing is better.
+        async with Child(self.life.scopes, Effect(f"a call of {action.name}", lambda: branches.withdraw(id))):
+            self.life.check_open()
+            try:
+                branch = await action.register(branches, args, kwargs)
+            except BaseException as error:
+                self.life.fail(error)
+                raise
+            id = branch.branch
+            return await action.run(branches, branch, args, kwargs)
+
+    def join(self) -> Branches:
+        return self._branches
