@@ -9,10 +9,9 @@ import sys
 from contextvars import ContextVar
 from enum import Enum, auto
 
-from quorate.interruptions import is_interruption
+from quorate.interruptions import is_interruption, is_requested
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import LOCAL_REJECTIONS, LockLost
-from quorate.tasks import cancellation_count
 
 
 class Ending(Enum):
@@ -45,15 +44,14 @@ def ending_of(
     if error is None:
         return Ending.SUCCEEDED
     if isinstance(error, asyncio.CancelledError):
-        # The synchronous API leaves a block with a cancellation that was never raised.
-        is_requested = not is_timeout(error) and (error.__traceback__ is None or cancellation_count() > earlier_cancellation_count)
+        is_stopped = not is_timeout(error) and is_requested(error, earlier_cancellation_count)
     elif not isinstance(error, Exception) and is_interruption(error):
-        is_requested = True
+        is_stopped = True
     elif is_program and isinstance(error, SystemExit) and error.code in (0, None):
         return Ending.SUCCEEDED
     else:
-        is_requested = isinstance(error, (KeyboardInterrupt, GeneratorExit, Stop, getattr(sys.modules.get("greenlet"), "GreenletExit", ())))
-    return Ending.STOPPED if is_requested else Ending.FAILED
+        is_stopped = isinstance(error, (KeyboardInterrupt, GeneratorExit, Stop, getattr(sys.modules.get("greenlet"), "GreenletExit", ())))
+    return Ending.STOPPED if is_stopped else Ending.FAILED
 
 
 def has_failed(error: BaseException | None, failures: type[Exception] | tuple[type[Exception], ...]) -> bool | None:

@@ -3,23 +3,23 @@
 from quorate.errors import QuorateError, Refused
 
 
-class Busy(Refused, TimeoutError):
+class Busy(Refused, TimeoutError, is_own=True):
     """The resource did not become available before the timeout. Nothing was done, and nothing remains queued."""
 
 
-class RateLimited(Refused):
+class RateLimited(Refused, is_own=True):
     """The rate limit was exceeded. Nothing was done; `retry_after` is the time in seconds until the request can be retried."""
 
 
-class BreakerOpen(Refused):
+class BreakerOpen(Refused, is_own=True):
     """The circuit breaker is open after recent failures. The call was not made; `retry_after` is the time in seconds until a trial call."""
 
 
-class BulkheadFull(Refused):
+class BulkheadFull(Refused, is_own=True):
     """The concurrency limit was reached, and the call could not be queued. The call was not made."""
 
 
-class Throttled(Refused):
+class Throttled(Refused, is_own=True):
     """The call was rejected locally by adaptive throttling, because the server is rejecting too many calls. The call was not made."""
 
 

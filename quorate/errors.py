@@ -24,9 +24,10 @@ in another module also carries the code of its nearest base class above, for cli
 
 from collections.abc import Mapping
 from math import ceil
-from typing import ClassVar, NoReturn
+from typing import ClassVar, NoReturn, TypeVar
 
 Detail = str | int | float | bytes | bool | None
+E = TypeVar("E", bound="QuorateError")
 REGISTRY: dict[str, type["QuorateError"]] = {}
 
 
@@ -42,8 +43,11 @@ class QuorateError(Exception):
     """The identifier of the error on the wire. For a subclass, it is the name of the class."""
     definite: ClassVar[bool] = True
     """True if the operation had no effect and never will. False if it may have taken effect or may still do so."""
+    _is_own = False
+    """True for Quorate's own refusals. Only an application's `Refused` promises that a whole saga step had no effect."""
 
-    def __init_subclass__(cls) -> None:
+    def __init_subclass__(cls, *, is_own: bool = False) -> None:
+        cls._is_own = is_own  # An application's subclass does not inherit the mark.
         known = REGISTRY.get(cls.__name__)
         if known is not None and (known.__module__, known.__qualname__) != (cls.__module__, cls.__qualname__):
             # Errors are decoded by class name. If two classes shared a name, one would be decoded as the other.
@@ -102,7 +106,7 @@ class Refused(QuorateError):
         return {} if self.retry_after is None else {"Retry-After": str(ceil(self.retry_after))}
 
 
-class Overloaded(Refused):
+class Overloaded(Refused, is_own=True):
     """The node is overloaded. Retry after a short delay. Nothing was written."""
 
     @property
@@ -111,7 +115,7 @@ class Overloaded(Refused):
         return "quota_bytes" in self.details
 
 
-class Forbidden(Refused):
+class Forbidden(Refused, is_own=True):
     """The caller is not a user of this cluster, or none of its roles permits the request. The request had no effect."""
 
 
@@ -145,7 +149,7 @@ class Unavailable(QuorateError):
     """The cluster has no leader, or no node that could serve the request was reachable. Nothing was written."""
 
 
-class ChangeRefused(Refused):
+class ChangeRefused(Refused, is_own=True):
     """The membership change or leadership transfer is not possible now. Nothing was changed."""
 
 
@@ -169,6 +173,26 @@ BASE_CODE_DETAIL = "nearest"
 """The key in an error's `details` that holds the code of the error's nearest base class. Only the classes defined in this module count as
 base classes.
 """
+
+
+def own_refusal(message: str, /, **details: Detail) -> Refused:
+    """Returns a `Refused` that is marked as Quorate's own. Subclasses of `Refused` are marked with `is_own=True` instead."""
+    return _marked(Refused(message, **details), is_own=True)
+
+
+def is_application_refusal(error: BaseException | None) -> bool:
+    """Returns True if the application has created this `Refused`. Quorate's own refusals concern only one call, such as that for a lock."""
+    return isinstance(error, Refused) and not error._is_own
+
+
+def recreated(error: QuorateError, message: str = "") -> QuorateError:
+    """Returns a copy of an error without its traceback, optionally with another message."""
+    return _marked(type(error)(message or error.message, **error.details), is_own=error._is_own)
+
+
+def _marked(error: E, *, is_own: bool) -> E:
+    vars(error)["_is_own"] = is_own
+    return error
 
 
 def add_note(error: BaseException, note: str) -> None:
@@ -195,7 +219,7 @@ def from_wire(body: object) -> QuorateError:
             nearest = details.pop(BASE_CODE_DETAIL, None)
             kind = REGISTRY.get(code) or (REGISTRY.get(nearest) if isinstance(nearest, str) else None)
             if kind is not None:
-                return kind(message, **{str(key): value for key, value in details.items()})
+                return _marked(kind(message, **{str(key): value for key, value in details.items()}), is_own=True)
     return Uncertain(f"the node responded with an error that this client does not recognize: {body!r}")
 
 

@@ -7,6 +7,7 @@ place.
 Invariant: signal handlers are wrapped only while a function is being watched, and a wrapper changes nothing about what its handler does.
 """
 
+import asyncio
 import os
 import signal
 import sys
@@ -14,6 +15,8 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from types import FrameType, TracebackType
+
+from quorate.tasks import cancellation_count
 
 TIME_LIMITS = (("billiard.exceptions", "SoftTimeLimitExceeded"), ("rq.timeouts", "BaseTimeoutException"))
 """The modules and names of the time limits of Celery and RQ. They are recognized by class, because RQ can raise its limit without a signal.
@@ -36,6 +39,15 @@ STOP_SIGNALS = TIMER_SIGNALS + SHUTDOWN_SIGNALS
 def is_interruption(error: BaseException) -> bool:
     """Returns True if a time limit or a signal handler caused the error of a function that ran under `InterruptionWatch`."""
     return _MARK in vars(error) or any(isinstance(error, getattr(sys.modules.get(module), name, ())) for module, name in TIME_LIMITS)
+
+
+def is_requested(cancellation: asyncio.CancelledError, earlier_count: int) -> bool:
+    """Returns True if the calling task has been cancelled since its `cancellation_count()` was `earlier_count`.
+
+    Otherwise, the code has only awaited another task that was cancelled, which is a failure like any other.
+    """
+    # The synchronous API leaves a block with a cancellation that was never raised.
+    return cancellation.__traceback__ is None or cancellation_count() > earlier_count
 
 
 def _is_main_thread() -> bool:

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from quorate.errors import BadRequest, Refused
+from quorate.errors import BadRequest, own_refusal
 from quorate.text import storable
 from quorate.transactions.commands import (
     Begin,
@@ -167,7 +167,7 @@ class Administration(CoordinatorLog):
         left = waiting = await self._branches_of(old, timeout)
         reassigned = await self._reassign(waiting, old, new, timeout)
         if waiting and not reassigned:
-            raise Refused(
+            raise own_refusal(
                 f"no branch of {old} can be reassigned to {new}. The new owner must be connected and have the same action, handlers and "
                 "database, and the old owner must be gone; `quorate transactions` shows the possible owners"
             )
@@ -193,14 +193,14 @@ class Administration(CoordinatorLog):
         for start in range(0, len(gids), REASSIGNED_MAX):
             reply = await self.call_if_supported("transactions_reassign", gids[start : start + REASSIGNED_MAX], old, new, timeout=timeout)
             if not isinstance(reply, list):
-                raise Refused("the coordinator's leader runs an older release, which cannot reassign branches; upgrade the nodes first")
+                raise own_refusal("the coordinator's leader runs an older release, which cannot reassign branches; upgrade the nodes first")
             reassigned.update(map(tuple, reply))
         return reassigned
 
     async def commit_restored(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> Outcome:
         """Commits a transaction that was undecided in a restored backup, and returns its outcome. Raises Refused for any other one."""
         if (transaction := await self.show(gid, timeout=timeout)) is None or not transaction.is_restored:
-            raise Refused(f"transaction {gid} is not an undecided transaction of a restored backup, so an operator cannot commit it")
+            raise own_refusal(f"transaction {gid} is not an undecided transaction of a restored backup, so an operator cannot commit it")
         decision, _ = await self.decide(gid, commit=True, ready=[branch.id for branch in transaction.branches], timeout=timeout)
         return await self.outcome_after(gid, decision, wait_s=0)
 
@@ -210,4 +210,4 @@ class Administration(CoordinatorLog):
         The transaction's outcome is mixed unless the note begins with the entry of `RESOLUTIONS` for its decision.
         """
         if not isinstance(await self.write(Resolve(gid, branch, storable(note, TEXT_LENGTH_MAX)), timeout), Done):
-            raise Refused(f"transaction {gid} has ended or does not exist, so there is nothing to resolve")
+            raise own_refusal(f"transaction {gid} has ended or does not exist, so there is nothing to resolve")

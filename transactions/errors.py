@@ -34,11 +34,11 @@ class Outcome(Enum):
         return True
 
 
-class RolledBack(Refused):
+class RolledBack(Refused, is_own=True):
     """The transaction was rolled back because a participant voted no or the transaction timed out."""
 
 
-class RollingBack(RolledBack):
+class RollingBack(RolledBack, is_own=True):
     """The transaction will not commit, but some of its changes have not been undone yet.
 
     Call `await coordinator.outcome(error.gid)` to get the final outcome.
@@ -53,7 +53,7 @@ class RollingBack(RolledBack):
         return str(self.details.get("gid", ""))
 
 
-class DuplicateTransaction(Refused):
+class DuplicateTransaction(Refused, is_own=True):
     """Another transaction has the same idempotency key, so the block did not run."""
 
     @property
@@ -67,15 +67,15 @@ class DuplicateTransaction(Refused):
         return Outcome(self.details.get("outcome", Outcome.UNKNOWN.value))
 
 
-class Closed(Refused):
+class Closed(Refused, is_own=True):
     """The transaction has already been decided and accepts no further work. The operation had no effect."""
 
 
-class UnknownRun(Refused):
+class UnknownRun(Refused, is_own=True):
     """No run of the durable saga has this id. It has not been started, or it has ended and its retention has expired."""
 
 
-class NotJoined(Refused):
+class NotJoined(Refused, is_own=True):
     """A called service did not join the transaction, so the transaction was rolled back."""
 
 

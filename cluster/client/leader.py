@@ -16,7 +16,7 @@ from quorate.cluster.client.relays import Relays
 from quorate.cluster.client.scheduling import Waiters, backoff_ms
 from quorate.cluster.client.status import NodeStatus, decode_status
 from quorate.cluster.wire.batches import BATCH_PROTOCOL_VERSION, LONG_COUNT_MAX, LONG_PROTOCOL_VERSION
-from quorate.errors import Forbidden, NotLeader, QuorateError, Unavailable
+from quorate.errors import Forbidden, NotLeader, QuorateError, Unavailable, recreated
 
 STATUS_MS_MAX = 2000
 """The timeout of a status request. A node that takes longer is considered unresponsive."""
@@ -95,7 +95,7 @@ class Leader:
         Otherwise it is an Unavailable error that describes the state of each node.
         """
         if (refusal := self._network.refusal) is not None:
-            return type(refusal)(refusal.message)
+            return recreated(refusal)
         if self._report is not None and not self.relays.is_connected(leader := self._report.leader):
             relaying = self.relays.problems.get(leader, "relaying through another node has not succeeded yet")
             advice = f"check {leader} and the network paths to it"

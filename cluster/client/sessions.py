@@ -25,7 +25,7 @@ from random import Random, SystemRandom
 from quorate.clock import sleep
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.scheduling import Waiters
-from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain
+from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, recreated
 from quorate.protocols.shared.session_table import NONCE_BYTES
 from quorate.protocols.shared.sessions import RESULTS_MAX, TOUCH, Status, close, in_session, open_session, opened, plain, touch
 
@@ -250,7 +250,7 @@ class SessionKeeper:
                 raise Overloaded("the cluster has reached its limit of sessions: close clients that are no longer needed")
         except QuorateError as error:
             failure = self._timeout_error() if isinstance(error, Uncertain) else error
-            self._waiters.fail(lambda: type(failure)(failure.message, **failure.details))
+            self._waiters.fail(lambda: recreated(failure))
             return
         finally:
             self._opening = False

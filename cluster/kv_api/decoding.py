@@ -8,7 +8,7 @@ from msgpack import unpackb
 from quorate.cluster.kv_api import codes, results
 from quorate.cluster.kv_api.results import DeleteResult, GetResult, KeyValue, PutResult, RangeResult, TxnResult
 from quorate.cluster.wire.stored_messages import reword
-from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, Refused, TooLarge
+from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError, TooLarge, own_refusal
 
 _ERRORS: dict[int, type[QuorateError]] = {
     codes.BAD_REQUEST: BadRequest,
@@ -36,7 +36,7 @@ def _error(status: int, message: str = "", number: int | None = None, *_: object
         return Compacted(message, revision=number)
     if status == codes.LOCKED:
         return results.KeyLocked(message, began=number)
-    return _ERRORS.get(status, Refused)(message)
+    return _ERRORS.get(status, own_refusal)(message)
 
 
 Record = tuple[bytes, int, int, int] | tuple[bytes, int, int, int, int]

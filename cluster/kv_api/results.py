@@ -22,7 +22,7 @@ class LimitReached(QuorateError):
     """The store has reached its limit for this kind of object. Remove some existing objects before adding more."""
 
 
-class KeyLocked(Refused):
+class KeyLocked(Refused, is_own=True):
     """The key is locked by a distributed transaction that is still in progress. Nothing was written, and the request can be retried."""
 
     @property
@@ -32,7 +32,7 @@ class KeyLocked(Refused):
         return value if isinstance(value, int) else 0
 
 
-class KeyChanged(Refused):
+class KeyChanged(Refused, is_own=True):
     """Data that the distributed transaction read has since been modified. Nothing was written. Retry the transaction."""
 
 

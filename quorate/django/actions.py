@@ -21,7 +21,7 @@ from quorate.django.interruptions import discard, discarding_if_interrupted, ski
 from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
 from quorate.django.results import read_result, store_result
 from quorate.django.statements import insert_unless_present
-from quorate.errors import BadRequest, Refused, Uncertain
+from quorate.errors import BadRequest, Refused, Uncertain, own_refusal
 from quorate.interruptions import is_interruption
 from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.functions import PlainFunction
@@ -30,7 +30,6 @@ from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.writes import WritePermission
 from quorate.transactions.client.current import open_transaction
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.refusals import database_failure
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase, admit
 from quorate.transactions.sql.dialect import Failure, first_line
@@ -246,7 +245,7 @@ class _Barrier:
                 raise
             is_intact = False
         if not is_intact:
-            raise database_failure(
+            raise own_refusal(
                 f"the changes of {function} were rolled back, because it caught a database error or called set_rollback; let the error "
                 "propagate, or wrap the failing statement in an atomic block of its own"
             )

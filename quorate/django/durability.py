@@ -8,7 +8,7 @@ from django.db import Error, OperationalError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.django.interruptions import discard
-from quorate.transactions.refusals import database_failure
+from quorate.errors import own_refusal
 from quorate.transactions.sql.dialect import Failure, ReadOnlyServer
 from quorate.transactions.sql.mariadb import FLUSH_LOG, NOT_DURABLE
 from quorate.transactions.sql.postgresql import COMMIT_DURABLY, Unacknowledged, requiring_acknowledgement
@@ -74,5 +74,5 @@ def exists_durably(connection: BaseDatabaseWrapper, query: str, parameters: tupl
         cause = ReadOnlyServer()
         raise OperationalError(str(cause)) from cause
     if value == 0:
-        raise database_failure(NOT_DURABLE)
+        raise own_refusal(NOT_DURABLE)
     return bool(exists)

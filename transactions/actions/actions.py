@@ -19,15 +19,16 @@ from contextvars import ContextVar
 from typing import Generic, ParamSpec, TypeVar
 
 from quorate.cluster.wire.request_limits import check_size
-from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, add_note
+from quorate.errors import BadRequest, QuorateError, Unavailable, add_note, recreated
 from quorate.inputs.arguments import advise, require
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
-from quorate.tasks import timeout_after
+from quorate.tasks import cancellation_count, timeout_after
+from quorate.transactions.actions.failures import Failure, failure_of
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy, durable_policy
 from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
-from quorate.transactions.actions.writes import StepWrites, WriteOutsideAction, running_step
+from quorate.transactions.actions.writes import StepWrites, running_step
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.current import detached
 from quorate.transactions.client.host import ActionHost, HostedAction
@@ -38,7 +39,6 @@ from quorate.transactions.errors import Closed, NotJoined
 from quorate.transactions.log import unfinished_upgrade
 from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name, qualified
 from quorate.transactions.records import REASSIGNED, UNREPORTED_RESULT, Branch, BranchState
-from quorate.transactions.refusals import is_application_refusal
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 
 P = ParamSpec("P")
@@ -275,8 +275,7 @@ class CompensableAction(Action[P, T], HostedAction):
                 try:
                     await branches.registrar.store_result(branch.branch, pack_value(result))
                 except QuorateError as error:
-                    message = f"the result of {self.name} could not be stored for its handlers: {error.message}"
-                    raise type(error)(message, **error.details) from None
+                    raise recreated(error, f"the result of {self.name} could not be stored for its handlers: {error.message}") from None
         except BaseException as error:
             branches.life.fail(error)
             raise
@@ -319,32 +318,30 @@ class SagaStep(CompensableAction[P, T]):
 
     async def _call(self, branches: Branches, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
         """Calls the function, and retries it while its outcome is unknown. Each attempt is a scope."""
-        attempt = 1
+        life, attempt = branches.life, 1
         while True:
-            writes, scope = StepWrites(self.name), Scope(branches.life.scopes, f"an attempt of {self.name}")
+            writes, scope, earlier_count = StepWrites(self.name), Scope(life.scopes, f"an attempt of {self.name}"), cancellation_count()
             scope.compensated_action = "" if self._cancel is None else self.name
             try:
-                with branches.life.work_span("action", self.name, "saga"), with_branch_key(branch), running_step(writes):
+                with life.work_span("action", self.name, "saga"), with_branch_key(branch), running_step(writes):
                     return await self.function(*args, **kwargs)
-            except Exception as error:
-                # The transaction's own refusals can come from the middle of a step, so they do not prove that it had no effect.
-                is_refusal = (
-                    isinstance(error, Refused) and not isinstance(error, Closed | NotJoined) and branches.life.scopes.failure is not error
-                )
-                if is_refusal and attempt == 1 and not is_interruption(error):
+            except BaseException as error:
+                # The caller can continue after a refusal, unless it is the transaction's own or an earlier attempt may have succeeded.
+                can_continue = attempt == 1 and not isinstance(error, Closed | NotJoined) and life.scopes.failure is not error
+                failure = failure_of(error, earlier_count, is_clean=can_continue and not writes.lasting_write())
+                if can_continue and failure in (Failure.NO_EFFECT, Failure.DECLINED, Failure.REJECTED):
                     scope.end(has_failed=True)
-                    await self._on_refused(branches, branch, writes, error)
+                    await self._on_refused(branches, branch, failure)
                     raise
-                # If a retry is refused, an earlier attempt may still have succeeded. For example, that attempt may have booked the seat.
-                is_final = isinstance(error, Refused | WriteOutsideAction) or is_interruption(error)
-                if is_final or not self._retries.allows_retry(error, attempt) or not await self._back_off(scope, attempt, error):
-                    branches.life.fail(error)
+                is_retried = failure is Failure.UNKNOWN and not is_interruption(error) and self._retries.allows_retry(error, attempt)
+                if not is_retried or not await self._back_off(scope, attempt, error):
+                    life.fail(error)
                     raise
             finally:
                 scope.end()
             attempt += 1
 
-    async def _back_off(self, failed: Scope, attempt: int, error: Exception) -> bool:
+    async def _back_off(self, failed: Scope, attempt: int, error: BaseException) -> bool:
         """Undoes a failed attempt's effects and waits for the next attempt. Returns False if the transaction can no longer commit."""
         scopes = failed.tree
 
@@ -359,9 +356,9 @@ class SagaStep(CompensableAction[P, T]):
             add_note(error, f"{self.name} was not retried, because the transaction has failed: {scopes.failure}")
         return not is_doomed()
 
-    async def _on_refused(self, branches: Branches, branch: BranchId, writes: StepWrites, refusal: Exception) -> None:
+    async def _on_refused(self, branches: Branches, branch: BranchId, failure: Failure) -> None:
         """Drops a refused call. If it may have left an effect behind, a commit keeps that effect and a rollback compensates it."""
-        if not writes.lasting_write() and (self._cancel is None or is_application_refusal(refusal)):
+        if failure is Failure.NO_EFFECT:
             branches.registrar.mark_no_effect(branch.branch)
         elif self._confirm is not None:  # A commit would confirm the call, so it is compensated at once.
             try:

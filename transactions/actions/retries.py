@@ -37,8 +37,8 @@ class RetryPolicy:
         self._backoff_s = Backoff(float(backoff), float(max(backoff, backoff_max)))
         self._retry_on = kinds
 
-    def allows_retry(self, error: Exception, attempt_count: int) -> bool:
-        return attempt_count < self.attempts and isinstance(error, self._retry_on)
+    def allows_retry(self, error: BaseException, attempt_count: int) -> bool:
+        return attempt_count < self.attempts and (isinstance(error, self._retry_on) or Exception in self._retry_on)
 
     def delay_s(self, attempt_count: int) -> float:
         return self._backoff_s.delay(attempt_count - 1)

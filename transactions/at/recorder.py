@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from quorate.errors import BadRequest, Refused
+from quorate.errors import BadRequest, Refused, own_refusal
 from quorate.transactions.at.capturing.capture import CaptureContext, WrittenRows
 from quorate.transactions.at.capturing.inserts import insert
 from quorate.transactions.at.capturing.locking_reads import WaitForRows, read_locking
@@ -147,7 +147,7 @@ class Recorder:
                 capture.audit.stop()
             if capture.write_count != write_count:
                 self.refusal = (
-                    error if isinstance(error, BadRequest | Refused) else Refused(f"a statement could not be recorded: {error!r}")
+                    error if isinstance(error, BadRequest | Refused) else own_refusal(f"a statement could not be recorded: {error!r}")
                 )
             raise
         return result

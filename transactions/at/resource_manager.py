@@ -12,7 +12,7 @@ from sqlalchemy.engine import URL, AdaptedConnection, Connection
 from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
-from quorate.errors import Refused, Unavailable, Uncertain
+from quorate.errors import Refused, Unavailable, Uncertain, own_refusal
 from quorate.transactions.at import row_locks
 from quorate.transactions.at.catalog import Table
 from quorate.transactions.at.dialects.base import ImageDialect
@@ -147,7 +147,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
         async def undo() -> None:
             if branch is not None and branch.branch in registrar.branches:
                 if any(gid == life.gid for gid, _ in self._open_blocks):
-                    raise Refused("another session of the database is open")
+                    raise own_refusal("another session of the database is open")
                 await branches.withdraw(branch.branch)
 
         async with Child(life.scopes, Effect(f"a session of {self.name}", undo)):

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
-from quorate.errors import Refused
+from quorate.errors import own_refusal
 from quorate.transactions.client.registrar import Registrar
 from quorate.transactions.commands import LockConflict
 from quorate.transactions.log import CoordinatorLog
@@ -61,6 +61,6 @@ async def _wait_for_holder(log: CoordinatorLog, taken: LockConflict, until: floa
     if taken.state != State.ACTIVE or left <= 0:
         since_s = max(0, log.now_ms() - taken.since_ms) / 1000
         holder = f"transaction {taken.gid}, {HOLDER_STATES[taken.state]} ({since_s:.1f} s so far)"
-        raise Refused(f"{describe_row(taken.key)} is locked by {holder}; nothing was changed")
+        raise own_refusal(f"{describe_row(taken.key)} is locked by {holder}; nothing was changed")
     await log.settled(taken.gid, timeout=left)
     await asyncio.sleep(LOCK_RETRY_DELAY_S)

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
-from quorate.errors import BadRequest, Refused
+from quorate.errors import BadRequest, own_refusal
 from quorate.interruptions import is_interruption
 from quorate.tasks import cancel_all, gather_all
 from quorate.transactions.client.events import Observer
@@ -168,11 +168,11 @@ class Branches:
         if branch.mode == Mode.AT:
             *_, latest = (each for each in registered.values() if each.resource == branch.resource and each.id not in self.withdrawn)
             if latest is not branch:
-                raise Refused(f"the later session {latest.id} might depend on it")
+                raise own_refusal(f"the later session {latest.id} might depend on it")
         with self.life.span.child("rollback", branch.participant_name, id):
             state, note = await self._participants.finish(self.life.log.id, self.life.gid, branch, commit=False)
         if state is not BranchState.ROLLED_BACK:
-            raise Refused(note or "it has no cancel handler")
+            raise own_refusal(note or "it has no cancel handler")
         if branch.mode == Mode.AT:
             self.withdrawn.add(id)  # The branch stays registered, because later sessions rely on its row locks.
         else:

@@ -19,7 +19,7 @@ from quorate.cluster.kv_api.limits import PREPARED_KEYS_MAX
 from quorate.cluster.kv_api.results import BranchOutcome, KeyChanged, KeyLocked, KeyValue, PreparedList, RangeResult
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import too_large
-from quorate.errors import BadRequest, QuorateError, Refused, TooLarge
+from quorate.errors import BadRequest, QuorateError, TooLarge, own_refusal, recreated
 from quorate.inputs.arguments import advise, check_flag, require
 from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.scopes import Effect, ScopeTree
@@ -75,7 +75,7 @@ class GroupKeys(ResourceManager):
         try:
             await self._prepared_after(LAST_ID)  # The query checks the group and the permission, and lists nothing.
         except QuorateError as error:
-            raise type(error)(f"cannot use the keys of group {self.group!r}: {error.message}", **error.details) from None
+            raise recreated(error, f"cannot use the keys of group {self.group!r}: {error.message}") from None
 
     async def begin(self, branch: BranchId, *, timeout: float) -> "KeysWork":
         return KeysWork(self, branch, timeout)
@@ -175,7 +175,7 @@ class KeysWork(Work):
 
         async def undo() -> None:
             if self.writes.pop(key) is not written:
-                raise Refused("another task has written the key since")
+                raise own_refusal("another task has written the key since")
             if before is not None:
                 self.writes[key] = before
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, delete, func, insert, literal, select, true
 
-from quorate.errors import Refused
+from quorate.errors import Refused, own_refusal
 from quorate.transactions.outbox.store import OutboxStore
 from quorate.transactions.outbox.tables import DEAD_LETTERS, OUTBOX, now_ms
 from quorate.transactions.sql.connections import Connections
@@ -64,7 +64,7 @@ class OutboxAdministration:
         except Refused as error:
             if "quorate_outbox" not in str(error):
                 raise
-            raise Refused(f"database {self._name} has no outbox table; no application has declared an outbox in it") from None
+            raise own_refusal(f"database {self._name} has no outbox table; no application has declared an outbox in it") from None
 
     async def _status(self) -> OutboxStatus:
         age = self._now - func.min(OUTBOX.c.created_at)

@@ -16,7 +16,7 @@ NAME_LENGTH_MAX = 255
 """The maximum length of a topic or a key."""
 
 
-class MessageRejected(Refused):
+class MessageRejected(Refused, is_own=True):
     """The message itself is invalid and cannot be published.
 
     A publisher raises this error to distinguish a bad message from an outage. The message becomes a dead letter once it has failed as many

@@ -11,16 +11,17 @@ from random import Random
 from typing import Any
 
 from quorate.backoff import Backoff
-from quorate.errors import BadRequest
+from quorate.errors import is_application_refusal
 from quorate.logs import application_logger
+from quorate.tasks import cancellation_count
 from quorate.transactions.actions.actions import CompensableAction, SagaStep, TccAction, with_branch_key
+from quorate.transactions.actions.failures import Failure, failure_of
 from quorate.transactions.actions.retries import DURABLE_BACKOFF_S_MAX, durable_policy
 from quorate.transactions.actions.writes import StepWrites, running_step
 from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.scopes import Scope
 from quorate.transactions.errors import error_text
 from quorate.transactions.records import TIMEOUT_MS_MAX
-from quorate.transactions.refusals import is_application_refusal, is_refusal
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sagas.commands import EventKind
 from quorate.transactions.sagas.journal import Journal, Suspended, describe
@@ -31,7 +32,7 @@ DATABASE_BACKOFF_S = Backoff(0.2, DURABLE_BACKOFF_S_MAX, jitter=0.9)
 """The backoff of a database action. Without jitter, transactions that have conflicted would meet again."""
 
 
-def _summary(error: Exception) -> str:
+def _summary(error: BaseException) -> str:
     """Returns one line for operators. The further lines of a database's error contain the values of the statement."""
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
@@ -57,14 +58,12 @@ class Attempt(ABC):
     @abstractmethod
     async def _call(self) -> bytes: ...
 
-    def _is_refusal(self, error: Exception) -> bool:
-        """Returns True if the error proves that the step has had no effect, so that the function may handle it."""
-        return False
+    @abstractmethod
+    def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure: ...
 
-    def _delay_s(self, error: Exception) -> float | None:
-        """Returns the time until the next attempt, or None if the failure is final."""
-        is_retried = not is_application_refusal(error) and self._retries.allows_retry(error, self._number)
-        return self._retries.delay_s(self._number) if is_retried else None
+    def _delay_s(self, error: BaseException) -> float | None:
+        """Returns the time until the next attempt, or None if the retry policy allows none."""
+        return self._retries.delay_s(self._number) if self._retries.allows_retry(error, self._number) else None
 
     async def run(self) -> Step:
         """Returns the completed or refused step. Raises Suspended after any other outcome."""
@@ -72,11 +71,14 @@ class Attempt(ABC):
         if self._number > self._retries.attempts:
             raise self._give_up("its last attempt was interrupted")
         await journal.write(journal.event(step.kind, step.name, step.arguments))
+        earlier_count = cancellation_count()
         try:
             step = step._replace(state=StepState.DONE, value=await self._call())
-        except Exception as error:
-            if not self._is_refusal(error) or self._life.scopes.failure is not None:
-                raise self._on_failed(error) from None
+        except BaseException as error:
+            if (failure := self._failure(error, earlier_count)) is Failure.STOPPED:
+                raise
+            if failure is not Failure.NO_EFFECT or self._life.scopes.failure is not None:
+                raise self._on_failed(error, failure) from None
             journal.queue(refusal := journal.event(EventKind.REFUSED, error_text(error)))
             step = step._replace(state=StepState.REFUSED, error=refusal.text)
         else:
@@ -85,14 +87,14 @@ class Attempt(ABC):
             await journal.write()
         return step
 
-    def _on_failed(self, error: Exception) -> Suspended:
+    def _on_failed(self, error: BaseException, failure: Failure) -> Suspended:
         journal, text = self._journal, _summary(error)
         journal.queue(journal.event(EventKind.FAILED, text))
-        delay_s = self._delay_s(error)
-        if delay_s is not None or not is_application_refusal(error):
+        delay_s = None if failure in (Failure.NO_EFFECT, Failure.DECLINED) else self._delay_s(error)
+        if not is_application_refusal(error):
             trace = error if self._number == 1 else None
             application_logger().warning("a saga's step failed", run=journal.run.key, step=self._subject, reason=text, exc_info=trace)
-        if misuse := error if isinstance(error, BadRequest) else self._life.scopes.failure:  # A corrected release can continue.
+        if misuse := error if failure is Failure.MISUSE else self._life.scopes.failure:  # A corrected release can continue.
             return journal.stop(EventKind.HALT, f"{self._subject} failed: {error_text(misuse)}")
         if delay_s is None:
             return self._give_up(text)
@@ -111,8 +113,8 @@ class RecordAttempt(Attempt):
         result = self._function()
         return self._encode(await result if inspect.isawaitable(result) else result)
 
-    def _is_refusal(self, error: Exception) -> bool:
-        return is_application_refusal(error)
+    def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure:
+        return failure_of(error, earlier_cancellation_count, is_clean=True)
 
 
 class ActionAttempt(Attempt):
@@ -154,8 +156,8 @@ class ExternalAttempt(ActionAttempt):
             self._journal.unreported = self._branch._replace(details=value)
         return value
 
-    def _is_refusal(self, error: Exception) -> bool:
-        return is_application_refusal(error) and self._step.attempt_count == 0 and not self._writes.lasting_write()
+    def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure:
+        return failure_of(error, earlier_cancellation_count, is_clean=self._step.attempt_count == 0 and not self._writes.lasting_write())
 
 
 class DatabaseAttempt(ActionAttempt):
@@ -167,7 +169,8 @@ class DatabaseAttempt(ActionAttempt):
         with self._life.work_span("action", action.name, "tcc"):
             return await action.resource.try_once(self._id, lambda session: action.function(session, *args, **kwargs), self._encode)
 
-    def _delay_s(self, error: Exception) -> float | None:
-        if is_refusal(error):
-            return None
+    def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure:
+        return failure_of(error, earlier_cancellation_count, is_clean=False, is_in_database=True)
+
+    def _delay_s(self, error: BaseException) -> float:
         return DATABASE_BACKOFF_S.jittered(DATABASE_BACKOFF_S.delay(self._number - 1), Random(f"{self._id} {self._number}"))

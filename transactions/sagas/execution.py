@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from quorate import tracing
-from quorate.errors import BadRequest, Refused, Unavailable
+from quorate.errors import BadRequest, Refused, Unavailable, is_application_refusal
 from quorate.logs import application_logger
 from quorate.tasks import cancellation_count
 from quorate.transactions.actions.actions import CompensableAction, TccAction
@@ -23,7 +23,6 @@ from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.participants import BranchFinisher, Participants
 from quorate.transactions.errors import error_text
 from quorate.transactions.owners import handlers_of, owner_of, plain_name
-from quorate.transactions.refusals import is_application_refusal
 from quorate.transactions.sagas.attempts import DatabaseAttempt, ExternalAttempt, RecordAttempt
 from quorate.transactions.sagas.commands import EventKind
 from quorate.transactions.sagas.journal import Journal, Suspended
@@ -145,7 +144,7 @@ class Execution(ActionHost):
         finally:
             self._is_in_operation = False
         if step.state == StepState.REFUSED:
-            raise Refused(step.error)
+            raise Refused(step.error)  # This replays the application's own refusal.
         if step.state == StepState.TIMED_OUT:
             raise TimeoutError(f"the signal {step.name!r} did not arrive in time")
         return value

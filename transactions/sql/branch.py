@@ -7,7 +7,7 @@ from typing import Protocol
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate.errors import QuorateError, Refused, Uncertain
+from quorate.errors import QuorateError, Uncertain, own_refusal
 from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId, BranchResult, Work
 from quorate.transactions.sql.connections import Connections
@@ -106,7 +106,7 @@ class SqlWork(_BranchWork):
                 return
             await self._roll_back()
             if is_tombstone(error, self._branch):
-                raise Refused(f"branch {self._branch} was rolled back before it was prepared") from None
+                raise own_refusal(f"branch {self._branch} was rolled back before it was prepared") from None
             raise database.connections.explained(error) from None
         transaction.stage = Stage.PREPARED
         self._hold()
@@ -125,7 +125,9 @@ class SqlWork(_BranchWork):
             finished = await self._database.finish(self._branch, commit=False, details=self.details)
         except QuorateError as error:
             raise Uncertain(f"it is unknown whether branch {self._branch} was prepared: {error}") from None
-        raise Refused(f"the connection was lost before branch {self._branch} was prepared; the outcome of the branch is {finished.value!r}")
+        raise own_refusal(
+            f"the connection was lost before branch {self._branch} was prepared; the outcome of the branch is {finished.value!r}"
+        )
 
     async def abandon(self) -> None:
         if self._preparing is not None:
@@ -204,7 +206,7 @@ class LocalWork(_BranchWork):
             raise
         except Exception as error:
             if is_tombstone(error, self._branch):
-                raise Refused(f"branch {self._branch} was presumed abandoned and rolled back before it could commit") from None
+                raise own_refusal(f"branch {self._branch} was presumed abandoned and rolled back before it could commit") from None
             raise database.connections.explained(error) from None
 
     async def commit(self) -> None:

@@ -14,10 +14,9 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePool, StaticPool
 
-from quorate.errors import BadRequest, QuorateError, Unavailable
+from quorate.errors import BadRequest, QuorateError, Unavailable, own_refusal
 from quorate.logs import application_logger
 from quorate.tasks import timeout_after
-from quorate.transactions.refusals import database_failure
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.location import Location, locate
@@ -238,7 +237,7 @@ class Connections:
                 renewal_of(engine, self.dialect).renew()
         if failure in (Failure.LOST, Failure.BLOCKED, Failure.READ_ONLY):
             return Unavailable(f"{self}: {self._redacted_message(error)}")
-        return database_failure(f"{self} returned an error: {self._redacted_message(error)}")
+        return own_refusal(f"{self} returned an error: {self._redacted_message(error)}")
 
     def __str__(self) -> str:
         url = self.engine.url

@@ -15,7 +15,7 @@ from typing import Literal, TypeVar, get_args
 from sqlalchemy.engine import URL, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
-from quorate.errors import BadRequest, Refused, Unavailable, Uncertain
+from quorate.errors import BadRequest, Unavailable, Uncertain, own_refusal
 from quorate.tasks import BackgroundTasks, timeout_after
 from quorate.transactions import records
 from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, LocalResource, Operation, Work
@@ -416,9 +416,9 @@ def admit(insert: Callable[[Row], bool], written_by: Callable[[Row], str | None]
     if not insert(own):
         before = written_by(own)
         if operation is Operation.TRY and before != Mark.TRY:
-            raise Refused(f"branch {branch} was cancelled before its try phase ran")
+            raise own_refusal(f"branch {branch} was cancelled before its try phase ran")
         if operation is Operation.TRY and written_by(row(branch, Mark.CANCEL)) == Mark.CANCEL:
-            raise Refused(f"branch {branch} was cancelled after its try phase had run")
+            raise own_refusal(f"branch {branch} was cancelled after its try phase had run")
         if before == own.operation:
             return False
         raise BadRequest(f"cannot {operation.value} branch {branch}, because its {before} phase has already run")

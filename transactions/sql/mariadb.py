@@ -17,8 +17,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.errors import BadRequest
-from quorate.transactions.refusals import database_failure
+from quorate.errors import BadRequest, own_refusal
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Durability, Failure, ReadOnlyServer, Send, root, scalar
 from quorate.transactions.sql.statements import Routine, mysql_ending
@@ -136,7 +135,7 @@ async def _send_durably(send: Send, statements: str, *, has_written: bool = True
         await send(f"{checks}; {statements}")
     except Exception as error:
         if _number(error) == WRONG_VALUE and "quorate_not_durable" in str(error):
-            raise database_failure(NOT_DURABLE) from None
+            raise own_refusal(NOT_DURABLE) from None
         if _number(error) == WRONG_VALUE and "quorate_read_only" in str(error):
             raise ReadOnlyServer from None
         raise
@@ -284,7 +283,7 @@ class MariaDB(Dialect):
             )
         except Exception as error:
             if _is_witness_missing(error):
-                raise database_failure(ENDED_UNSEEN, has_ended_early=True) from None
+                raise own_refusal(ENDED_UNSEEN, has_ended_early=True) from None
             raise
 
     async def rollback(self, send: Send, branch: BranchId | None) -> str:

@@ -21,11 +21,10 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.sql.expression import RollbackToSavepointClause
 
-from quorate.errors import BadRequest
+from quorate.errors import BadRequest, own_refusal
 from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
 from quorate.tasks import timeout_after
-from quorate.transactions.refusals import database_failure
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.connection_user import ConnectionUser
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send, first_line
@@ -207,11 +206,11 @@ class OpenTransaction:
         if self.stage is Stage.OPEN and self._has_begun and not self._end_reason and self._dialect.has_left_transaction(*self._driver):
             self._end_reason = ENDED_UNSEEN
         if self._end_reason:
-            raise database_failure(self._end_reason)
+            raise own_refusal(self._end_reason)
         if self.stage is Stage.ENDED:
-            raise database_failure(ALREADY_ENDED)
+            raise own_refusal(ALREADY_ENDED)
         if self.stage is not Stage.OPEN:
-            raise database_failure(f"cannot run more statements, because this transaction has been {self.stage.value}")
+            raise own_refusal(f"cannot run more statements, because this transaction has been {self.stage.value}")
 
     async def flush_objects(self) -> None:
         """Sends the changes of the session's ORM objects. An ended transaction is left for `flush` to report."""
@@ -374,7 +373,7 @@ def _on_begin(connection: Connection) -> None:
     if (transaction := transaction_of(connection)) is not None:
         transaction.check()
     elif OPTION in connection.get_execution_options():
-        raise database_failure(ALREADY_ENDED)
+        raise own_refusal(ALREADY_ENDED)
 
 
 def _on_commit(connection: Connection) -> None:

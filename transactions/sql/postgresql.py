@@ -13,8 +13,7 @@ from sqlalchemy import event, text
 from sqlalchemy.engine import AdaptedConnection, Connection, ExceptionContext
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from quorate.errors import BadRequest
-from quorate.transactions.refusals import database_failure
+from quorate.errors import BadRequest, own_refusal
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.asyncpg_internals import asyncpg_sender
 from quorate.transactions.sql.dialect import Dialect, Durability, Failure, Send, first_line, scalar, verbatim
@@ -263,7 +262,7 @@ async def _end(send: Send, statements: str) -> None:
         await send(statements)
     except Exception as error:
         if getattr(error, "sqlstate", None) == IN_FAILED_TRANSACTION:
-            raise database_failure(f"the transaction was rolled back because an earlier statement failed: {first_line(error)}") from None
+            raise own_refusal(f"the transaction was rolled back because an earlier statement failed: {first_line(error)}") from None
         raise
 
 

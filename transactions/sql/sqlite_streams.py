@@ -16,7 +16,7 @@ from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
-from quorate.transactions.refusals import database_failure
+from quorate.errors import own_refusal
 from quorate.transactions.sql.cursors import BufferedCursor
 from quorate.transactions.sql.open_transaction import transaction_of
 
@@ -49,9 +49,7 @@ class _Stream:
     def end(self, *, keeps_rows: bool) -> None:
         """Closes the driver's cursor. With `keeps_rows`, the unread rows are first moved to memory."""
         cursor = self._driver_cursor
-        lost = database_failure(
-            "the remaining rows of this stream were discarded when its transaction ended; read them inside the transaction"
-        )
+        lost = own_refusal("the remaining rows of this stream were discarded when its transaction ended; read them inside the transaction")
         buffer = self._cursor = BufferedCursor(description=cursor.description, error=lost)
         try:
             if keeps_rows:

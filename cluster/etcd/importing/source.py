@@ -31,7 +31,7 @@ class SourceUnavailable(Unavailable):
     """The etcd did not respond."""
 
 
-class SourceRefused(Refused):
+class SourceRefused(Refused, is_own=True):
     """The etcd rejected a request."""
 
 

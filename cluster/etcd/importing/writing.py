@@ -22,7 +22,7 @@ BATCH_BYTES_MAX = 512 * 1_024
 """The maximum size of a transaction with several keys. It is small enough not to delay the cluster's other clients."""
 
 
-class TargetChanged(Refused):
+class TargetChanged(Refused, is_own=True):
     """Another client wrote one of the imported keys during the import."""
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 from weakref import WeakSet
 
 from quorate.clock import Cancellable, LoopTiming, sleep, to_ms, unix_ms
-from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
+from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, recreated
 from quorate.logs import application_logger
 from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
 from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, LockHandle, LockRequest
@@ -364,7 +364,7 @@ class RedisWaiter(Waiter):
 
     def failure_error(self) -> QuorateError:
         error = super().failure_error()
-        return type(error)(f"{error}; {self.entry.failure}") if self.entry.failure else error
+        return recreated(error, f"{error}; {self.entry.failure}") if self.entry.failure else error
 
     async def _join_and_wait(self) -> LockHandle:
         status = await (self._try() if self.wanted.timeout == 0 else self._join())

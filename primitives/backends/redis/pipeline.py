@@ -16,7 +16,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorate.clock import Cancellable, Timing
-from quorate.errors import Forbidden, QuorateError, Refused, Unavailable
+from quorate.errors import Forbidden, QuorateError, Unavailable, own_refusal
 from quorate.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
@@ -254,17 +254,17 @@ def translate_error(server: str, error: Exception) -> QuorateError:
     if isinstance(error, exceptions.NoPermissionError) or "user executing the script" in message or "ACL failure" in message:
         return Forbidden(f"{server} denied a permission that locks need: {message}; see the ACL rules in docs/guides/lock-backends.md")
     if isinstance(error, exceptions.ReadOnlyError) or "READONLY" in message:
-        return Refused(f"{server} is a read-only replica (READONLY); connect to the primary to use locks: {message}")
+        return own_refusal(f"{server} is a read-only replica (READONLY); connect to the primary to use locks: {message}")
     if isinstance(error, exceptions.OutOfMemoryError) or "OOM" in message:
-        return Refused(f"{server} is out of memory (OOM): {message}")
+        return own_refusal(f"{server} is out of memory (OOM): {message}")
     if "unknown command" in message.lower():
         return Forbidden(f"{server} does not support a command that locks require (for example, EVALSHA or SCRIPT LOAD): {message:.100}")
     if isinstance(error, exceptions.ClusterCrossSlotError | exceptions.AskError):
-        return Refused(f"{server} is a node of a Redis Cluster; pass a redis.asyncio.RedisCluster to RedisBackend: {message}")
+        return own_refusal(f"{server} is a node of a Redis Cluster; pass a redis.asyncio.RedisCluster to RedisBackend: {message}")
     if isinstance(error, exceptions.ClusterDownError | exceptions.TryAgainError | exceptions.BusyLoadingError):
         return Unavailable(f"{server} is not ready: {message}")
     if isinstance(error, exceptions.ResponseError | exceptions.DataError) or "max number of clients" in message:
-        return Refused(f"{server} rejected the request: {message}")
+        return own_refusal(f"{server} rejected the request: {message}")
     return Unavailable(f"{server} is not responding: {message or type(error).__name__}")
 
 

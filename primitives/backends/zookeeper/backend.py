@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
 from quorate.clock import LoopTiming, sleep, to_ms, unix_ms
-from quorate.errors import Forbidden, Refused, Unavailable
+from quorate.errors import Forbidden, Unavailable, own_refusal
 from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
 from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
@@ -148,7 +148,7 @@ class ZooKeeperBackend(Backend):
         except exceptions.SessionExpiredError as error:
             raise Unavailable(f"the request to {self!r} failed because the ZooKeeper session has expired") from error
         except exceptions.KazooException as error:
-            kind = Forbidden if isinstance(error, exceptions.NoAuthError | exceptions.AuthFailedError) else Refused
+            kind = Forbidden if isinstance(error, exceptions.NoAuthError | exceptions.AuthFailedError) else own_refusal
             raise kind(f"{self!r} rejected the request: {type(error).__name__} {error}".rstrip()) from error
 
 

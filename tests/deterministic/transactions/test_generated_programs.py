@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.transactions import RolledBack
+from quorate.transactions import Refused, RolledBack
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.late_steps import LateSteps
 from quorate.transactions.client.open_transactions import OpenTransactions
@@ -82,6 +82,10 @@ def sessions_do_not_flush(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OpenTransaction, "flush_objects", nothing)
 
 
+def every_refusal_proves_that_nothing_happened(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("quorate.transactions.actions.failures.is_application_refusal", lambda error: isinstance(error, Refused))
+
+
 def messages_are_dropped(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Branches, "send", lambda *arguments, **options: nothing())
 
@@ -97,6 +101,7 @@ ABLATIONS = {
     a_late_step_is_not_compensated_again: (Rule.SURVIVES_ROLLBACK, Kind.OUTAGE),
     the_coordinator_closes_at_once: (Rule.NO_PROGRESS, Kind.LEAVE),
     sessions_do_not_flush: (Rule.UNFLUSHED, Kind.ADD),
+    every_refusal_proves_that_nothing_happened: (Rule.SURVIVES_ROLLBACK, Kind.LOCKED_ROW),
     messages_are_dropped: (Rule.LOST, Kind.SEND),
 }
 """The violation that each ablation causes, and a kind of statement that narrows the search for it."""

@@ -8,7 +8,7 @@ images.
 import json
 from typing import NamedTuple
 
-from quorate.errors import Refused
+from quorate.errors import own_refusal
 from quorate.transactions.at.capturing.capture import CaptureContext, CaptureResult, WrittenRows, differences
 from quorate.transactions.at.capturing.dependents import AffectedRows, check_row_count, dependents
 from quorate.transactions.at.catalog import Table, cannot_undo
@@ -233,7 +233,7 @@ def _modify_locked_rows(capture: CaptureContext, statement: Modification, found:
     )
     count = len(found[0].rows)
     if len(found) == 1 and result.rowcount not in (-1, count) and not (may_skip_rows and result.rowcount < count):
-        raise Refused(
+        raise own_refusal(
             f"AT mode selected {count} rows of {tables[0].name}, but the statement then wrote {result.rowcount}; retry the transaction"
         )
     written = []

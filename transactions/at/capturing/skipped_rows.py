@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice, product
 
-from quorate.errors import Refused
+from quorate.errors import own_refusal
 from quorate.transactions.at.capturing.capture import CaptureContext, WrittenRows
 from quorate.transactions.at.capturing.locking_reads import WaitForRows, identifying
 from quorate.transactions.at.capturing.new_rows import CONSTANT, constant_rows, equal_to, given_columns
@@ -42,7 +42,7 @@ def wait_for_skipped(capture: CaptureContext, statement: Insert | Modification, 
             return
     skipped = SkippedRows(capture, statement, table, written, wait)
     if any(in_batches(skipped.have_changed, named, len(table.columns))):
-        raise Refused(f"another transaction changed a row of {table.name} after the statement had skipped it; retry the transaction")
+        raise own_refusal(f"another transaction changed a row of {table.name} after the statement had skipped it; retry the transaction")
 
 
 class SkippedRows:

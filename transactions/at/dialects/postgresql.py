@@ -9,7 +9,7 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from quorate.errors import BadRequest, Refused
+from quorate.errors import BadRequest, own_refusal
 from quorate.transactions.at.catalog import (
     Column,
     ForeignKey,
@@ -189,7 +189,9 @@ class PostgreSQLImageDialect(ImageDialect):
 
     def _version(self, sql: SqlExecutor, qualified_name: QualifiedName, found: Sequence[tuple[Any, ...]]) -> SchemaVersion:
         if not found or not found[0][1]:
-            raise Refused(f"the definition of {qualified_name[1]} changed after this transaction took its snapshot; retry the transaction")
+            raise own_refusal(
+                f"the definition of {qualified_name[1]} changed after this transaction took its snapshot; retry the transaction"
+            )
         definition, _, *values = found[0]
         settings = dict(zip(SETTINGS, values))
         if int(settings["extra_float_digits"]) < 1:  # Otherwise the text form of a float would be rounded.

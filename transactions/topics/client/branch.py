@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from quorate import tracing
-from quorate.errors import Refused, Unavailable, Uncertain
+from quorate.errors import Unavailable, Uncertain, own_refusal
 from quorate.transactions.encoding import Done
 from quorate.transactions.records import COMMITTED, ROLLED_BACK
 from quorate.transactions.resources import TOPICS, BranchId, BranchResult, ResourceManager, Work
@@ -99,7 +99,9 @@ class MessagesWork(Work):
         lasts_ms = max(0, int((self._until - asyncio.get_running_loop().time()) * 1000))
         result = await self._topics.write(Hold(held_id(self._branch), self._topics.worker, self.decider, lasts_ms, self.rows))
         if not isinstance(result, Done):
-            raise Refused(f"cannot send the messages, because transaction {self._branch.gid} was decided before its messages were stored")
+            raise own_refusal(
+                f"cannot send the messages, because transaction {self._branch.gid} was decided before its messages were stored"
+            )
 
     async def commit(self) -> None:
         try:
@@ -107,7 +109,7 @@ class MessagesWork(Work):
         except Unavailable as error:
             raise Uncertain(f"it is unknown whether the transaction's messages were published: {error}") from None
         if decision.state != COMMITTED:
-            raise Refused(
+            raise own_refusal(
                 "the transaction was rolled back before its messages were published, because another caller queried its outcome "
                 "while it was undecided"
             )

@@ -4,15 +4,25 @@ import asyncio
 
 import pytest
 
-from quorate.errors import Forbidden, Overloaded
+from quorate.errors import BadRequest, Forbidden, Overloaded, from_wire, own_refusal, recreated, to_wire
 from quorate.primitives.errors import LOCAL_REJECTIONS, Busy
 from quorate.transactions import Closed, DuplicateTransaction, Refused, RolledBack, RollingBack
-from quorate.transactions.refusals import database_failure, is_refusal
+from quorate.transactions.actions.failures import Failure, failure_of
 from tests.deterministic.transactions.sagas.service import fail, in_turn, reached, shop, with_runner
 
 __all__ = ["shop"]
 
-FAILURES = *LOCAL_REJECTIONS, Busy, Overloaded, Forbidden, RolledBack, RollingBack, DuplicateTransaction, Closed, database_failure
+
+def from_a_node(message):
+    return from_wire(to_wire(Refused(message)))
+
+
+def reworded(message):
+    return recreated(own_refusal("no"), message)
+
+
+OWN_REFUSALS = *LOCAL_REJECTIONS, Busy, Overloaded, Forbidden, own_refusal, from_a_node, reworded
+FAILURES = *OWN_REFUSALS, RolledBack, RollingBack, DuplicateTransaction, Closed
 OPERATIONS = {
     "step": lambda shop: lambda _: shop.book(),
     "step after the commit": lambda shop: in_turn(lambda saga: saga.commit(), lambda _: shop.ship()),
@@ -37,7 +47,9 @@ async def test_an_operation_is_retried_after_a_refusal_by_quorate_itself(shop, o
 
 
 def test_a_database_action_says_no_only_with_the_refusal_of_the_application():
-    assert [Refused, SeatTaken] == [kind for kind in (*FAILURES, Refused, SeatTaken) if is_refusal(kind("no"))]
+    failures = {kind: failure_of(kind("no"), 0, is_clean=True, is_in_database=True) for kind in (*FAILURES, Refused, SeatTaken)}
+
+    assert dict.fromkeys(FAILURES, Failure.REJECTED) | dict.fromkeys((Refused, SeatTaken), Failure.DECLINED) == failures
 
 
 @with_runner
@@ -67,17 +79,77 @@ async def test_the_status_names_the_cause_of_a_failed_step(shop, error, text):
     assert text == (await reached(await shop.start(lambda _: shop.book()), "waiting")).steps[0].error
 
 
-@pytest.mark.parametrize("kind", [*LOCAL_REJECTIONS, Busy, Overloaded, Forbidden, Refused, SeatTaken])
+@pytest.mark.parametrize("kind", [*OWN_REFUSALS, Refused, SeatTaken])
 @with_runner
 async def test_a_plain_saga_skips_a_compensation_only_after_the_refusal_of_the_application(shop, kind):
     shop.step = lambda _: fail(kind("no"))
 
     async with shop.coordinator.begin() as tx:
-        with pytest.raises(kind):
+        with pytest.raises(Refused):
             await shop.book()
     assert ("committed", ["book"]) == (tx.outcome.value, shop.calls)
-    with pytest.raises(kind):
+    with pytest.raises(Refused):
         async with shop.coordinator.begin():
             await shop.book()
 
     assert (kind not in (Refused, SeatTaken)) == bool(shop.calls[2:])
+
+
+@pytest.mark.parametrize("kind", [*OWN_REFUSALS, Refused, SeatTaken])
+@with_runner
+async def test_a_step_without_a_compensation_is_rolled_back_only_by_the_refusal_of_the_application(shop, kind):
+    shop.step = lambda _: fail(kind("no"))
+
+    with pytest.raises(Refused):
+        async with shop.coordinator.begin() as tx:
+            await shop.ship()
+
+    assert ("rolled back" if kind in (Refused, SeatTaken) else "mixed") == tx.outcome.value
+
+
+async def await_a_cancelled_task():
+    task = asyncio.create_task(asyncio.Event().wait())
+    task.cancel()
+    await task
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+@with_runner
+async def test_a_step_that_awaits_a_cancelled_task_has_failed_and_is_retried(shop, is_durable):
+    shop.step = lambda _: await_a_cancelled_task() if len(shop.calls) == 1 else asyncio.sleep(0)
+
+    if is_durable:
+        await (await shop.start(lambda _: shop.book())).result(timeout=10)
+    else:
+        async with shop.coordinator.begin():
+            await shop.book()
+
+    assert ["book", "book"] == shop.calls
+
+
+@with_runner
+async def test_a_step_whose_own_task_is_cancelled_is_not_retried(shop):
+    shop.step = lambda _: asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(1), shop.coordinator.begin() as tx:
+            await shop.book()
+
+    assert ("rolled back", 1, 2) == (tx.outcome.value, shop.calls.count("book"), len(shop.calls))
+
+
+class Abort(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("kind", [Abort, BadRequest])
+@with_runner
+async def test_a_transaction_does_not_commit_after_a_failure_that_is_not_retried(shop, kind):
+    shop.step = lambda _: fail(kind("no"))
+
+    with pytest.raises(RolledBack):
+        async with shop.coordinator.begin():
+            with pytest.raises(kind):
+                await shop.book()
+
+    assert (1, 2) == (shop.calls.count("book"), len(shop.calls))

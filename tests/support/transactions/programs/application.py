@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable, Mapping
 from sqlalchemy import TextClause, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
+from quorate import RateLimiter
+from quorate.transactions import detached
 from tests.support.transactions.programs.journal import Event, Record, What
 from tests.support.transactions.programs.syntax import IDS_MAX, MODES
 
@@ -112,6 +114,21 @@ class AsyncApplication(Application):
             self.record(Event(id, What.ABANDONED))
             raise
         self.record(Event(id, What.BOOKED))
+
+    async def exceed_rate_limit(self) -> None:
+        limiter = RateLimiter("airline", rate="1/hour", burst=1)
+        limiter.require()
+        limiter.require()
+
+    async def update_locked_row(self, id: int) -> None:
+        """Runs two detached transactions, of which the second is refused the row that the first has locked."""
+        with detached():
+            async with self.coordinator.begin():
+                async with self.stock.session() as session:
+                    await session.execute(INSERT, row(id))
+                with detached():
+                    async with self.coordinator.begin(), self.stock.session() as session:
+                        await session.execute(UPDATE, row(id, owner=id))
 
     async def insert_on_engine(self, database: str, id: int) -> None:
         async with self.databases[database].engine.begin() as connection:

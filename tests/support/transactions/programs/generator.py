@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import count
 from random import Random
 
-from tests.support.transactions.programs.syntax import CONCURRENT, IN_SESSION, PARTS, Api, Kind, Node, Place
+from tests.support.transactions.programs.syntax import CONCURRENT, IN_SESSION, PARTS, REFUSALS, Api, Kind, Node, Place
 
 DEPTH_MAX = 5
 OUTAGE_S = 19.0
@@ -138,7 +138,7 @@ class _Generator:
             return [self._node(Kind.SESSION, self._node(Kind.UPDATE, target=rows[0]), database="stock")]
         return []
 
-    def _filled(self, node: Node, place: Place, depth: int) -> Node:
+    def _filled(self, node: Node, place: Place, depth: int, step_id: int = 0) -> Node:
         rng, inner, kind = self._rng, place.within(node), node.kind
         if kind in (Kind.STEP, Kind.ATTEMPT, Kind.TCC):
             is_slow = kind is Kind.ATTEMPT and place.inside & CONCURRENT
@@ -146,21 +146,22 @@ class _Generator:
         elif kind is Kind.TIMEOUT or (kind is Kind.BEGIN and rng.random() < 0.1):
             node = replace(node, seconds=self._instant_s())
         if kind in PARTS:
-            parts = [self._filled(self._node(PARTS[kind]), inner, depth)]
+            parts = [self._filled(self._node(PARTS[kind]), inner, depth, node.id)]
             if kind is not Kind.STEP or any(each.kind in _FAILING for each in parts[0].walk()):
-                parts.append(self._filled(self._node(PARTS[kind]), inner, depth))
+                parts.append(self._filled(self._node(PARTS[kind]), inner, depth, node.id))
             return replace(node, children=tuple(parts))
         body = []
         if kind in (Kind.BRANCH, Kind.SPAWN) and (delay_s := self._delay_s()):
             body.append(self._node(Kind.SLEEP, seconds=delay_s))
         body += self._statements(inner, depth + 1, rng.choice((0, 0, 1, 2) if kind in (Kind.ATTEMPT, Kind.TCC) else (1, 1, 2, 3)))
         if kind is not Kind.DETACH and rng.random() < self._failure_share * _FRAGILITY.get(kind, 1):
-            body.append(self._node(Kind.REFUSE if kind is Kind.ATTEMPT and rng.random() < 0.4 else Kind.RAISE))
+            failure = self._node(rng.choices((*REFUSALS, Kind.RAISE), (6, 1, 1, 8))[0], target=step_id)
+            body.append(failure if inner.allows(failure) else replace(failure, kind=Kind.RAISE))
         return replace(node, children=tuple(body))
 
 
 _BRANCHES = (Kind.SESSION, Kind.TCC, Kind.STEP, Kind.ATTEMPT)
 """The wrappers that are also effects."""
-_FAILING = (Kind.RAISE, Kind.REFUSE, Kind.BAD_INSERT, Kind.MISTYPED_CALL, Kind.ORDINARY_WRITE, Kind.TIMEOUT)
+_FAILING = (Kind.RAISE, *REFUSALS, Kind.BAD_INSERT, Kind.MISTYPED_CALL, Kind.ORDINARY_WRITE, Kind.TIMEOUT)
 _FRAGILITY = {Kind.SAVEPOINT: 2, Kind.SESSION: 0.3, Kind.TCC: 0.4, Kind.CALL: 0.5}
 """Favours the failures that a transaction can survive."""

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 from tests.support.transactions.programs.history import NEVER, History, Rule, Violation
 from tests.support.transactions.programs.journal import What
-from tests.support.transactions.programs.syntax import CONCURRENT, IN_SESSION, Kind, Node
+from tests.support.transactions.programs.syntax import CONCURRENT, IN_SESSION, REFUSALS, Kind, Node
 
-OWN_FAILURES = (Kind.RAISE, Kind.REFUSE, Kind.BAD_INSERT, Kind.TIMEOUT, Kind.CANCEL)
+OWN_FAILURES = (Kind.RAISE, *REFUSALS, Kind.BAD_INSERT, Kind.TIMEOUT, Kind.CANCEL)
 """The statements with which the program itself raises an exception."""
 AWAITED_CHILDREN = (Kind.BEGIN, Kind.SESSION, Kind.TCC, Kind.STEP)
 INDEPENDENT_AFTER_COMMIT = (Kind.BEGIN, Kind.SEND, Kind.ORDINARY_WRITE, Kind.ALLOWED_WRITE, Kind.ACK)

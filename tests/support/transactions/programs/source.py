@@ -40,6 +40,8 @@ TEMPLATES = {
     Kind.SLOW_QUERY: "await {session}.execute(app.slow_query({seconds}))",
     Kind.RAISE: "raise Stop",
     Kind.REFUSE: "raise SoldOut('no seat is left')",
+    Kind.RATE_LIMITED: "await app.ask_airline({target}, takes_s=0)\nawait app.exceed_rate_limit()",
+    Kind.LOCKED_ROW: "await app.ask_airline({target}, takes_s=0)\nawait app.update_locked_row({id})",
     Kind.BAD_INSERT: "await {session}.execute(INSERT, row(0))  # a duplicate key",
     Kind.MISTYPED_CALL: "await app.book({id}, misspelled=0)",
     Kind.CANCEL: "run.cancel(after_s={seconds})",

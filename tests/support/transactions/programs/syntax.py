@@ -57,6 +57,8 @@ class Kind(StrEnum):
     # Failures
     RAISE = auto()
     REFUSE = auto()
+    RATE_LIMITED = auto()
+    LOCKED_ROW = auto()
     BAD_INSERT = auto()
     MISTYPED_CALL = auto()
     CANCEL = auto()
@@ -69,6 +71,8 @@ SCOPES = (Kind.BEGIN, Kind.SESSION, Kind.SAVEPOINT, Kind.TCC, Kind.STEP, Kind.AT
 IN_SESSION = frozenset({Kind.INSERT, Kind.ADD, Kind.UPDATE, Kind.OUTBOX, Kind.INBOX, Kind.SAVEPOINT, Kind.SLOW_QUERY, Kind.BAD_INSERT})
 CONCURRENT = frozenset({Kind.BRANCH, Kind.SPAWN, Kind.THREAD, Kind.CALL})
 """The kinds whose children run in another task or thread."""
+REFUSALS = (Kind.REFUSE, Kind.RATE_LIMITED, Kind.LOCKED_ROW)
+"""The kinds that end an attempt with a `Refused`. Only the first is the application's own, and the others follow the step's effect."""
 FAULTS = frozenset({Kind.OUTAGE, Kind.LEAVE, Kind.CRASH})
 """The kinds that affect the whole process."""
 PARTS = {Kind.GATHER: Kind.BRANCH, Kind.TASK_GROUP: Kind.BRANCH, Kind.STEP: Kind.ATTEMPT}
@@ -84,7 +88,7 @@ class Node:
     seconds: float = 0
     """A delay, a time limit, or the duration of an action's compensation."""
     target: int = 0
-    """The row that an UPDATE changes."""
+    """The row that an UPDATE changes, or the step whose effect precedes a refusal by Quorate."""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.id}"
@@ -131,8 +135,10 @@ class Place(NamedTuple):
                 return self.session == "stock"
             case Kind.ADD:
                 return bool(self.session) and Kind.TCC not in self.inside
-            case Kind.REFUSE:
+            case Kind.REFUSE | Kind.RATE_LIMITED:
                 return self.parent is Kind.ATTEMPT
+            case Kind.LOCKED_ROW:
+                return self.parent is Kind.ATTEMPT and self.allows(Node(0, Kind.DETACH))
             case Kind.TIMEOUT:
                 return self.api is Api.ASYNCIO
             case Kind.TCC | Kind.DETACH:

@@ -9,8 +9,8 @@ from contextvars import Context, copy_context
 
 import httpx
 
-from quorate.sync import transactions
-from tests.support.transactions.programs.application import ALL_IDS, CONFIRM, DELETE, INSERT, OWNED, RETRIES, Application, row
+from quorate.sync import RateLimiter, transactions
+from tests.support.transactions.programs.application import ALL_IDS, CONFIRM, DELETE, INSERT, OWNED, RETRIES, UPDATE, Application, row
 from tests.support.transactions.programs.execution import SERVICE_URL, Run
 from tests.support.transactions.programs.journal import Event, What
 from tests.support.transactions.programs.syntax import IDS_MAX, Api, Kind
@@ -57,6 +57,19 @@ class SyncApplication(Application):
     def ask_airline(self, id: int, *, takes_s: float) -> None:
         time.sleep(takes_s)
         self.record(Event(id, What.BOOKED))
+
+    def exceed_rate_limit(self) -> None:
+        limiter = RateLimiter("airline", rate="1/hour", burst=1)
+        limiter.require()
+        limiter.require()
+
+    def update_locked_row(self, id: int) -> None:
+        """Runs two detached transactions, of which the second is refused the row that the first has locked."""
+        with transactions.detached(), self.coordinator.begin():
+            with self.stock.session() as session:
+                session.execute(INSERT, row(id))
+            with transactions.detached(), self.coordinator.begin(), self.stock.session() as session:
+                session.execute(UPDATE, row(id, owner=id))
 
     def insert_on_engine(self, database: str, id: int) -> None:
         with self.databases[database].engine.begin() as connection:
