@@ -135,10 +135,10 @@ class RenamedMembers:
                     setattr(cls, old, forwarded_attribute(new))
 
 
-def forwarded_attribute(path: str) -> Any:
+def forwarded_attribute(path: str, doc: str = ":meta private:") -> Any:
     """Returns a property that reads and writes the attribute at a dotted path, for a member that has been renamed or moved."""
     *owners, name = path.split(".")
-    return property(attrgetter(path), lambda self, value: setattr(reduce(getattr, owners, self), name, value))
+    return property(attrgetter(path), lambda self, value: setattr(reduce(getattr, owners, self), name, value), doc=doc)
 
 
 def forwarded_method(function: Callable[..., Any], path: str) -> Any:
@@ -151,7 +151,9 @@ def forwarded_method(function: Callable[..., Any], path: str) -> Any:
     async def call_and_await(self: object, /, *arguments: object, **keywords: object) -> object:
         return await call(self, *arguments, **keywords)
 
-    return wraps(function, assigned=("__name__",))(call_and_await if inspect.iscoroutinefunction(function) else call)
+    method = call_and_await if inspect.iscoroutinefunction(function) else call
+    method.__doc__ = ":meta private:"
+    return wraps(function, assigned=("__name__",))(method)
 
 
 def renamed_arguments(function: Callable[P, T]) -> Callable[P, T]:

@@ -130,12 +130,18 @@ class CompensableAction(Action[P, T], HostedAction):
 
     @property
     def handlers(self) -> tuple[str, ...]:
-        """The kinds of handlers that are declared."""
+        """The kinds of handlers that are declared.
+
+        :meta private:
+        """
         return ("confirm",) * (self._confirm is not None) + ("cancel",) * (self._cancel is not None)
 
     @property
     def description(self) -> Mapping[str, str]:
-        """The respects in which another service's action of the same name would differ."""
+        """The respects in which another service's action of the same name would differ.
+
+        :meta private:
+        """
         if self._cancel is None:
             return {}
         required = [name for name, parameter in _parameters(self.function.declared).items() if parameter.default is parameter.empty]
@@ -192,7 +198,10 @@ class CompensableAction(Action[P, T], HostedAction):
         return function
 
     async def finish(self, id: BranchId, branch: Branch, *, commit: bool) -> BranchState:
-        """Confirms or compensates a branch."""
+        """Confirms or compensates a branch.
+
+        :meta private:
+        """
         handler = self._confirm if commit else self._cancel
         if commit and owner_of(branch.action) and "confirm" not in handlers_of(branch.action):
             handler = None  # The release that made the call had no confirm handler, so its function has done all the work.
@@ -240,6 +249,7 @@ class CompensableAction(Action[P, T], HostedAction):
         return result
 
     async def register(self, branches: Branches, args: tuple[object, ...], kwargs: Mapping[str, object]) -> BranchId:
+        """:meta private:"""
         self.check_call(branches.life, args, kwargs, phases=branches.registrar.phases)
         check_size((args, kwargs), f"the argument list of {self.name}")
         # Without a name or a database, only a path identifies the service, and containers tend to share one path.
@@ -255,7 +265,10 @@ class CompensableAction(Action[P, T], HostedAction):
     def check_call(
         self, life: LifeCycle, args: tuple[object, ...], kwargs: Mapping[str, object], *, phases: int = 2, has_committed: bool = False
     ) -> None:
-        """Refuses a call that could not be finished. Its failing handler would hold up the compensation of all earlier calls."""
+        """Refuses a call that could not be finished. Its failing handler would hold up the compensation of all earlier calls.
+
+        :meta private:
+        """
         if has_committed and self._confirm is not None:
             raise BadRequest(f"{self.name} has a confirm handler, so it must be called before `saga.commit()`")
         if self._cancel is None and not has_committed:
@@ -305,6 +318,7 @@ class SagaStep(CompensableAction[P, T]):
         life.scopes.check_intact()
 
     async def run(self, branches: Branches, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
+        """:meta private:"""
         try:
             result = await self._call(branches, branch, args, kwargs)
             await self._store_result(branches, branch, kwargs, result)
@@ -404,6 +418,8 @@ class TccAction(CompensableAction[P, T]):
         raise BadRequest(f"{self.name} commits immediately, so it needs a cancel handler; declare one with `@{self.function.name}.cancel`")
 
     async def run(self, branches: Branches, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
+        """:meta private:"""
+
         async def work(session: object) -> tuple[T]:
             return (await self.function(session, *args, **kwargs),)
 

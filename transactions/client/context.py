@@ -19,10 +19,10 @@ class TransactionContext(RenamedMembers):
         self._outer: ActionHost | None = None
         """The host that was current when the block was entered."""
 
-    gid: str = forwarded_attribute("_life.gid")
-    outcome: Outcome = forwarded_attribute("_life.outcome")
-    differences: tuple[str, ...] = forwarded_attribute("_life.differences")
-    is_preparing = property(lambda self: self._life.status is Status.PREPARING)
+    gid: str = forwarded_attribute("_life.gid", "The id of the global transaction.")
+    outcome: Outcome = forwarded_attribute("_life.outcome", "The `Outcome`, which is `UNDECIDED` until the block has ended.")
+    differences: tuple[str, ...] = forwarded_attribute("_life.differences", "The branches that have not followed the decision.")
+    is_preparing = property(lambda self: self._life.status is Status.PREPARING, doc=":meta private:")
     after_commit = forwarded_attribute("_life.after_commit")
     ended_by = forwarded_attribute("_life.ended_by")
     is_closed = forwarded_attribute("_life.is_closed")

@@ -99,7 +99,8 @@ class Transaction(TransactionContext):
         await (self._begin() if outer is None else self._nest_in(outer.join().registrar))
         self._timer = timeout_at(life.until)
         await self._timer.__aenter__()
-        self._block = TransactionBlock(self._end_before_response, outer and outer.life.inner_response(), is_outermost=outer is None)
+        inner = outer.life.inner_response() if outer else None
+        self._block = TransactionBlock(self._end_before_response, inner, is_outermost=outer is None)
         # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
         return cast(Transaction, (outer and outer.participants.transactions.block_of(outer.life)) or self)
 

@@ -47,7 +47,7 @@ class Record(NamedTuple):
     headers: list[tuple[str, str | bytes | None]]
 
 
-class BatchRejected(MessageRejected):
+class BatchRejected(MessageRejected, is_own=True):
     """Kafka rejected the batch that contained the message. The cause may be another message in that batch."""
 
 

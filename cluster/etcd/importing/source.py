@@ -35,7 +35,7 @@ class SourceRefused(Refused, is_own=True):
     """The etcd rejected a request."""
 
 
-class SourceCompacted(SourceRefused):
+class SourceCompacted(SourceRefused, is_own=True):
     """The etcd compacted the revision that was being read."""
 
 

@@ -5,6 +5,7 @@ The command line and the test kit are applications of the library, so they may r
 
 import ast
 import pickle
+import re
 from collections.abc import Iterator
 from copy import copy
 from pathlib import Path
@@ -14,47 +15,47 @@ import pytest
 from quorate.errors import Refused, is_application_refusal, own_refusal
 from quorate.primitives.errors import BreakerOpen
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).resolve().parents[3]
 ACCEPTED = {
-    "primitives/ratelimit/outages.py: Refused, LimitReached",  # A tuple for `except`
+    "primitives/ratelimit/outages.py: (Refused, LimitReached)",  # A tuple for `except`
     "quorate/errors.py: Refused(message, **details)",  # own_refusal itself
     "quorate/errors.py: type(error)(message or error.message, **error.details)",  # recreated itself
     "transactions/sagas/execution.py: Refused(step.error)",  # The replay of the application's refusal
 }
 
 
-def unmarked(tree: ast.AST, subclasses: set[str]) -> Iterator[str]:
-    """Yields the code that can create an unmarked refusal: a subclass without `is_own`, `Refused` as a value, or a copy by `type`."""
-    for node in ast.walk(tree):
-        if isinstance(node, ast.ClassDef) and node.name in subclasses and "is_own=True" not in map(ast.unparse, node.keywords):
-            yield f"class {node.name}"
-        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Call) and ast.unparse(node.func.func) == "type" and node.args:
-            yield ast.unparse(node)
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) in ("isinstance", "issubclass", "suppress"):
-            node.args.clear()
-        if isinstance(node, ast.Call | ast.IfExp | ast.Dict | ast.Tuple | ast.List | ast.Assign | ast.Raise | ast.Return | ast.keyword):
-            if any(getattr(each, "id", getattr(each, "attr", "")) == "Refused" for each in ast.iter_child_nodes(node)):
-                yield ast.unparse(node).strip("()") if isinstance(node, ast.Tuple) else ast.unparse(node)
-        elif isinstance(node, ast.ExceptHandler):
-            node.type = None
+COPY = re.compile(r"type\((error|failure|refusal|cause)\)\(")
+VALUE_USES = ast.Call | ast.IfExp | ast.Dict | ast.Tuple | ast.List | ast.Assign | ast.Raise | ast.Return | ast.keyword
 
 
-def subclasses_in(trees: list[ast.AST]) -> set[str]:
-    bases = {node.name: {*map(ast.unparse, node.bases)} for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef)}
-    found = {"Refused"}
-    while more := {name for name, each in bases.items() if each & found} - found:
-        found |= more
-    return found - {"Refused"}
+def unmarked_instances(node: ast.AST) -> Iterator[str]:
+    """Yields the code that uses `Refused` as a value, or that copies an error by calling its type."""
+    children = list(ast.iter_child_nodes(node))
+    if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("isinstance", "issubclass", "suppress"):
+        return
+    is_value = isinstance(node, VALUE_USES) and any(getattr(each, "id", getattr(each, "attr", "")) == "Refused" for each in children)
+    if is_value or (isinstance(node, ast.Call) and COPY.match(ast.unparse(node))):
+        yield ast.unparse(node)
+    for child in node.body if isinstance(node, ast.ExceptHandler) else children:
+        yield from unmarked_instances(child)
+
+
+def unmarked(texts: dict[str, str]) -> set[str]:
+    classes = [(path, *each) for path, text in texts.items() for each in re.findall(r"(?m)^\s*class (\w+)\((.*)\):", text)]
+    refusals, found = {"Refused"}, set()
+    while more := [each for each in classes if refusals.intersection(each[2].split(", ")) and each[1] not in refusals]:
+        refusals.update(name for _, name, _ in more)
+        found.update(f"{path}: class {name}" for path, name, bases in more if not bases.endswith("is_own=True"))
+    for path, text in texts.items():
+        if "Refused" in text or COPY.search(text):
+            found.update(f"{path}: {code}" for code in unmarked_instances(ast.parse(text)))
+    return found
 
 
 def test_the_library_creates_no_unmarked_refusal() -> None:
     paths = [path for package in ("cluster", "primitives", "quorate", "transactions") for path in (ROOT / package).rglob("*.py")]
-    texts = {path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in paths if path == path.resolve()}
-    trees = {name: ast.parse(text) for name, text in texts.items() if any(each in text for each in ("Refused", "is_own=", "type(error)("))}
-    subclasses = subclasses_in(list(trees.values()))
 
-    assert {"BreakerOpen", "RollingBack"} <= subclasses
-    assert ACCEPTED == {f"{name}: {code}" for name, tree in trees.items() for code in unmarked(tree, subclasses)}
+    assert ACCEPTED == unmarked({path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in paths if path == path.resolve()})
 
 
 @pytest.mark.parametrize(
@@ -66,10 +67,11 @@ def test_the_library_creates_no_unmarked_refusal() -> None:
         "errors.get(status, Refused)(message)",
         "raise type(error)(message)",
         "class Full(Refused): ...",
+        "class Full(Refused, is_own=True): ...\nclass Overflowing(Full): ...",
     ],
 )
 def test_the_check_finds_each_way_to_create_one(code: str) -> None:
-    assert 1 == len(list(unmarked(tree := ast.parse(code), subclasses_in([tree]))))
+    assert 1 == len(unmarked({"module": code}))
 
 
 def test_the_mark_survives_copies_and_is_not_inherited() -> None:

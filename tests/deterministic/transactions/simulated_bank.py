@@ -64,7 +64,7 @@ class Teller:
             await asyncio.sleep(0.05)
 
     async def _add(self, database: MemoryDatabase, amount: int) -> None:
-        async with self.tx._current().work_on(database) as work:
+        async with self.tx._current().join().work_on(database) as work:
             assert isinstance(work, MemoryWork)
             account = self.rng.choice(ACCOUNTS)
             balance = await work.read(account) + amount

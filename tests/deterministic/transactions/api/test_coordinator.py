@@ -33,7 +33,7 @@ class Bank:
         return deal.outcome
 
     async def add(self, database: MemoryDatabase, amount: int) -> None:
-        async with self.tx._current().work_on(database) as work:
+        async with self.tx._current().join().work_on(database) as work:
             assert isinstance(work, MemoryWork)
             balance = await work.read("a") + amount
             if balance < 0:

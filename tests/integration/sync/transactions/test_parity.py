@@ -11,11 +11,6 @@ from quorate.transactions.header import TransactionHeader
 from tests.support.sync.bank import Store
 from tests.support.sync_parity import differences, handwritten, lost_arguments
 
-INTERNAL = (
-    "abandon", "announce", "branches", "check_compatible", "check_free", "check_open", "defer", "fail", "idle_work", "inner_response",
-    "interrupt", "interruptible", "is_closed", "left", "leftovers", "local", "lock", "lock_s", "mark_last_step", "mark_no_effect",
-    "next_branch", "open_branches", "phases", "prepare", "refused", "register_action", "store_result", "until", "votes", "work_on",
-)  # fmt: skip
 EXCEPTIONS = {
     "Coordinator.start": "A synchronous program declares its coordinator at import time, outside any `with` block.",
     "Coordinator.close": "See Coordinator.start.",
@@ -27,7 +22,6 @@ EXCEPTIONS = {
         f"Broker.{name}": "The built-in publishers are the same classes in both APIs. Only the relay calls them."
         for name in ("publish", "close")
     },
-    **{f"TransactionContext.{name}": "Only Quorate's own modules use it." for name in INTERNAL},
     **{
         f"{name}.__init__": "Applications get this object from a method and never construct it."
         for name in ("Database", "JoinedTransaction", "Keys", "Outbox", "Saga", "SagaContext", "SagaRun", "TopicMessage", "Transaction")

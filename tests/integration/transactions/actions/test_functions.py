@@ -107,7 +107,7 @@ async def test_a_synchronous_function_that_receives_a_session_is_refused_at_its_
         getattr(action, place)(plain)
 
     with pytest.raises(BadRequest, match="declare it with `async def`"):
-        await getattr(action, "_function" if place == "action" else f"_{place}")(MagicMock())
+        await getattr(action, "function" if place == "action" else f"_{place}")(MagicMock())
 
 
 async def test_a_function_that_uses_the_event_loop_after_its_effect_runs_once() -> None:

@@ -44,7 +44,7 @@ class Shop:
         self.calls.append(f"charge {cents}")
 
     def session(self):
-        return self.tx._current().work_on(self.database)
+        return self.tx._current().join().work_on(self.database)
 
     async def add(self, key: str, amount: int) -> None:
         async with self.session() as work:

@@ -36,7 +36,7 @@ class World:
         self.shop, self.stock = MemoryDatabase("shop", self.shop_server), MemoryDatabase("stock", self.stock_server)
 
     async def add(self, tx: Coordinator, database: MemoryDatabase, amount: int) -> None:
-        async with tx._current().work_on(database) as work:
+        async with tx._current().join().work_on(database) as work:
             assert isinstance(work, MemoryWork)
             left = await work.read("a") + amount
             if left < 0:

@@ -75,7 +75,7 @@ async def test_a_local_session_can_be_combined_only_with_messages(tmp_path: Path
                 async with bank.session() as session:
                     await session.execute(text("CREATE TABLE paid (id INT)"))
             case "service":
-                await shop.tx._current().announce()
+                await shop.tx._current().join().registrar.announce()
 
     await shop.create()
     async with shop.tx:
