@@ -45,9 +45,20 @@ Grant = Sequence[int]
 lets a follower check the owner without being up to date.
 """
 NO_GRANT = (0, 0)
-Result = bool | None
-"""True if the lease is renewed, None if the leader waits for a log entry about it, and False if it needs an ordinary keep-alive."""
-_RESULTS = {Renewal.RENEWED: True, Renewal.PENDING: None}
+Result = bool | int | None
+"""True if the lease is renewed, None if the leader waits for a log entry about it, and False if it needs an ordinary keep-alive. An owner
+can also get the result of `shortened_ttl_ms`.
+"""
+
+
+def shortened_ttl_ms(replica: "Replica", id: int, now_ms: int) -> int | None:
+    """Returns the TTL to confirm to the owner of a PENDING lease if the checkpoint would wait behind large entries, and otherwise None.
+
+    More than half of the TTL outlasts the owner's next renewal.
+    """
+    machine = machine_of(replica)
+    left_ms, lease = machine.deadlines.recorded_ms(id, now_ms), machine.leases.get(id)
+    return left_ms if lease is not None and left_ms > lease.ttl_ms // 2 and replica.is_transferring() else None
 
 
 def renew_grants(replica: "Replica", clock: Clock, grants: list[Grant], is_idle: bool, responder: "Responder", request_id: int) -> None:
@@ -60,11 +71,13 @@ def renew_grants(replica: "Replica", clock: Clock, grants: list[Grant], is_idle:
             return False
         if ownership and not machine.deadlines.is_sole_owner(id, ownership[0], ownership[1], now_ms, term):
             return False
-        return _RESULTS.get(machine.deadlines.renew(id, now_ms, term), False)
+        if (renewal := machine.deadlines.renew(id, now_ms, term)) is Renewal.PENDING:
+            return shortened_ttl_ms(replica, id, now_ms) if ownership else None
+        return renewal is Renewal.RENEWED
 
     def confirm() -> list[Result]:
         now_ms = clock.now_ms()  # The holders cannot renew while they wait for the barrier.
-        return [result and renew(grant[:2], now_ms) for result, grant in zip(results, grants, strict=True)]
+        return [renew(grant[:2], now_ms) if result is True else result for result, grant in zip(results, grants, strict=True)]
 
     if not replica.serving:
         raise replica.not_leader()

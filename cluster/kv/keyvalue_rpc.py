@@ -19,7 +19,7 @@ from quorate.cluster.housekeeping import next_period
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.costs import is_coordination
 from quorate.cluster.kv.decoder import written_key
-from quorate.cluster.kv.forwarding import Forwarder, Grant, Result, enforces_access, renew_grants
+from quorate.cluster.kv.forwarding import Forwarder, Grant, Result, enforces_access, renew_grants, shortened_ttl_ms
 from quorate.cluster.kv.history import Segment
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import Renewal
@@ -232,6 +232,7 @@ def _free(scheduler: Scheduler, segments: list[Segment]) -> None:
 
 def _answer_forwarded(connection: ServerConnection, id: int, replica: "Replica", ttl_ms: int, results: Sequence[Result]) -> None:
     if any(results):
+        ttl_ms = ttl_ms if results[0] is True else results[0] or 0
         connection.reply(id, ttl_ms if replica.is_leader else [ttl_ms])
     else:
         connection.fail(id, replica.not_leader())
@@ -244,7 +245,7 @@ class KeepAlives:
         self.replica = replica
         self._machine = machine_of(replica)
         self._clock = clock
-        self._pending: deque[tuple[ServerConnection, int, int]] = deque()
+        self._pending: deque[tuple[ServerConnection, int, int, int, int]] = deque()
         self._retry_count = 0
         self._retried_in: object = None
         replica.on_applied.append(self._on_applied)
@@ -279,10 +280,12 @@ class KeepAlives:
         match deadlines.renew(lease, now_ms, term):
             case Renewal.RENEWED if is_idle:
                 replica.confirm_idle(connection, id, confirm, term)
+            case Renewal.PENDING if nonce and (left_ms := shortened_ttl_ms(replica, lease, now_ms)):
+                replica.read_for(connection, id, lambda: confirm() and left_ms, Consistency.LINEARIZABLE, term)
             case Renewal.PENDING:
                 if len(self._pending) >= PENDING_MAX:
                     raise Overloaded(f"cannot renew lease {lease} yet: {PENDING_MAX} keep-alive requests are already pending; retry later")
-                self._pending.append((connection, id, lease))
+                self._pending.append((connection, id, lease, serial, nonce))
                 for command in self._machine.lease_checkpoints(now_ms, term):
                     replica.propose_own(plain(command))
             case Renewal.NOT_LEADING:
@@ -325,9 +328,9 @@ class KeepAlives:
     def _retry_next(self) -> None:
         for _ in range(min(self._retry_count, RETRIES_PER_STEP)):
             self._retry_count -= 1
-            connection, id, lease = self._pending.popleft()
+            connection, id, *renewal = self._pending.popleft()
             try:
-                self.keep_alive(connection, id, lease)
+                self.keep_alive(connection, id, *renewal)
             except QuorateError as error:
                 connection.fail(id, error)
         if self._retry_count:

@@ -6,7 +6,8 @@ lower bound on the lifetime of a lease.
 
 A new leader gives a lease its full TTL, unless a checkpoint has recorded its expiry. Expiries refer to a replicated clock that checkpoints
 advance, so one small entry ages all leases, and time without a leader does not count. The leader records the leases that it has inherited
-and those that have been silent for a while. It confirms a renewal only when the lease has no recorded expiry and none is on its way.
+and those that have been silent for a while. It confirms a full TTL only when the lease has no recorded expiry and none is on its way.
+Until then, it can promise only the recorded time.
 
 The leader handles a keep-alive by calling `renew`, waiting for a read barrier, and then responding. The barrier proves that no other leader
 had expired the lease at the time of the renewal. Without the barrier, a leader that had been paused could confirm a lease that a newer
@@ -16,7 +17,7 @@ NOT_FOUND afterwards.
 
 import math
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from heapq import heappop, heappush
@@ -177,7 +178,7 @@ class _Checkpoint(NamedTuple):
 
     number: int = -1
     command: bytes = b""
-    recorded: frozenset[int] = frozenset()
+    expiries: Mapping[int, int] = {}
 
 
 class Deadlines:
@@ -229,11 +230,19 @@ class Deadlines:
             return Renewal.PENDING
         timer.deadline_ms = now_ms + lease.ttl_ms
         self._record_when_silent(lease, now_ms)
-        if id in self._leases.expiries or (id in self._checkpoint.recorded and self._is_checkpointing):
+        if id in self._leases.expiries or (id in self._checkpoint.expiries and self._is_checkpointing):
             self._outdated[id] = None
             return Renewal.PENDING
         self._outdated.pop(id, None)
         return Renewal.RENEWED
+
+    def recorded_ms(self, id: int, now_ms: int) -> int:
+        """Returns the time that every later leader would still give a lease whose renewal is PENDING, or 0 if that is unknown."""
+        if (lease := self._leases.get(id)) is None or lease.timer is None or lease.timer.is_expiry_proposed:
+            return 0
+        proposed = self._checkpoint.expiries if self._is_checkpointing else {}
+        expiry_ms = min((each[id] for each in (self._leases.expiries, proposed) if id in each), default=None)
+        return 0 if expiry_ms is None else max(0, min(lease.ttl_ms, expiry_ms - self._offset_ms - now_ms))
 
     def remaining_ms(self, id: int, now_ms: int, term: int) -> int:
         """Returns the remaining lifetime of a lease on the leader of `term`, or 0 if the lease does not exist."""
@@ -289,7 +298,7 @@ class Deadlines:
                 return []
             number = self._leases.checkpoint_count
             command = encode(lease_checkpoint(term, number, now_ms + self._offset_ms, renewed, recorded))
-            self._checkpoint = _Checkpoint(number, command, frozenset(recorded[::3]))
+            self._checkpoint = _Checkpoint(number, command, dict(zip(recorded[::3], recorded[2::3], strict=True)))
         self._checkpointed_ms = now_ms
         return [self._checkpoint.command]
 

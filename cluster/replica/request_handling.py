@@ -548,7 +548,7 @@ class RequestHandler:
             return
         deadlines = self._deadlines
         deadlines.advance(now_ms, self._origins.newest)
-        if (overdue := deadlines.take_overdue(self._is_transferring)) is not None:
+        if (overdue := deadlines.take_overdue(self.is_transferring)) is not None:
             self._fail_requests_until(overdue, f"timed out after {PROPOSAL_MS_MAX // 1000} s; the request may still be committed")
         if (deposed := deadlines.take_deposed()) is not None:
             # A leadership transfer is expected to depose this node, so it does not fail here. The core reports the outcome of the transfer
@@ -559,7 +559,8 @@ class RequestHandler:
             )
         self.snapshots.check_deadlines(deadlines.passed_ms)
 
-    def _is_transferring(self) -> bool:
+    def is_transferring(self) -> bool:
+        """Returns True if proposals are waiting, and the link to a voter has a backlog."""
         return bool(self._waiting) and any(map(self.is_in_transit, self.core.configuration.voters))
 
     def _idle_ms(self) -> float:

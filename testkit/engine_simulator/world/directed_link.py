@@ -54,7 +54,7 @@ class DirectedLink:
         self._free_ns = 0
         """The time at which the link will have sent all queued frames."""
         self._express_free_ns = 0
-        """The same time for the express frames alone."""
+        """The time at which the link will have sent all queued express frames."""
         self._passed: dict[str, tuple[int, int]] = {}
         """For each frame type, the latest term and the number of frames sent in that term. The counts are reset when the link's fault
         settings change.

@@ -90,8 +90,9 @@ def expires_early(seed: int) -> bool:
         if lease is None:
             world.grant(id, ttl_ms := rng.choice((3_000, 20_000)))
             promised[id] = world.true_ms + ttl_ms
-        elif draw < 0.15 and world.renew(id) is Renewal.RENEWED:
-            promised[id] = world.true_ms + lease.ttl_ms
+        elif draw < 0.15:
+            left_ms = lease.ttl_ms if world.renew(id) is Renewal.RENEWED else world.machine.deadlines.recorded_ms(id, world.now_ms)
+            promised[id] = max(promised[id], world.true_ms + left_ms)
         elif draw < 0.55 and in_flight:
             world.commit(rng.choice(in_flight[-3:]))
         elif draw < 0.65:

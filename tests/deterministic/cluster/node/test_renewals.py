@@ -208,6 +208,30 @@ def test_a_lease_is_not_lost_because_its_grant_was_slow(running, nodes):
         assert world.keeps(world.do(grant_behind_a_large_write()), 1)
 
 
+@pytest.mark.parametrize("writer", ["c1", pytest.param("c2", marks=pytest.mark.full)])
+@pytest.mark.parametrize("engine", ENGINES)
+def test_a_renewal_after_an_election_does_not_wait_for_a_checkpoint_behind_a_large_write(running, engine, writer):
+    """A holder that is itself the writer renews through a follower."""
+    with running(engine=engine, packet_level=True) as world:
+        lease, cluster = world.lease(10), world.cluster
+        client = world.client if writer == "c1" else world.do(cluster.client(writer)[0].start())
+        FAULTS["killed"](world)
+        world.do(client.put("after the election", ""))
+        leader = next(each for each in cluster.replicas() if each.node == cluster.leader())
+        assert cluster.run_until(lambda: lease.id in leader.machine.leases.expiries, SECOND)
+        cluster.paths.limit(next(name for name in world.followers if name != leader.node), 1_150_000)
+
+        async def renew_behind_a_large_write():
+            writing = asyncio.create_task(client.put("large", LARGE))
+            await asyncio.sleep(0.2)
+            left_ms = await lease.keep_alive()
+            return writing.done(), left_ms
+
+        has_waited, left_ms = world.do(renew_behind_a_large_write())
+        assert not has_waited
+        assert 5_000 < left_ms < 10_000
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("delay_s", [0, 1, 2, 3.3])
 @pytest.mark.parametrize("machine", [None, "c1"])
