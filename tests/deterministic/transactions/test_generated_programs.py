@@ -133,7 +133,7 @@ def test_a_connection_that_is_not_returned_is_noticed(monkeypatch: pytest.Monkey
 def test_a_failing_program_shrinks_to_the_statements_that_matter(monkeypatch: pytest.MonkeyPatch) -> None:
     a_failed_scope_keeps_its_effects(monkeypatch)
     with simulated_campaign() as campaign:
-        verdicts = campaign.run(seeds_with(Kind.SAVEPOINT))
+        verdicts = (each for each in campaign.run(seeds_with(Kind.SAVEPOINT)) if len(list(each.program.walk())) >= 10)
         found, group = next((each, one.group) for each in verdicts for one in each.violations if one.subject == "send in savepoint")
         kinds = [node.kind for node in campaign.shrunk(found, group).program.walk()]
     assert [Kind.BEGIN, Kind.SESSION, Kind.CATCH, Kind.SAVEPOINT, Kind.SEND, Kind.RAISE] == kinds
