@@ -73,9 +73,11 @@ class Mismatch(Message):
 
 
 @message(254)
-class Heartbeat(UrgentMessage):
+class Heartbeat(Message):
     """The primary's heartbeat. `commit` never exceeds what the receiver has acknowledged, so the receiver can adopt it without checking its
     log.
+
+    It is not urgent. No election depends on it, and a replica takes it as proof that all earlier entries have arrived.
     """
 
     generation: int

@@ -130,9 +130,6 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
             self.state.note("follower_lost_log", peer=sender, last=message.last)
             return
         if peer.shows_gap(message.round, message.last):
-            if self.state.is_in_transit(sender):
-                peer.end_check()
-                return
             self.state.note("ship_lost", peer=sender, last=message.last, next=peer.next)
             peer.become_probe(max(peer.match + 1, min(message.last + 1, peer.next)))
         arrived = peer.lost_ack(message.round)

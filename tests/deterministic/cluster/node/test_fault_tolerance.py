@@ -163,7 +163,7 @@ def test_a_one_way_cut_between_followers_is_reported_and_keeps_the_leader_from_b
 def test_only_the_open_link_whose_probes_go_unanswered_is_broken() -> None:
     with running(RunSettings()) as (cluster, _):
         network = cluster.hosts["n2"].node.opened.network
-        network.links["n3"].send = lambda frame: None
+        network.links["n3"].send = lambda frame, *about: None
 
         assert {("n2", "n3"): ["n2 gets no response from n3 at n3:7000", "n3 gets no response from n2 at n2:7000"]} == view_after(
             cluster, 7
