@@ -103,8 +103,9 @@ async def test_the_end_of_a_kill_waits_until_a_disk_fault_has_copied_the_node(cl
 
     monkeypatch.setattr(shutil, "copytree", copy_slowly)
     kill = await injector.begin(parse("kill n2"))
+    await asyncio.to_thread(cluster.wait_ready, "n1", "n3")  # The killed node may have been the leader.
     rollback = asyncio.create_task(injector.begin(parse("roll-back-disk n2")))
-    await until(copying.is_set)
+    await until(lambda: copying.is_set() or (rollback.done() and rollback.result()))
     await injector.end(kill)
     await rollback
 
