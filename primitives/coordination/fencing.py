@@ -3,9 +3,14 @@
 Invariant: after a claim, the rows carry the caller's token and stay locked until its transaction ends. An earlier holder has either
 committed before the claim or fails its own claim. A token that is stored only with the final write would let a paused holder write between
 the next holder's read and write.
+
+The claim must also not fix the transaction's snapshot before it has the rows. In InnoDB, FOR UPDATE does not extend to subqueries, views
+and some joins, which read from the snapshot. Inside a SET statement, every read locks instead, so the query runs there first.
 """
 
-from collections.abc import Sequence
+import re
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from quorate.errors import BadRequest
@@ -18,6 +23,11 @@ if TYPE_CHECKING:
 BATCH_ROWS_MAX = 250
 """The number of rows per statement. SQLite limits the depth of an expression to 1,000."""
 NO_TRANSACTION = "claim_token needs an open transaction, because the rows must stay locked until your writes commit"
+_CLAIM = "quorate_claim"
+"""The execution option that marks the query of a claim."""
+_ROUTINES = (
+    "SELECT routine_name, routine_definition FROM information_schema.routines WHERE routine_name IN ({}) AND routine_schema <> 'sys'"
+)
 
 
 async def claim_token(rows: Any, *, token: int, on: Any = None, column: str = "fence") -> None:
@@ -33,7 +43,8 @@ async def claim_token(rows: Any, *, token: int, on: Any = None, column: str = "f
 
     Raises:
         LockLost: A later holder has claimed one of the rows. Let the exception roll the transaction back.
-        BadRequest: No row matches, the column is not a BIGINT, or the connection is in autocommit mode.
+        BadRequest: No row matches, the column is not a BIGINT, or the connection is in autocommit mode. On MariaDB and MySQL, also if
+            `rows` calls a stored function that reads tables.
     """
     on = on() if hasattr(on, "session_factory") else on  # A scoped session returns the current one.
     if not hasattr(on, "run_sync"):
@@ -59,6 +70,22 @@ def claim(rows: Any, token: int, on: Any, column: str) -> None:
             raise BadRequest(f"the database has not stored token {token}; migrate the column {column} to BIGINT")
 
 
+def _wait_in_innodb(sql: str, parameters: object, run: Callable[[str, Any], Sequence[Any]]) -> None:
+    """Acquires the locks of a SELECT ... FOR UPDATE without a snapshot. `run` runs a statement with parameters and returns its rows."""
+    run(f"SET @quorate_claimed = (SELECT COUNT(*) FROM ({sql}\n) AS claimed)", parameters)
+    code, known = sql, set[str]()  # In MySQL, the query for routines fixes the snapshot too, so it comes second.
+    while names := tuple(set(re.findall(r"([\w$]+)`?\s*\(", code)) - known):
+        known.update(names)
+        routines = run(_ROUTINES.format(", ".join(["%s"] * len(names))), names)
+        for name, definition in routines:
+            if not definition or re.search(r"(?i)\bSELECT\b", definition):
+                raise BadRequest(
+                    f"rows calls the stored routine {name}, which may read tables and would hide the commits that the claim waits for; "
+                    "select the rows by their keys or with a subquery"
+                )
+        code = " ".join(definition for _, definition in routines)
+
+
 class _DjangoRows:
     def __init__(self, rows: Any, column: str) -> None:
         from django.db import connections, models
@@ -77,7 +104,16 @@ class _DjangoRows:
         if self.is_sqlite:  # It ignores FOR UPDATE, but any UPDATE locks the database.
             self._table.filter(pk__isnull=True).update(**{self._field.name: 0})
         key = self._field.model._meta.pk.attname
-        return dict(self._rows.order_by(key).values_list(key, self._field.name))
+        with self._connection.execute_wrapper(self._wait_first) if self._connection.vendor == "mysql" else nullcontext():
+            return dict(self._rows.order_by(key).values_list(key, self._field.name))
+
+    def _wait_first(self, execute: Callable[..., object], sql: str, parameters: object, many: bool, context: Any) -> object:
+        def run(statement: str, values: object) -> Sequence[Any]:
+            execute(statement, values, False, context)
+            return list(context["cursor"].fetchall())
+
+        _wait_in_innodb(sql, parameters, run)
+        return execute(sql, parameters, many, context)
 
     def store(self, keys: Sequence[Any], token: int) -> set[int]:
         """Writes the token, and returns the tokens that the rows have afterwards."""
@@ -115,7 +151,7 @@ class _SqlAlchemyRows:
 
     def lock(self) -> dict[Any, int | None]:
         """Locks the rows, and returns their tokens by primary key."""
-        from sqlalchemy import false
+        from sqlalchemy import event, false
 
         if self.is_sqlite:  # It ignores FOR UPDATE, but any UPDATE locks the database.
             self._connection.execute(self._table.update().where(false()).values({self._fence: 0}))
@@ -123,7 +159,9 @@ class _SqlAlchemyRows:
             raise BadRequest(f"{NO_TRANSACTION}; do not use the isolation level AUTOCOMMIT")
         if self._on is not self._connection:
             self._on.flush()
-        return {tuple(key): token for token, *key in self._on.execute(self._rows)}
+        if self._connection.dialect.name in ("mariadb", "mysql"):
+            event.listen(self._connection, "before_cursor_execute", _wait_first)  # Only there does the SQL include the ORM's criteria.
+        return {tuple(key): token for token, *key in self._on.execute(self._rows, execution_options={_CLAIM: True})}
 
     def store(self, keys: Sequence[Any], token: int) -> set[int]:
         """Writes the token, and returns the tokens that the rows have afterwards."""
@@ -137,6 +175,15 @@ class _SqlAlchemyRows:
             if table in state.mapper.tables and state.identity in keys and (loaded := set(state.attrs.keys()) - state.unloaded):
                 self._on.refresh(state.object, loaded)  # The session would otherwise return what it read before the claim.
         return set(connection.scalars(select(self._fence).where(condition).with_for_update()))
+
+
+def _wait_first(connection: "Connection", cursor: object, sql: str, parameters: object, context: Any, many: bool) -> None:
+    def run(statement: str, values: Any) -> Sequence[Any]:
+        result = connection.exec_driver_sql(statement, values)
+        return result.all() if result.returns_rows else []
+
+    if context is not None and context.execution_options.get(_CLAIM):
+        _wait_in_innodb(sql, parameters, run)
 
 
 def _is_in_transaction(connection: "Connection") -> bool:

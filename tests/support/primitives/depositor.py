@@ -49,6 +49,7 @@ def with_django(url, token):
     pymysql.install_as_MySQLdb()
     engine = {"postgresql": "postgresql", "mariadb": "mysql", "sqlite": "sqlite3"}[url.get_backend_name()]
     address = {"NAME": url.database, "HOST": url.host, "PORT": url.port, "USER": url.username, "PASSWORD": url.password}
+    address["OPTIONS"] = {"isolation_level": "repeatable read"} if engine == "mysql" else {}
     settings.configure(DATABASES={"default": {"ENGINE": f"django.db.backends.{engine}", **address}})
     django.setup()
 
@@ -63,7 +64,8 @@ def with_django(url, token):
         quorate.sync.claim_token(Model.objects.filter(pk=1), token=token)
     input("ready\n")
     with transaction.atomic():
-        quorate.sync.claim_token(Model.objects.filter(parent__cents__gte=0), token=token)
+        parents = Model.objects.filter(cents__gte=0).values("parent")
+        quorate.sync.claim_token(Model.objects.filter(parent__cents__gte=0, pk__in=parents), token=token)
         account = Model.objects.get(pk=1)
         input("read\n")
         account.cents += 10
