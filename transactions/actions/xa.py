@@ -71,7 +71,8 @@ class XaAction(Action[P, T]):
             return
         with self._current().life.work_span("check", self.name):
             async with self._reading_session() as session:
-                if not await self._check(session, *args, **kwargs):
+                verdict = await self._check(session, *args, **kwargs)
+                if not (any(verdict) if isinstance(verdict, bytes) else verdict):  # MySQL's drivers return a BIT as bytes.
                     raise RolledBack(f"the check of {self.described(args, kwargs)} failed: {self._check.name} returned false")
 
 

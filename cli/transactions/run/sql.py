@@ -4,6 +4,7 @@ Only this module needs the `transactions` extra.
 """
 
 import os
+from numbers import Number
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
@@ -61,8 +62,12 @@ class DatabaseParticipant(Participant):
     async def _can_commit(self, session: AsyncSession) -> str:
         self._refuse_if_asked()
         for query in self._own.check or ["SELECT 1"]:
-            if not (await _execute(session, query)).scalar():
-                raise Refused(f"`{' '.join(query.split())}` did not return true")
+            value = verdict = (await _execute(session, query)).scalar()
+            if not isinstance(value, Number | None):  # To Python, a BIT that is 0 and the text '0' are true.
+                verdict = (await _execute(session, f"SELECT CASE WHEN ({query.rstrip().rstrip(';')}\n) THEN 1 ELSE 0 END")).scalar()
+            if not verdict:
+                found = "" if verdict is value else f", but {value!r:.60}; compare such a value explicitly"
+                raise Refused(f"`{' '.join(query.split())}` did not return true{found}")
         return f"{counted(len(self._own.check), 'condition')} met" if self._own.check else "the database responds"
 
 

@@ -188,6 +188,18 @@ def transfer(mode: str, amount: int) -> str:
     return " ".join(options)
 
 
+async def test_the_database_decides_whether_a_check_is_true(shell: Shell, accounts: Accounts) -> None:
+    true = ["shop=SELECT other FROM account", "shop=SELECT '1';", "shop=SELECT 0.5, 0", "bank=SELECT true", "bank=SELECT count(*)"]
+    false = ["shop=SELECT flag FROM account", "shop=SELECT '0'", "shop=SELECT JSON_EXTRACT('[false]', '$[0]')", "shop=SELECT NULL"]
+    false += ["shop=SELECT 1 FROM account WHERE false", "bank=SELECT 'false'::text", "bank=SELECT B'0'", "bank=SELECT ARRAY[false]"]
+    server, name = accounts.databases[0]
+    await server.execute("ALTER TABLE account ADD flag BIT(1) DEFAULT 0, ADD other BIT(1) DEFAULT 1", database=name)
+
+    codes = {check: (await shell.run(f"{transfer('3pc', 1)} --check {shlex.quote(check)}")).code for check in true + false}
+
+    assert dict.fromkeys(true, Exit.OK) | dict.fromkeys(false, Exit.NO) == codes
+
+
 @pytest.mark.parametrize("mode", MODES)
 async def test_two_databases_commit_roll_back_and_recover_together(shell: Shell, accounts: Accounts, mode: str) -> None:
     refused, overdrawn = await shell.run(f"{transfer(mode, 10)} --vote-no bank"), await shell.run(transfer(mode, 500))

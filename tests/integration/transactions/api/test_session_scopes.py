@@ -122,15 +122,15 @@ async def test_a_nested_three_phase_block_runs_its_checks(coordinator, bank, sto
 
     @note.check
     async def is_allowed(session, text):
-        return text == "allowed"
+        return {"allowed": True, "forbidden": False, "BIT 1": b"\x01", "BIT 0": b"\x00"}[text]
 
     async with coordinator:
-        for each in "allowed", "forbidden":
+        for each in "allowed", "forbidden", "BIT 1", "BIT 0":
             with suppress(RolledBack):
                 async with coordinator.begin(), coordinator.begin(phases=3):
                     await note(each)
 
-    assert ["allowed"] == store.notes()
+    assert ["allowed", "BIT 1"] == store.notes()
 
 
 @pytest.mark.full(keep=1)
