@@ -2,7 +2,7 @@
 effect.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
@@ -12,9 +12,9 @@ UNENCODABLE = (OverflowError, TypeError, ValueError)
 """The exceptions that msgpack raises for an integer larger than 64 bits, an unknown type, invalid Unicode or excessive nesting."""
 
 
-def exceeds(value: object, bytes_max: int) -> bool:
+def exceeds(value: object, bytes_max: int, parts_of: Callable[[object], Collection[object]] | None = None) -> bool:
     """Returns True if a value's encoding is certain to exceed `bytes_max` bytes. This function copies no data, and stops counting once the
-    limit is reached.
+    limit is reached. `parts_of` returns what is encoded for an object of a type that msgpack lacks.
     """
     left = bytes_max
     waiting: list[Iterable[object]] = [(value,)]
@@ -32,6 +32,9 @@ def exceeds(value: object, bytes_max: int) -> bool:
             elif isinstance(each, dict):
                 left -= len(each)
                 waiting += each, each.values()
+            elif parts_of is not None:
+                left -= len(parts := parts_of(each))
+                waiting.append(parts)
     return left < 0
 
 

@@ -27,7 +27,7 @@ from quorate.tasks import cancellation_count, timeout_after
 from quorate.transactions.actions.failures import Failure, failure_of
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy, durable_policy
-from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
+from quorate.transactions.actions.values import check_fits, pack_arguments, pack_value, unpack_value
 from quorate.transactions.actions.writes import StepWrites, running_step
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.current import detached
@@ -255,7 +255,6 @@ class CompensableAction(Action[P, T], HostedAction):
         # Without a name or a database, only a path identifies the service, and containers tend to share one path.
         is_identified = branches.registrar.participants.service or branches.registrar.participants.databases
         packed = pack_arguments(self.name, args, kwargs, *(() if is_identified else (self.checksums,)))
-        check_size(packed, f"the argument list of {self.name}")
         return await branches.register_action(self, packed, resource="" if self._is_logged_as_step else self.database)
 
     @abstractmethod
@@ -286,6 +285,7 @@ class CompensableAction(Action[P, T], HostedAction):
         try:
             if self._result_takers and RESULT not in kwargs and result is not None:
                 try:
+                    check_fits(result, "it")
                     await branches.registrar.store_result(branch.branch, pack_value(result))
                 except QuorateError as error:
                     raise recreated(error, f"the result of {self.name} could not be stored for its handlers: {error.message}") from None

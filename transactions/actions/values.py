@@ -10,7 +10,7 @@ the recorded kind, and is instantiated without its `__init__` unless it is a pyd
 import dataclasses
 import sys
 from collections import Counter, OrderedDict, defaultdict, namedtuple
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -25,7 +25,7 @@ from zoneinfo import ZoneInfo
 
 from msgpack import ExtType, Timestamp, packb, unpackb
 
-from quorate.cluster.wire.request_limits import UNENCODABLE
+from quorate.cluster.wire.request_limits import UNENCODABLE, exceeds
 from quorate.errors import BadRequest
 from quorate.logs import application_logger
 from quorate.transactions.records import BRANCH_BYTES_MAX
@@ -53,6 +53,12 @@ CACHED_COUNT_MAX = 256
 """The number of rebuilt named tuple classes, and of logged warnings, that are remembered. An application has only a few of each."""
 
 
+def check_fits(value: object, subject: str) -> None:
+    """Raises BadRequest if the value is certain to be too large for the log. The cost depends on the limit, not on the value."""
+    if exceeds(value, BRANCH_BYTES_MAX, _parts):
+        raise BadRequest(f"{subject} must be at most {BRANCH_BYTES_MAX} bytes; store the data elsewhere and pass its ID")
+
+
 def pack_value(value: object) -> bytes:
     """Encodes a value. Raises BadRequest if `unpack_value` could not restore it."""
     with suppress(*UNENCODABLE):
@@ -75,6 +81,7 @@ def pack_arguments(action: str, args: Sequence[object], kwargs: Mapping[str, obj
     Those releases stored any subclass of a built-in type as that type. Their handlers expect this, so such a call only logs a warning.
     """
     arguments = [list(args), dict(kwargs), *extra]
+    check_fits(arguments, f"the arguments of {action}")
     try:
         typed = pack_value(arguments)
         if typed.startswith(TYPED) and len(typed) > BRANCH_BYTES_MAX:
@@ -120,24 +127,40 @@ def _encode(value: Any) -> object:
         return _encode_subclass(value, BUILT_IN[base](value))
     if isinstance(value, Enum):
         return _encode_member(value, None)
-    if dataclasses.is_dataclass(cls):
-        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(cls) if hasattr(value, field.name)}
-        others = {  # `__post_init__` may have set attributes that are not fields.
-            name: each
-            for name, each in getattr(value, "__dict__", {}).items()
-            if name not in fields and not name.startswith("__") and not isinstance(getattr(cls, name, None), cached_property)
-        }
-        return ["dataclass", _reference(cls), _encode_fields(cls, fields), _encode_fields(cls, others)]
-    if isinstance(value, _imported("pydantic.main", "BaseModel") or ()):
-        fields = {name: getattr(value, name) for name in cls.model_fields}
-        extra, private = _encode_fields(cls, value.model_extra), _encode_fields(cls, value.__pydantic_private__)
-        return ["pydantic", _reference(cls), _encode_fields(cls, fields), extra, _encode(value.model_fields_set), private]
+    if attributes := _attributes(value):
+        encoded_attributes = [_encode_fields(cls, each) for each in attributes]
+        if dataclasses.is_dataclass(cls):
+            return ["dataclass", _reference(cls), *encoded_attributes]
+        return ["pydantic", _reference(cls), *encoded_attributes[:2], _encode(value.model_fields_set), encoded_attributes[2]]
     if _is_url(cls):
         return ["url", _reference(cls), str(value)]
     encoded = _encode_standard(value)
     if type(restored := _decode(encoded)) is not cls and restored != value:
         raise _not_restorable(cls, type(restored))
     return encoded
+
+
+def _attributes(value: Any) -> Sequence[Mapping[str, object] | None]:
+    """Returns the groups of attributes that are stored for a dataclass or a pydantic model, and nothing for any other value."""
+    if dataclasses.is_dataclass(cls := type(value)):
+        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(cls) if hasattr(value, field.name)}
+        others = {  # `__post_init__` may have set attributes that are not fields.
+            name: each
+            for name, each in getattr(value, "__dict__", {}).items()
+            if name not in fields and not name.startswith("__") and not isinstance(getattr(cls, name, None), cached_property)
+        }
+        return fields, others
+    if isinstance(value, _imported("pydantic.main", "BaseModel") or ()):
+        return {name: getattr(value, name) for name in cls.model_fields}, value.model_extra, value.__pydantic_private__
+    return ()
+
+
+def _parts(value: object) -> Collection[object]:
+    if isinstance(value, Enum) or hasattr(value, "__mapper__"):
+        return ()
+    with suppress(AttributeError):  # `_encode` explains the error.
+        return value if isinstance(value, set | frozenset) else _attributes(value)
+    return ()
 
 
 def _encode_fields(cls: type, fields: Mapping[str, object] | None) -> object:

@@ -2,9 +2,8 @@
 
 from typing import Any
 
-from quorate.cluster.wire.request_limits import check_size
-from quorate.errors import BadRequest, TooLarge
-from quorate.transactions.actions.values import pack_value, unpack_value
+from quorate.errors import BadRequest
+from quorate.transactions.actions.values import check_fits, pack_value, unpack_value
 from quorate.transactions.records import BRANCH_BYTES_MAX
 
 
@@ -12,10 +11,10 @@ def encode(subject: str, value: object) -> bytes:
     """Raises BadRequest, with a message about `subject`, unless another process can restore the value."""
     if value is None:
         return b""
+    check_fits(value, subject)
     try:
-        check_size(value, "the value")
         data = pack_value(value)
-    except (BadRequest, TooLarge) as error:
+    except BadRequest as error:
         raise BadRequest(f"{subject} cannot be stored: {error.message}") from None
     if len(data) > BRANCH_BYTES_MAX:
         raise BadRequest(f"{subject} must be at most {BRANCH_BYTES_MAX} bytes, got {len(data)}; pass a reference to the data instead")

@@ -24,6 +24,7 @@ from werkzeug.datastructures import CombinedMultiDict, ImmutableMultiDict, Multi
 
 from quorate.errors import BadRequest
 from quorate.transactions.actions.values import TYPED, pack_arguments, pack_value, unpack_value
+from quorate.transactions.sagas.values import encode
 
 Colour = Enum("Colour", {"RED": object()})
 Level = IntEnum("Level", ["LOW", "HIGH"])
@@ -278,3 +279,31 @@ def test_decoding_runs_no_code_that_the_data_names(monkeypatch: pytest.MonkeyPat
         unpack_value(TYPED + packb([kind, [*target, False], None, None]))
 
     assert ([], False) == (shop.calls, "this" in sys.modules)
+
+
+@dataclass
+class Holder:
+    content: object
+
+
+class Form(BaseModel, extra="allow"):
+    content: object = None
+    _hidden: object = PrivateAttr(None)
+
+
+def with_private(content: object) -> Form:
+    form = Form()
+    form._hidden = content
+    return form
+
+
+WRAPPERS = [list, set, frozenset, Basket, dict.fromkeys, Holder, lambda content: Form(content=content), lambda content: Form(extra=content)]
+
+
+@pytest.mark.parametrize("wrap", [*WRAPPERS, with_private, lambda content: Price(Holder({"key": Seat(content, "")}))])
+@pytest.mark.parametrize("store", [lambda value: pack_arguments("book", [value], {}), lambda value: encode("the result", value)])
+def test_an_oversized_value_is_refused_before_it_is_encoded(wrap, store) -> None:
+    """The encoder would complain about the first element, which it cannot store."""
+    with pytest.raises(BadRequest, match="must be at most 65536 bytes"):
+        store(wrap([object(), *range(70_000)]))
+    store(wrap(list(range(100))))
