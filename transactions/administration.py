@@ -84,11 +84,7 @@ class Administration(CoordinatorLog):
 
     async def status(self, *, gid: str = "", limit: int, timeout: float = CALL_TIMEOUT_S) -> StatusReport:
         """Returns the leader's report on one transaction, or on the most urgent transactions if `gid` is empty."""
-        reply = await self._client.call("transactions_unfinished", gid, limit, timeout=timeout, read_only=True)
-        try:
-            report = StatusReport.from_row(reply)
-        except (TypeError, ValueError) as error:
-            raise BadRequest(f"invalid response from the coordinator: {error}") from None
+        report = await self.unfinished_report(gid, limit, timeout)
         gids = [gid] if gid else [each.transaction.gid for each in report.shown]
         return report._replace(labels=await self._labels(GetLabels(gids), timeout)) if gids else report
 

@@ -64,6 +64,7 @@ from quorate.transactions.records import (
     registration,
     unscoped,
 )
+from quorate.transactions.status_report import StatusReport
 from quorate.units import INTEGER_MAX
 
 REPORT_DELAY_S = 0.1
@@ -314,6 +315,13 @@ class CoordinatorLog:
         """Replaces this process's claims. With `checks`, returns the colliding claims of another process instead, if there are any."""
         collisions = await self.call_if_supported("transactions_claim", self.worker, packb(claims), checks, timeout=timeout)
         return collisions if isinstance(collisions, dict) else {}
+
+    async def unfinished_report(self, gid: str, limit: int, timeout: float) -> StatusReport:
+        reply = await self._client.call("transactions_unfinished", gid, limit, timeout=timeout, read_only=True)
+        try:
+            return StatusReport.from_row(reply)
+        except (TypeError, ValueError) as error:
+            raise BadRequest(f"invalid response from the coordinator: {error}") from None
 
     async def cleanup_horizon_ms(self) -> int:
         """Returns the time before which the records of transactions are no longer in use, or 0 if no such time is known yet."""

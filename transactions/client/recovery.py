@@ -8,14 +8,15 @@ than the horizon that the coordinator reports. This process's clock plays no par
 """
 
 import asyncio
+import re
 from contextlib import suppress
 
 from quorate.errors import QuorateError, Unavailable
-from quorate.logs import application_logger
+from quorate.logs import application_logger, warn_once
 from quorate.tasks import cancel_all, wait_until_set
 from quorate.transactions.client.participants import BackgroundService, Participants
 from quorate.transactions.commands import RESOLVED, AlreadyDecided, ShowResult
-from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
 from quorate.transactions.records import AS_DECIDED, COMMITTED, Mode, State
 from quorate.transactions.resources import BranchId, DatabaseResource
 
@@ -27,6 +28,13 @@ CLEANUP_INTERVAL_S = 600.0
 """The interval between cleanups of old records."""
 STOP_WAIT_S = 5.0
 """How long `stop` waits for a statement that is in progress. SQLAlchemy logs an error if a statement is cancelled."""
+EXAMINED_MAX = 100
+"""The number of the oldest unfinished transactions that are checked for a database that has moved."""
+MOVED = (
+    "This process's databases have other identities. If one has been moved or renamed, and `reassign` is not offered, run the application "
+    "once with the database at its old place, or finish each branch by hand and record that with `quorate transactions resolve`"
+)
+_IDENTITY = re.compile(r":[0-9a-f]{12}\b")
 
 
 class Recovery(BackgroundService):
@@ -41,6 +49,8 @@ class Recovery(BackgroundService):
     async def start(self) -> None:
         databases = self._participants.databases
         self._tasks = [asyncio.create_task(work(database)) for database in databases for work in (self._keep_scanning, self._keep_cleaning)]
+        if databases:
+            self._tasks.append(asyncio.create_task(self._watch_for_moves()))
 
     async def stop(self) -> None:
         self._stopping.set()
@@ -114,6 +124,20 @@ class Recovery(BackgroundService):
             application_logger().error("rollback is incomplete", **fields, difference=difference)
         else:
             application_logger().warning("finished a branch that the database had brought back", **fields)
+
+    async def _watch_for_moves(self) -> None:
+        """Warns of branches that wait for a database like this process's. A move involves a restart, so the checks become rare."""
+        delay_s, participants = SCAN_INTERVAL_S, self._participants
+        while await self._pause(delay_s):
+            delay_s = min(2 * delay_s, CLEANUP_INTERVAL_S)
+            with suppress(QuorateError):
+                report = await self._log.unfinished_report("", EXAMINED_MAX, CALL_TIMEOUT_S)
+                names = {f"database {each.name}" for each in participants.databases if participants.is_open(each)}
+                names |= {f"action {name}" for name in participants.actions} if names else set()
+                for each in report.shown:
+                    for pending in each.awaited:
+                        if pending.worker_count == 0 and pending.participant in names and _IDENTITY.search(pending.error):
+                            warn_once(f"{pending.participant} has waiting branches: {pending.reason}. {MOVED}", gid=each.transaction.gid)
 
     async def _keep_cleaning(self, database: DatabaseResource) -> None:
         while True:

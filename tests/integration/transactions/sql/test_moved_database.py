@@ -1,0 +1,60 @@
+"""A process whose database has moved says why a rollback waits, and its advice works."""
+
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+from sqlalchemy import text
+
+from quorate import Client
+from quorate.transactions import Coordinator, Outcome
+from quorate.transactions.administration import Administration
+from quorate.transactions.client import recovery
+from tests.support.transactions.services import cluster, new_stock, only_connected, stock_of, until_ended
+from tests.support.waiting import PATIENCE_S, until
+
+__all__ = ["cluster"]
+
+
+@pytest.mark.parametrize("kind", ["TCC", *(pytest.param(each, marks=pytest.mark.full) for each in ("AT", "step"))])
+async def test_a_moved_database_is_reported(cluster: Client, tmp_path: Path, kind: str, caplog, monkeypatch) -> None:
+    monkeypatch.setattr(recovery, "SCAN_INTERVAL_S", 0.02)
+    monkeypatch.setattr("quorate.logs._warned", set())
+    old, new = tmp_path / "old", tmp_path / "new"
+    old.mkdir()
+    url = await new_stock(None, old, "shop")
+
+    def application(folder: Path):
+        coordinator = Coordinator(cluster, service=None if kind == "step" else "shop")
+        shop = coordinator.database("shop", url.replace(str(old), str(folder)), mode="at" if kind == "AT" else "local")
+
+        async def add(amount: int, session=None) -> None:
+            async with nullcontext(session) if session else shop.session() if kind == "AT" else shop.engine.begin() as own:
+                await own.execute(text(f"UPDATE stock SET n = n + {amount}"))
+
+        async def take(*session) -> None:
+            await add(-1, *session)
+
+        async def give_back(*session) -> None:
+            await add(1, *session)
+
+        if kind != "AT":
+            take = (coordinator if kind == "step" else shop).action(take)
+            take.cancel(give_back)
+        return coordinator, take
+
+    await (log := Administration(cluster)).open()
+    gid = await log.begin_without_caller(lasts=60)
+    first, take = application(old)
+    async with first, first.join(gid) as joined:
+        await take()
+        await joined.vote()
+    old.rename(new)
+    async with only_connected(cluster, application(new)[0]):
+        await log.decide(gid, commit=False, timeout=PATIENCE_S)
+        await until(lambda: "has waiting branches" in caplog.text)
+    assert ("quorate transactions reassign --from" in caplog.text) == (kind == "step")
+
+    new.rename(old)
+    async with only_connected(cluster, application(old)[0]):
+        assert (Outcome.ROLLED_BACK, 10) == (await until_ended(cluster, gid), await stock_of(url))
