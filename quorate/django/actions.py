@@ -17,9 +17,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from quorate.django.configuration import InvalidSetting, configuration_or_problem
 from quorate.django.durability import acknowledged, exists_durably, flushing, write_proof
 from quorate.django.engines import adopt, engine_for, is_in_memory
+from quorate.django.guard import raising_unread_errors
 from quorate.django.interruptions import discard, discarding_if_interrupted, skipping_rollback_if_interrupted
 from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
-from quorate.django.results import read_result, store_result
+from quorate.django.results import check_table, read_result, store_result
 from quorate.django.statements import insert_unless_present
 from quorate.errors import BadRequest, Refused, Uncertain, own_refusal
 from quorate.interruptions import is_interruption
@@ -179,6 +180,7 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
         try:
             with (
                 discarding_if_interrupted(connection),
+                raising_unread_errors(connection),
                 flushing(connection),
                 acknowledged(connection),
                 transaction.atomic(phase.alias),
@@ -187,7 +189,9 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
                 transaction.on_commit(lambda: progress.append("committed"), phase.alias)
                 barrier.limit_waits()
                 is_admitted = admit(barrier.insert, barrier.written_by, phase.branch, phase.operation)
-                stored = read_result(connection, phase.branch) if phase.encode else b""  # A missing table shows before the function runs.
+                stored = read_result(connection, phase.branch) if phase.encode and not is_admitted else b""
+                if phase.encode and is_admitted:
+                    check_table(connection)  # A missing table shows before the function runs.
                 if is_admitted and phase.decode and (stored := read_result(connection, phase.branch)):
                     kwargs["result"] = phase.decode(stored)
                 if is_admitted:

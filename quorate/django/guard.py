@@ -1,6 +1,7 @@
 """Applies the rules of transactions/actions/writes.py to Django's connections. Every alias in DATABASES counts as a declared database."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -28,6 +29,21 @@ DRIVER_METHODS = {
 FIRST_PARAMETERS = ("query", "statement", "sql", "procname")
 """The names that the drivers give to the first parameter of these methods."""
 
+_in_phase: set[BaseDatabaseWrapper] = set()
+
+
+@contextmanager
+def raising_unread_errors(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Makes the cursors of the block raise an error in their unread results, which Django ignores at the end of `with cursor`.
+
+    MariaDB and MySQL report the failure of a later statement or of a procedure in such a result.
+    """
+    _in_phase.add(connection)
+    try:
+        yield
+    finally:
+        _in_phase.discard(connection)
+
 
 def install_guard(connection: BaseDatabaseWrapper, **_: object) -> None:
     """Adds the guard to a connection. This function is a receiver of `connection_created`."""
@@ -54,7 +70,7 @@ def _guard(execute: Callable[..., object], sql: Any, parameters: object, many: b
     return result
 
 
-def _guarded_cursor(wrap: Callable[[Any], CursorWrapper], cursor: object) -> CursorWrapper:
+def _guarded_cursor(wrap: Callable[[Any], CursorWrapper], cursor: Any) -> CursorWrapper:
     """Wraps a driver's cursor as Django does, and adds the guard to its `DRIVER_METHODS`."""
 
     def call(name: str, template: str, /, *args: object, **kwargs: object) -> object:
@@ -70,6 +86,8 @@ def _guarded_cursor(wrap: Callable[[Any], CursorWrapper], cursor: object) -> Cur
     for name, template in DRIVER_METHODS.get(guarded.db.vendor, {}).items():
         if hasattr(cursor, name):
             setattr(guarded, name, partial(call, name, template))
+    if guarded.db.vendor == "mysql" and guarded.db in _in_phase:
+        vars(guarded)["close"] = guarded.db.wrap_database_errors(cursor.close)  # Django ignores only the driver's own error classes.
     return guarded
 
 

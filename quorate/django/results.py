@@ -15,7 +15,12 @@ REMEDIES = {Failure.MISSING: "run `manage.py migrate --database {}`", Failure.FO
 
 
 def read_result(connection: BaseDatabaseWrapper, branch: BranchId) -> bytes:
-    return _execute(connection, "SELECT value FROM quorate_results WHERE gid = %s AND branch = %s", branch.gid, branch.branch)
+    select = f"SELECT value FROM quorate_results WHERE gid = %s AND branch = %s{DIALECTS[connection.vendor].without_snapshot}"
+    return _execute(connection, select, branch.gid, branch.branch)
+
+
+def check_table(connection: BaseDatabaseWrapper) -> None:
+    _execute(connection, "SELECT value FROM quorate_results WHERE 1 = 0")
 
 
 def store_result(connection: BaseDatabaseWrapper, branch: BranchId, value: bytes) -> None:

@@ -18,28 +18,15 @@ from quorate.transactions.sql.cursors import BufferedCursor
 from quorate.transactions.sql.open_transaction import transaction_of
 
 
-class FinishedCursor(BufferedCursor):
-    """A DBAPI cursor over the result of a statement that the recorder has run."""
-
-    rowcount = -1
-    lastrowid: int | None = None
-
-    def load(self, result: Result) -> None:
-        self.rowcount = result.rowcount
-        self.lastrowid = result.lastrowid
-        self.description = result.description
-        self.rows = deque(result.rows)
-
-
 class BatchContext(DefaultExecutionContext):
-    """The execution context of a batched INSERT ("insertmanyvalues"). It uses a `FinishedCursor` from the start.
+    """The execution context of a batched INSERT ("insertmanyvalues"). It uses a `BufferedCursor` from the start.
 
     The cursor cannot be replaced later, because SQLAlchemy keeps reading the results of a batched INSERT from the initial cursor.
     """
 
     def create_cursor(self) -> Any:
         is_batch = self.execute_style is ExecuteStyle.INSERTMANYVALUES
-        return FinishedCursor() if is_batch and _recorder_of(self.root_connection) is not None else super().create_cursor()
+        return BufferedCursor() if is_batch and _recorder_of(self.root_connection) is not None else super().create_cursor()
 
 
 @cache
@@ -81,10 +68,12 @@ def _intercept(context: Any, run: Callable[[Recorder], Result | None]) -> bool:
     """Runs a statement through the recorder. Returns False if SQLAlchemy should execute the statement itself."""
     if (recorder := _recorder_of(context.root_connection)) is None or (result := run(recorder)) is None:
         return False
-    if not isinstance(context.cursor, FinishedCursor):
+    if not isinstance(context.cursor, BufferedCursor):
         context.cursor.close()
-        context.cursor = FinishedCursor()
-    context.cursor.load(result)
+        context.cursor = BufferedCursor()
+    cursor = context.cursor
+    cursor.description, cursor.rows = result.description, deque(result.rows)
+    cursor.rowcount, cursor.lastrowid = result.rowcount, result.lastrowid
     return True
 
 

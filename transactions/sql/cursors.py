@@ -12,6 +12,8 @@ class BufferedCursor(SoftClosing):
 
     arraysize = 1
     server_side = False
+    rowcount = -1
+    lastrowid: int | None = None
 
     def __init__(self, rows: Iterable[tuple[Any, ...]] = (), description: object = None, error: Exception | None = None) -> None:
         self.rows = deque(rows)

@@ -105,6 +105,8 @@ class Dialect(ABC):
     """The SQL condition that is true on a replica and on a demoted primary."""
     evidence_isolation: str | None = None
     """The isolation level at which a transaction can read a row that its INSERT has waited for, or None if every level allows that."""
+    without_snapshot = ""
+    """What to append to a query so that it does not fix the snapshot of the application's statements, such as those after a claim."""
     table_options = ""
     engine_options: Mapping[str, int] = {"pool_size": CONNECTIONS_MAX, "max_overflow": 0}
     """The arguments for an engine that is created from a URL."""
@@ -254,7 +256,7 @@ class Dialect(ABC):
 
     def has_lost(self, connection: Connection, name: str) -> bool:
         """Returns True if one of Quorate's tables has been dropped. See witnesses.py."""
-        return witnesses.has_witness(connection, name) and not self._has_table(connection, name)
+        return any(witnesses.find_witnesses(connection, name)) and not self._has_table(connection, name)
 
     def _has_table(self, connection: Connection, name: str) -> bool:
         try:
@@ -267,8 +269,8 @@ class Dialect(ABC):
 
     def ensure_witness(self, connection: Connection, name: str) -> None:
         try:
-            if witnesses.contents_of(name) and not witnesses.has_witness(connection, name):
-                connection.exec_driver_sql(witnesses.witness_statement(connection, name), execution_options=VERBATIM)
+            for statement in witnesses.needed_statements(connection, name):
+                connection.exec_driver_sql(statement, execution_options=VERBATIM)
         except DBAPIError as error:
             if self.failure(error) is Failure.LOST:
                 raise

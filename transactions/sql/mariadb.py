@@ -15,11 +15,12 @@ from typing import Protocol, cast
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
-from sqlalchemy.ext.asyncio import AsyncConnection
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, own_refusal
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Durability, Failure, ReadOnlyServer, Send, root, scalar
+from quorate.transactions.sql.mysql_results import read_all_results
 from quorate.transactions.sql.statements import Routine, mysql_ending
 
 FAILURES = {
@@ -154,6 +155,7 @@ class MariaDB(Dialect):
     is_prepared_bound = True
     is_rollback_durable = False
     read_only_condition = IS_READ_ONLY
+    without_snapshot = " LOCK IN SHARE MODE"
     table_options = " ENGINE = InnoDB CHARACTER SET ascii COLLATE ascii_bin"
 
     def sender(self, driver: str, connection: object) -> Send:
@@ -167,6 +169,9 @@ class MariaDB(Dialect):
             return rows
 
         return send
+
+    def install(self, engine: AsyncEngine) -> None:
+        read_all_results(engine.sync_engine)
 
     def has_left_transaction(self, driver: str, connection: object) -> bool:
         return not cast(_Connection, connection).get_transaction_status()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from quorate.inputs.arguments import require
 from quorate.logs import application_logger
-from quorate.transactions.sql.witnesses import CONTENTS
+from quorate.transactions.sql.witnesses import TABLES
 
 if TYPE_CHECKING:
     from alembic.operations.ops import UpgradeOps
@@ -36,7 +36,7 @@ def alembic_filter(include_name: Callable[[Any, Any, Any], bool] | None = None) 
     require(include_name is None or callable(include_name), "include_name", "a function or None", include_name)
 
     def is_included(name: str | None, kind: str, parent_names: Any) -> bool:
-        return not (kind == "table" and name in CONTENTS) and (include_name is None or include_name(name, kind, parent_names))
+        return not (kind == "table" and name in TABLES) and (include_name is None or include_name(name, kind, parent_names))
 
     return is_included
 
@@ -60,7 +60,7 @@ def _register_comparator() -> None:
 def _keep_tables(context: object, upgrade: "UpgradeOps", schemas: object) -> Any:
     from alembic.operations.ops import DropTableOp
 
-    if kept := {each.table_name for each in upgrade.ops if isinstance(each, DropTableOp)} & CONTENTS.keys():
+    if kept := {each.table_name for each in upgrade.ops if isinstance(each, DropTableOp)} & TABLES:
         upgrade.ops[:] = [each for each in upgrade.ops if getattr(each, "table_name", None) not in kept]  # This keeps their indexes too.
         application_logger().warning(
             "Quorate's tables were left out of this migration, which would have dropped them; pass "

@@ -286,6 +286,10 @@ class OpenTransaction:
         follow_statement(connection, sql, is_final=isinstance(statement, RollbackToSavepointClause))
         self.writes.on_statement(connection, sql)
 
+    def on_unread_error(self, error: BaseException) -> None:
+        """Prevents the commit, because the application cannot know that its statement has failed."""
+        self._end_reason = self._end_reason or f"a statement failed after the last result that was read: {first_line(error)}"
+
     def on_error(self, connection: Connection, error: BaseException) -> None:
         """Checks whether the server has rolled back the whole transaction or only the failed statement."""
         if self.stage is not Stage.OPEN or self._end_reason or self._dialect.failure(error) is Failure.LOST:

@@ -72,7 +72,7 @@ class Results:
         return f"INSERT INTO {self._name} VALUES ('{branch.gid}', '{branch.branch}', {literal})" if value else ""
 
     async def read(self, connection: AsyncConnection, branch: BranchId) -> bytes:
-        select = f"SELECT value FROM {self._name} WHERE gid = :gid AND branch = :branch"
+        select = f"SELECT value FROM {self._name} WHERE gid = :gid AND branch = :branch{self._connections.dialect.without_snapshot}"
         found = await scalar(connection, select, gid=branch.gid, branch=branch.branch)
         assert isinstance(found, bytes | memoryview | None), found
         return bytes(found or b"")

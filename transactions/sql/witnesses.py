@@ -3,6 +3,8 @@
 A table whose rows cannot be recreated has a witness: an empty database object that is not a table, so that the tools which drop or empty
 all tables leave it alone. It is a view only in SQLite, because the other databases list views among their tables.
 
+Only in MySQL is it a table. Every other kind of object has a definer there, and MySQL refuses to drop a user who is a definer.
+
 Invariant: a witness is created after its table and is looked up before it, so a concurrent first start is not mistaken for a loss.
 """
 
@@ -21,6 +23,8 @@ CONTENTS = {
     "quorate_undo": "the undo records of unfinished transactions",
 }
 """All of Quorate's tables, and what is lost with each. A table without a description has no witness."""
+TABLES = {*CONTENTS, *(f"{table}_witness" for table, contents in CONTENTS.items() if contents)}
+"""The names that Quorate's tables can have, including witnesses."""
 REMEDY = (
     "Restore the rows from a backup if you need them, and check `quorate transactions` for waiting branches. If an Alembic migration "
     "was the cause, pass `include_name=quorate.transactions.alembic_filter()` to `context.configure`"
@@ -32,13 +36,15 @@ class _Statements(NamedTuple):
     find: str
 
 
-_MYSQL = _Statements(
-    "CREATE PROCEDURE {}() SQL SECURITY INVOKER DO 0",
-    "SELECT COUNT(*) FROM information_schema.routines WHERE routine_schema = DATABASE() AND routine_name = :name",
-)
 _STATEMENTS = {
-    "mariadb": _MYSQL,
-    "mysql": _MYSQL,
+    "mariadb": _Statements(
+        "CREATE PROCEDURE {}() SQL SECURITY INVOKER DO 0",
+        "SELECT COUNT(*) FROM information_schema.routines WHERE routine_schema = DATABASE() AND routine_name = :name",
+    ),
+    "mysql": _Statements(
+        "CREATE TABLE {} (witness INT PRIMARY KEY)",
+        "SELECT COUNT(*) FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = :name",
+    ),
     "postgresql": _Statements("CREATE DOMAIN {} AS boolean", "SELECT to_regtype(:qualified) IS NOT NULL"),
     "sqlite": _Statements("CREATE VIEW {} AS SELECT 1 AS witness", "SELECT COUNT(*) FROM sqlite_master WHERE name = :name"),
 }
@@ -49,13 +55,23 @@ def contents_of(table: str) -> str:
     return CONTENTS.get(table.rpartition(".")[2], "")
 
 
-def has_witness(connection: Connection, table: str) -> bool:
+def _products(connection: Connection) -> list[str]:
+    """Returns the keys of `_STATEMENTS` that apply, the current one first. Release 0.5.0 created procedures in MySQL too."""
+    name = "mariadb" if getattr(connection.dialect, "is_mariadb", False) else connection.dialect.name
+    return [name, "mariadb"] if name == "mysql" else [name]
+
+
+def find_witnesses(connection: Connection, table: str) -> list[bool]:
+    """Returns for each of the `_products` whether the table has that kind of witness."""
     names = {"qualified": f"{table}_witness", "name": f"{table.rpartition('.')[2]}_witness"}
-    return bool(contents_of(table) and connection.scalar(text(_STATEMENTS[connection.dialect.name].find), names))
+    return [bool(connection.scalar(text(_STATEMENTS[each].find), names)) for each in _products(connection) if contents_of(table)]
 
 
-def witness_statement(connection: Connection, table: str) -> str:
-    return _STATEMENTS[connection.dialect.name].create.format(f"{table}_witness")
+def needed_statements(connection: Connection, table: str) -> list[str]:
+    """Returns the statements that create a missing witness and drop an outdated one."""
+    found = find_witnesses(connection, table)
+    create = _STATEMENTS[_products(connection)[0]].create.format(f"{table}_witness")
+    return [create] * (found[:1] == [False]) + [f"DROP PROCEDURE {table}_witness"] * any(found[1:])
 
 
 def describe_loss(table: str) -> str:

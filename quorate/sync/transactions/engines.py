@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from sqlalchemy import event
 from sqlalchemy.engine import URL, Connection, Engine
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.exc import ProgrammingError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, Unavailable
@@ -26,6 +26,7 @@ from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.dialect import first_line
+from quorate.transactions.sql.mysql_results import refusing_stacked
 from quorate.transactions.sql.psycopg_internals import waits_in_c
 from quorate.transactions.sql.sqlalchemy_internals import connection_listeners, engine_arguments
 from quorate.transactions.sql.urls import make_engine, make_sync_engine, with_async_driver
@@ -50,6 +51,8 @@ SETTINGS = {
 }
 """The queries for the connection settings that determine which data a statement reaches, and what the statement may do to that data."""
 BOTH_ENGINES = "pass an equally configured AsyncEngine as `url`, and sessionmaker(engine) as `sessionmaker`"
+MULTI_STATEMENTS = 1 << 16
+"""The client flag with which PyMySQL accepts stacked statements."""
 OBSERVERS = ("sqlalchemy.", "quorate.", "opentelemetry.", "ddtrace.", "sentry_sdk.")
 """The packages whose listeners do not change where a connection leads."""
 
@@ -71,6 +74,8 @@ class Engines:
             url = source.url if isinstance(source, Engine | AsyncEngine) else source
             self._async_url = with_async_driver(url)
             self.engine = given or make_sync_engine(url)
+        flags = int(self.engine.url.normalized_query.get("client_flag", ["0"])[-1])
+        self._refuses_stacked_by_url = "+pymysql:" in str(url) and not flags & MULTI_STATEMENTS
         if self.engine.dialect.driver == "pysqlite":
             event.listen(self.engine, "savepoint", _begin_before_savepoint)
         call_in_forked_child(self)
@@ -100,6 +105,8 @@ class Engines:
         # An application that supplies both engines has chosen their settings deliberately.
         if self._is_given != isinstance(self._source, AsyncEngine):
             connections.check_first = partial(self._compare, connections)
+        elif not self._is_given and self._refuses_stacked_by_url:
+            refusing_stacked.add(engine.dialect)
         return declared
 
     def _check_gevent(self) -> None:
@@ -144,6 +151,8 @@ class Engines:
             copy = Engine(self.engine.pool.recreate(), self.engine.dialect, self.engine.url)
             try:
                 with copy.connect() as ordinary:
+                    if label == "MariaDB" and self._is_given and _refuses_stacked(ordinary):
+                        refusing_stacked.add(connections.engine.dialect)
                     return _settings(ordinary, label)
             finally:
                 copy.dispose()
@@ -181,6 +190,15 @@ def _settings(connection: Connection, label: str) -> dict[str, object]:
         settings["tls"] = bool(connection.exec_driver_sql("SHOW SESSION STATUS LIKE 'Ssl_cipher'").one()[1])
     connection.rollback()
     return settings
+
+
+def _refuses_stacked(connection: Connection) -> bool:
+    """Tries stacked statements, because `connect_args` can allow or forbid them."""
+    try:
+        connection.exec_driver_sql("DO 0; DO 0")
+    except ProgrammingError:
+        return True
+    return False
 
 
 def _options_of(engine: Engine) -> dict[str, Any]:

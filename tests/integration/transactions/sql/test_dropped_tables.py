@@ -13,15 +13,17 @@ from quorate.transactions import Coordinator, Outcome, detached
 from quorate.transactions.administration import Administration
 from quorate.transactions.doctor import examine
 from quorate.transactions.sql.witnesses import CONTENTS
+from tests.support.databases import new_user
 from tests.support.transactions.services import cluster, new_stock, sql, stock_of
 from tests.support.waiting import PATIENCE_S, until
 
 __all__ = ["cluster"]
 
 WITH_ROWS = ["quorate_branches", "quorate_dead_letters", "quorate_inbox", "quorate_outbox", "quorate_results", "quorate_undo"]
+WITNESSES = {f"{table}_witness" for table in WITH_ROWS}
 
 
-@pytest.fixture(params=["sqlite", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("postgresql", "mariadb"))])
+@pytest.fixture(params=["sqlite", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("postgresql", "mariadb", "mysql"))])
 def host(request: pytest.FixtureRequest):
     return request.param != "sqlite" and request.getfixturevalue(request.param)
 
@@ -37,7 +39,8 @@ async def use_all_tables(cluster: Client, url: str) -> None:
         async with shop.engine.begin() as connection:
             await shop.is_first_delivery(connection, "billing", "1")
             await outbox.send(connection, "reminders", 7, delay=86_400)
-            assert {"stock", *CONTENTS} == set(await connection.run_sync(lambda plain: inspect(plain).get_table_names()))
+            names = set(await connection.run_sync(lambda plain: inspect(plain).get_table_names()))
+            assert {"stock", *CONTENTS} == names - (WITNESSES if url.startswith("mysql") else set())
 
 
 def losses_in(report: str) -> list[str]:
@@ -106,6 +109,23 @@ async def test_the_tables_of_an_older_release_get_witnesses(cluster: Client, tmp
     assert WITH_ROWS == losses_in(caplog.text)
 
 
+@pytest.mark.full
+async def test_mysql_lets_an_administrator_drop_the_user_even_after_release_0_5(cluster: Client, tmp_path: Path, mysql8, caplog) -> None:
+    name = await mysql8.new_database()
+    user, administrator = await new_user(mysql8, f"ALL ON {name}.*"), await new_user(mysql8, "CREATE USER ON *.*")
+    url = mysql8.url(name, "asyncmy", user)
+    await sql(url, "CREATE TABLE stock (id INT PRIMARY KEY, n INT)", "INSERT INTO stock VALUES (1, 10)")
+    await use_all_tables(cluster, url)
+    for witness in WITNESSES:
+        await sql(url, f"DROP TABLE {witness}", f"CREATE PROCEDURE {witness}() SQL SECURITY INVOKER DO 0")
+    await sql(url, "DROP TABLE quorate_outbox")
+
+    await use_all_tables(cluster, url)
+
+    assert ["quorate_outbox"] == losses_in(caplog.text)
+    await sql(mysql8.url("", "asyncmy", administrator), f"DROP USER {user}")
+
+
 ENV_PY = """
 from alembic import context
 from sqlalchemy import MetaData, create_engine
@@ -140,5 +160,6 @@ async def test_autogenerate_drops_only_the_tables_of_the_application(cluster: Cl
         (tmp_path / "migrations/env.py").write_text(ENV_PY.format(url=plain_url, setup=setup))
         alembic("revision", "--autogenerate")
         [revision] = (tmp_path / "migrations/versions").glob("*.py")
+        expected = expected | WITNESSES if url.startswith("mysql") and not setup else expected
         assert expected == set(re.findall(r"(?:_table\(|table_name=)'(\w+)'", revision.read_text())), setup
         revision.unlink()

@@ -90,6 +90,26 @@ async def test_racing_tries_commit_once_and_return_one_result_until_they_are_can
         await database.close()
 
 
+@on(["mariadb", "mysql"])
+async def test_reading_the_result_for_a_cancel_phase_does_not_fix_its_snapshot(ledger):
+    """Otherwise, a `claim_token` at the start of the handler would miss the commits that it has waited for."""
+    branch, database = BranchId(COORDINATOR, f"{1:032x}", "bank.act.1"), SqlDatabase("bank", ledger.url, mode="local")
+    seen = []
+
+    async def cancel(session, result):
+        await ledger.execute("UPDATE account SET balance = 7 WHERE id = 2")
+        seen.extend([result, await session.scalar(text("SELECT balance FROM account WHERE id = 2"))])
+
+    await database.open(COORDINATOR)
+    try:
+        await database.try_once(branch, lambda session: asyncio.sleep(0, "paid"), partial(encode, "the result"))
+        await database.cancel_with_result(branch, cancel, decode)
+    finally:
+        await database.close()
+
+    assert ["paid", 7] == seen
+
+
 @on(SERVERS)
 @pytest.mark.parametrize("is_noticed_by_commit", [False, True])
 async def test_a_lost_connection_is_retried(ledger, is_noticed_by_commit):

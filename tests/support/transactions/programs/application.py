@@ -17,6 +17,7 @@ SCHEMA = (
 )
 INSERT = text("INSERT INTO effect (id, owner) VALUES (:id, :owner)")
 UPDATE = text("UPDATE effect SET owner = :owner WHERE id = :id")
+STACKED = text("UPDATE effect SET owner = 0 WHERE id = -1; INSERT INTO effect (id, owner) VALUES (0, 0)")
 CONFIRM = text("UPDATE effect SET confirmed = confirmed + 1 WHERE id = :id")
 OWNED = text("SELECT id FROM effect WHERE owner = :id")
 DELETE = text("DELETE FROM effect WHERE id = :id")

@@ -9,7 +9,7 @@ import httpx
 from sqlalchemy import inspect
 
 from quorate import QuorateError, Refused, transactions
-from tests.support.transactions.programs.application import INSERT, UPDATE, Application, Effect, row
+from tests.support.transactions.programs.application import INSERT, STACKED, UPDATE, Application, Effect, row
 from tests.support.transactions.programs.journal import Event, What
 from tests.support.transactions.programs.source import source
 from tests.support.transactions.programs.syntax import Api, Kind, Node
@@ -72,6 +72,7 @@ class Run:
             "suppress": suppress,
             "INSERT": INSERT,
             "UPDATE": UPDATE,
+            "STACKED": STACKED,
             "row": row,
             "Stop": Stop,
             "SoldOut": SoldOut,

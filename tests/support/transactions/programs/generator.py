@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import count
 from random import Random
 
-from tests.support.transactions.programs.syntax import CONCURRENT, IN_SESSION, PARTS, REFUSALS, Api, Kind, Node, Place
+from tests.support.transactions.programs.syntax import BAD_SQL, CONCURRENT, IN_SESSION, PARTS, REFUSALS, Api, Kind, Node, Place
 
 DEPTH_MAX = 5
 OUTAGE_S = 19.0
@@ -24,6 +24,7 @@ LEAVES = {
     Kind.INBOX: 4,
     Kind.SLOW_QUERY: 4,
     Kind.BAD_INSERT: 1,
+    Kind.BAD_STACK: 1,
     Kind.KEY: 4,
     Kind.SEND: 6,
     Kind.ACK: 2,
@@ -162,6 +163,6 @@ class _Generator:
 
 _BRANCHES = (Kind.SESSION, Kind.TCC, Kind.STEP, Kind.ATTEMPT)
 """The wrappers that are also effects."""
-_FAILING = (Kind.RAISE, *REFUSALS, Kind.BAD_INSERT, Kind.MISTYPED_CALL, Kind.ORDINARY_WRITE, Kind.TIMEOUT)
+_FAILING = (Kind.RAISE, *REFUSALS, *BAD_SQL, Kind.MISTYPED_CALL, Kind.ORDINARY_WRITE, Kind.TIMEOUT)
 _FRAGILITY = {Kind.SAVEPOINT: 2, Kind.SESSION: 0.3, Kind.TCC: 0.4, Kind.CALL: 0.5}
 """Favours the failures that a transaction can survive."""

@@ -10,7 +10,7 @@ from itertools import permutations, product
 from tests.support.transactions.programs.history import NEVER, History, Rule, Violation
 from tests.support.transactions.programs.journal import Evidence, What
 from tests.support.transactions.programs.progress import needless_failures
-from tests.support.transactions.programs.syntax import CONCURRENT, FAULTS, Kind, Node
+from tests.support.transactions.programs.syntax import BAD_SQL, CONCURRENT, FAULTS, Kind, Node
 
 EFFECTS = (
     *(Kind.INSERT, Kind.ADD, Kind.UPDATE, Kind.OUTBOX, Kind.INBOX, Kind.KEY, Kind.SEND, Kind.ACK),
@@ -30,6 +30,7 @@ def judge(program: Node, evidence: Evidence) -> list[Violation]:
         *_overtaken_steps(history),
         *_wrong_order(history),
         *_unflushed_sessions(history),
+        *_lost_errors(history),
         *needless_failures(history),
         *(Violation(Rule.LEFTOVER, each.partition(":")[0], each) for each in evidence.leftovers),
     ]
@@ -140,6 +141,11 @@ def _is_promised(history: History, node: Node, scopes: list[Node], has_committed
     if node.kind is Kind.UPDATE and node.target not in history.evidence.visible:
         return False
     return history.has_returned(node) and all(has_committed.get(each, history.has_returned(each)) for each in scopes)
+
+
+def _lost_errors(history: History) -> Iterator[Violation]:
+    for node in filter(history.has_returned, history.of_kind(*BAD_SQL)):
+        yield Violation(Rule.LOST, f"error of {node.kind}", f"{node} has returned, although the database rejects it")
 
 
 def _unflushed_sessions(history: History) -> Iterator[Violation]:

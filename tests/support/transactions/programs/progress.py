@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 from tests.support.transactions.programs.history import NEVER, History, Rule, Violation
 from tests.support.transactions.programs.journal import What
-from tests.support.transactions.programs.syntax import CONCURRENT, IN_SESSION, REFUSALS, Kind, Node
+from tests.support.transactions.programs.syntax import BAD_SQL, CONCURRENT, IN_SESSION, REFUSALS, Kind, Node
 
-OWN_FAILURES = (Kind.RAISE, *REFUSALS, Kind.BAD_INSERT, Kind.TIMEOUT, Kind.CANCEL)
+OWN_FAILURES = (Kind.RAISE, *REFUSALS, *BAD_SQL, Kind.TIMEOUT, Kind.CANCEL)
 """The statements with which the program itself raises an exception."""
 AWAITED_CHILDREN = (Kind.BEGIN, Kind.SESSION, Kind.TCC, Kind.STEP)
 INDEPENDENT_AFTER_COMMIT = (Kind.BEGIN, Kind.SEND, Kind.ORDINARY_WRITE, Kind.ALLOWED_WRITE, Kind.ACK)
@@ -98,7 +98,7 @@ def _doom_time(history: History, node: Node) -> float:
             return failed if _entry_time(history, node) < NEVER else NEVER
         case Kind.CALL:
             return min(failed, started if _is_too_late(history, node) else NEVER)
-        case Kind.BAD_INSERT:  # PostgreSQL accepts no further statement until a savepoint is rolled back.
+        case Kind.BAD_INSERT | Kind.BAD_STACK:  # PostgreSQL accepts no further statement until a savepoint is rolled back.
             return NEVER if history.nearest(node, Kind.SAVEPOINT, Kind.CATCH, Kind.SESSION, Kind.TCC).kind is Kind.SAVEPOINT else failed
         case Kind.ATTEMPT if node is not history.nearest(node, Kind.STEP).children[0]:
             return failed

@@ -43,6 +43,7 @@ TEMPLATES = {
     Kind.RATE_LIMITED: "await app.ask_airline({target}, takes_s=0)\nawait app.exceed_rate_limit()",
     Kind.LOCKED_ROW: "await app.ask_airline({target}, takes_s=0)\nawait app.update_locked_row({id})",
     Kind.BAD_INSERT: "await {session}.execute(INSERT, row(0))  # a duplicate key",
+    Kind.BAD_STACK: "await {session}.execute(STACKED)  # the second of two statements fails",
     Kind.MISTYPED_CALL: "await app.book({id}, misspelled=0)",
     Kind.CANCEL: "run.cancel(after_s={seconds})",
     Kind.OUTAGE: "await sleep(run.schedule_fault('outage', after_s={seconds}))",

@@ -60,6 +60,7 @@ class Kind(StrEnum):
     RATE_LIMITED = auto()
     LOCKED_ROW = auto()
     BAD_INSERT = auto()
+    BAD_STACK = auto()
     MISTYPED_CALL = auto()
     CANCEL = auto()
     OUTAGE = auto()
@@ -68,7 +69,8 @@ class Kind(StrEnum):
 
 
 SCOPES = (Kind.BEGIN, Kind.SESSION, Kind.SAVEPOINT, Kind.TCC, Kind.STEP, Kind.ATTEMPT, Kind.CALL)
-IN_SESSION = frozenset({Kind.INSERT, Kind.ADD, Kind.UPDATE, Kind.OUTBOX, Kind.INBOX, Kind.SAVEPOINT, Kind.SLOW_QUERY, Kind.BAD_INSERT})
+BAD_SQL = (Kind.BAD_INSERT, Kind.BAD_STACK)
+IN_SESSION = frozenset({Kind.INSERT, Kind.ADD, Kind.UPDATE, Kind.OUTBOX, Kind.INBOX, Kind.SAVEPOINT, Kind.SLOW_QUERY, *BAD_SQL})
 CONCURRENT = frozenset({Kind.BRANCH, Kind.SPAWN, Kind.THREAD, Kind.CALL})
 """The kinds whose children run in another task or thread."""
 REFUSALS = (Kind.REFUSE, Kind.RATE_LIMITED, Kind.LOCKED_ROW)

@@ -199,6 +199,19 @@ class Barrier(ActionCase):
             self.finish(commit=False)
 
 
+@skipUnless(connection.vendor == "mysql", "only MariaDB and MySQL report errors in later results")
+class LaterResults(ActionCase):
+    def test_the_error_of_a_statement_that_has_returned_rows_fails_the_phase(self):
+        def fail_late():
+            with connection.cursor() as cursor:
+                cursor.execute("BEGIN NOT ATOMIC SELECT 1; SIGNAL SQLSTATE '23000' SET MESSAGE_TEXT = 'too late'; END")
+
+        with mock.patch.dict(hooks, debit=fail_late), self.assertRaisesMessage(DatabaseError, "too late"), coordinator.begin():
+            debit("a")
+
+        assert [] == entries()
+
+
 class TimeLimit(Exception):
     pass
 

@@ -1,0 +1,80 @@
+"""Reads every result of a statement on MariaDB and MySQL, which report a later error in a result of its own.
+
+Such errors come from stacked statements, from a procedure that has returned rows, and from the unread rows of a stream. The driver raises
+them when the cursor is closed, where SQLAlchemy only logs them.
+
+Invariant: an error in a transaction's statement is raised to the application, or prevents the commit.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from weakref import WeakSet
+
+from sqlalchemy import event
+from sqlalchemy.engine import Dialect, Engine
+
+from quorate.transactions.sql.cursors import BufferedCursor
+from quorate.transactions.sql.open_transaction import transaction_of
+from quorate.transactions.sql.statements import is_ordinary
+
+refusing_stacked: WeakSet[Dialect] = WeakSet()
+"""The dialects of the engines that stand in for a driver without stacked statements, which Quorate's own statements need."""
+NOT_PREPARABLE = 1295
+"""The error for a statement such as EXECUTE, which the server reports after it has parsed the whole text."""
+
+
+class _CheckedCursor:
+    """A cursor that passes an error in its unread results to `on_error`."""
+
+    def __init__(self, cursor: Any, on_error: Callable[[Exception], None]) -> None:
+        self._cursor = cursor
+        self._on_error = on_error
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._cursor, name)
+
+    def close(self) -> None:
+        try:
+            self._cursor.close()
+        except Exception as error:
+            self._on_error(error)
+
+
+def _execute(method: str, cursor: Any, sql: str, *arguments: Any) -> bool:
+    """Replaces the dialect's `method` for a statement that can have several results. Returns False if SQLAlchemy is to run it."""
+    *parameters, context = arguments
+    if context is None or (transaction := transaction_of(context.root_connection)) is None:
+        return False
+    if ";" in sql.rstrip("; \t\r\n") and context.dialect in refusing_stacked:
+        values = parameters[0][:1] if method == "do_executemany" else parameters
+        context.root_connection.connection.dbapi_connection.run_async(partial(_require_single, sql, values))
+    if not cursor.server_side and (transaction.recorder is not None or is_ordinary(sql)):  # AT mode refuses the others.
+        return False
+    if cursor.server_side or not context.is_text:
+        context.cursor = _CheckedCursor(context.cursor, transaction.on_unread_error)
+        return False
+    getattr(context.dialect, method)(cursor, sql, *arguments)
+    context.cursor = BufferedCursor(cursor.fetchall(), cursor.description)
+    context.cursor.rowcount, context.cursor.lastrowid = cursor.rowcount, cursor.lastrowid
+    cursor.close()  # This reads the other results, so the statement itself raises their error.
+    return True
+
+
+async def _require_single(sql: str, parameters: list[Any], driver: Any) -> None:
+    """Raises the server's syntax error for stacked statements. Only the server's parser is exact, and SQL injection exploits any gap."""
+    try:
+        async with driver.cursor() as cursor:
+            await cursor.execute("PREPARE quorate_statement FROM %s", (cursor.mogrify(sql, *parameters),))
+    except Exception as error:
+        if NOT_PREPARABLE not in error.args:
+            raise
+
+
+_LISTENERS = {name: partial(_execute, name) for name in ("do_execute", "do_executemany", "do_execute_no_params")}
+
+
+def read_all_results(engine: Engine) -> None:
+    """Installs the listeners that maintain the invariant. This function is idempotent."""
+    for name, listener in _LISTENERS.items():
+        event.listen(engine, name, listener)
