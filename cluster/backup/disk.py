@@ -6,7 +6,7 @@ leader. With Multi-Paxos and Fast Paxos, a log can have gaps. Entries after the 
 
 import importlib.metadata
 import os.path
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from os import PathLike
 from typing import NoReturn
@@ -19,13 +19,13 @@ from quorate.cluster.node.services import KEYVALUE, groups_of_services, make_mac
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
-from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.directory import DataDirectory, Identity
 from quorate.cluster.storage.errors import WrongDirectory
 from quorate.cluster.storage.files import ReadOnlyFiles
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.platforms import require_unix
-from quorate.protocols.core import Entry, Kind, Recovered, Snapshot
+from quorate.protocols.core import Entry, Kind, Snapshot
 from quorate.protocols.core.values import original
 
 
@@ -87,44 +87,52 @@ def take_from_disk(
                 )
         if with_users and ACCESS_GROUP in journal.names:
             before_secrets()
-        release = importlib.metadata.version("quorate")
-        header = BackupHeader(
-            identity.cluster, identity.engine, identity.node, release, taken_unix_ms, is_of_disk=True, cluster_id=directory.cluster_id
-        )
-        backup = BackupWriter(write, header)
+        backup = ReplayingWriter(write, identity, directory.cluster_id, config, taken_unix_ms)
         groups: list[GroupHeader] = []
         left_out: dict[str, int] = {}
-        contents = BackupContents()
-        for group in sorted(journal.names, key=lambda name: (name != DEFAULT_GROUP, name)):
-            if group == ACCESS_GROUP and not with_users:
-                continue
-            name = machine_name(group, config)
-            machine = GroupMachine(make_machine(name))
-            recovered = journal.group(group).load()
-            term, index = _rebuild(machine, directory, group, recovered)
-            if left := sum(entry.index > index for entry in recovered.entries):
+        for group in backup_order(journal.names, with_users):
+            recovered, snapshots = journal.group(group).load(), SnapshotStore(directory.snapshots_path(group), files=files)
+            parts = snapshots.read(recovered.snapshot) if recovered.snapshot else ()
+            groups.append(backup.add(group, recovered.snapshot, parts, recovered.entries))
+            if left := sum(entry.index > groups[-1].index for entry in recovered.entries):
                 left_out[group] = left
-            contents.add(group, machine)
-            groups.append(GroupHeader(group, name, index, term))
-            backup.write_group(groups[-1], machine.freeze()())
-        backup.finish()
+        contents = backup.finish()
         journal.close()
     return DiskBackupResult(identity.node, groups, left_out, contents, directory.missing_end(journal) is not None, directory.is_alone)
 
 
-def machine_name(group: str, config: NodeConfig | None) -> str:
-    return groups_of_services().get(group) or (config.for_group(group).machine if config is not None else KEYVALUE.name)
+def backup_order(groups: Iterable[str], with_users: bool) -> list[str]:
+    return sorted((name for name in groups if with_users or name != ACCESS_GROUP), key=lambda name: (name != DEFAULT_GROUP, name))
 
 
-def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:
-    if recovered.snapshot is not None:
-        snapshots = SnapshotStore(directory.snapshots_path(group), files=directory.files)
-        for _ in machine.restore(snapshots.read(recovered.snapshot)):
+class ReplayingWriter:
+    """Writes a backup of groups that are given as a snapshot and a log. All backups that are taken from disks use it."""
+
+    def __init__(
+        self, write: Callable[[bytes], object], identity: Identity, cluster_id: str, config: NodeConfig | None, unix_ms: int
+    ) -> None:
+        release = importlib.metadata.version("quorate")
+        self._backup = BackupWriter(write, BackupHeader(*identity, release, unix_ms, is_of_disk=True, cluster_id=cluster_id))
+        self._config = config
+        self._contents = BackupContents()
+
+    def add(self, group: str, snapshot: Snapshot | None, parts: Iterable[bytes], entries: Sequence[Entry]) -> GroupHeader:
+        """Restores the `parts` of the snapshot, applies the entries and writes the resulting state."""
+        name = groups_of_services().get(group) or (self._config.for_group(group).machine if self._config else KEYVALUE.name)
+        machine = GroupMachine(make_machine(name))
+        for _ in machine.restore(parts) if snapshot else ():
             pass
-    return apply_log(machine, recovered.snapshot, recovered.entries)
+        term, index = _apply_log(machine, snapshot, entries)
+        self._contents.add(group, machine)
+        self._backup.write_group(header := GroupHeader(group, name, index, term), machine.freeze()())
+        return header
+
+    def finish(self) -> BackupContents:
+        self._backup.finish()
+        return self._contents
 
 
-def apply_log(machine: GroupMachine, snapshot: Snapshot | None, entries: Sequence[Entry]) -> tuple[int, int]:
+def _apply_log(machine: GroupMachine, snapshot: Snapshot | None, entries: Sequence[Entry]) -> tuple[int, int]:
     """Applies the entries to a state machine that has loaded the snapshot, and returns the term and index of the last applied entry.
 
     merging.py uses the term and index to find the most recent copy of a group. With Paxos, the ballot serves as the term, but a node that

@@ -4,7 +4,6 @@ Invariant: the directories are only read, and the result lists a loss unless it 
 directories were stopped or copied. The proof is an intact directory of a majority of each group's voters.
 """
 
-import importlib.metadata
 import os
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -15,13 +14,11 @@ from quorate.cluster.backup.combining import CombinedLog, combine
 from quorate.cluster.backup.contents import BackupContents
 from quorate.cluster.backup.copies import DirectoryCopy
 from quorate.cluster.backup.copies import Source as Source
-from quorate.cluster.backup.disk import apply_log, machine_name
+from quorate.cluster.backup.disk import ReplayingWriter, backup_order
 from quorate.cluster.backup.merging import UnrelatedBackups
 from quorate.cluster.config.settings import UNSAFE, NodeConfig
-from quorate.cluster.node.services import make_machine
-from quorate.cluster.replica.group_machine import GroupMachine
-from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
-from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.storage.backups import GroupHeader
 from quorate.cluster.storage.directory import EMBEDDED, Identity, lock_directory
 from quorate.cluster.storage.errors import WrongDirectory
 from quorate.cluster.storage.high_water import has_forked, includes
@@ -107,31 +104,23 @@ def _write(
     if not holding:
         raise _nothing_readable(copies)
     found = Rescue(_identity(holding, config), copies)
-    cluster, engine, node = found.identity
+    engine = found.identity.engine
     forks = dict(_compare_histories(copies))
     found.losses += dict.fromkeys(forks.values())
     holding.sort(key=lambda copy: bool(copy.problems))
-    logs: dict[str, CombinedLog] = {}
-    for group in sorted({DEFAULT_GROUP}.union(*(copy.groups for copy in holding)), key=lambda name: (name != DEFAULT_GROUP, name)):
-        if with_users or group != ACCESS_GROUP:
-            logs[group] = _best_log(group, holding, forks, engine)
+    groups = backup_order({DEFAULT_GROUP}.union(*(copy.groups for copy in holding)), with_users)
+    logs = {group: _best_log(group, holding, forks, engine) for group in groups}
     if not any(log.last_index for log in logs.values()):
         raise _nothing_readable(copies)
-    release, cluster_id = importlib.metadata.version("quorate"), max(copy.directory.cluster_id for copy in holding)
-    backup = BackupWriter(write, BackupHeader(cluster, engine, node, release, unix_ms, is_of_disk=True, cluster_id=cluster_id))
+    backup = ReplayingWriter(write, found.identity, max(copy.directory.cluster_id for copy in holding), config, unix_ms)
     doubts: dict[str, list[str]] = {}
     for group, log in logs.items():
-        machine = GroupMachine(make_machine(name := machine_name(group, config)))
-        for _ in machine.restore(log.base.read()) if log.base else ():
-            pass
-        term, index = apply_log(machine, log.base.snapshot if log.base else None, log.entries)
-        header, members = GroupHeader(group, name, index, term), _members(group, log, holding)
-        backup.write_group(header, machine.freeze()())
-        found.contents.add(group, machine)
+        header = backup.add(group, log.base.snapshot if log.base else None, log.base.read() if log.base else (), log.entries)
+        members = _members(group, log, holding)
         found.groups.append(RescuedGroup(header, list(dict.fromkeys(str(copy.source) for copy in log.used)), members))
         if doubt := _doubt(group, log, members, holding, engine):
             doubts.setdefault(doubt, []).append(group)
-    backup.finish()
+    found.contents = backup.finish()
     found.losses += [f"{'Group' if len(groups) == 1 else 'Groups'} {', '.join(groups)}: {doubt}." for doubt, groups in doubts.items()]
     return found
 
@@ -180,16 +169,16 @@ def _identity(copies: list[DirectoryCopy], config: NodeConfig | None) -> Identit
 def _compare_histories(copies: list[DirectoryCopy]) -> Iterator[tuple[DirectoryCopy, str]]:
     """Marks each directory that is older than another directory knows it to be, and yields a loss if such a copy has been in use."""
     for copy in copies:
-        for witness in copies:
-            seen = witness.directory.high_water.marks.get(copy.directory.storage)
-            if witness is copy or seen is None or includes(copy.history, seen):
+        for other in copies:
+            seen = other.directory.high_water.marks.get(copy.directory.storage)
+            if other is copy or seen is None or includes(copy.history, seen):
                 continue
             is_fork = has_forked(copy.history, seen)
             if not copy.problems:
-                older = f"it is an older copy, because {witness.source} knows of later writes"
-                copy.problems.append(f"its history differs from the one that {witness.source} knows" if is_fork else older)
+                older = f"it is an older copy, because {other.source} knows of later writes"
+                copy.problems.append(f"its history differs from the one that {other.source} knows" if is_fork else older)
             if is_fork:
-                both = " and ".join(sorted([str(copy.source), str(witness.source)]))
+                both = " and ".join(sorted([str(copy.source), str(other.source)]))
                 yield copy, f"{both} have different histories, so the writes of one of them may be lost."
                 break
 
