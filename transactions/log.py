@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from msgpack import packb, unpackb
 
+from quorate import clock
 from quorate.clock import TIMEOUT_S_MAX
 from quorate.cluster.client import Client
 from quorate.cluster.client.subscription import Subscription
@@ -129,6 +130,15 @@ class CoordinatorLog:
     def new_gid(self, suffix: str = "") -> str:
         """Returns a new transaction id, which begins with the current time. `suffix` replaces its last random digits."""
         return f"{self.now_ms():012x}{self._make_id(10 - len(suffix) // 2)}{suffix}"
+
+    @property
+    def client_loop(self) -> asyncio.AbstractEventLoop | None:
+        """The loop of the client's connections. Unlike `loop`, it is never that of a parent process once the client has been reset."""
+        return self._client._event_loop  # noqa: SLF001
+
+    def forget_heartbeat(self) -> None:
+        """Discards the time and the transaction count of a previous test's cluster. A transaction can begin before the next heartbeat."""
+        self._stale_at, self._ahead_ms = 0.0, clock.unix_ms() - int(self.loop.time() * 1000)
 
     def now_ms(self) -> int:
         """Returns the current time on the coordinator's clock."""

@@ -220,6 +220,27 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
             for client in self._groups.values():
                 client._use_network(shared)
 
+    @property
+    def _event_loop(self) -> asyncio.AbstractEventLoop | None:
+        return self._network.loop
+
+    def _reset(self, disconnect: Callable[[asyncio.AbstractEventLoop | None], None]) -> None:
+        """Prepares the client for the next test. If it may hold anything, `disconnect` has to call `_start_over` on the given loop."""
+        network = self._network
+        if network.loop is not None and network.is_closed:  # The loop might be that of a parent process.
+            self._reopen_if_closed()
+        elif network.loop is not None or (network.is_closed and type(self) is Client):
+            disconnect(network.loop)
+
+    def _start_over(self, reason: str) -> None:
+        """Fails all operations with `reason`, and drops the connections and background tasks. The client connects again on its next use."""
+        self._network.closed_because = reason
+        self.abort()
+        for task in list(self._network.tasks.running):
+            with suppress(RuntimeError):  # The loop is closed.
+                task.cancel()
+        self._reopen_if_closed()
+
     async def close(self) -> None:
         """Closes the sessions, stops the background tasks and closes the connections. Requests that are in flight fail.
 

@@ -201,6 +201,9 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         self._outages: dict[OutageMonitor, int] = {}
         """The monitors that have detected an outage, each with the time at which to query the cluster again."""
 
+    def _end_outages(self) -> None:
+        self._outages = dict.fromkeys(self._outages, 0)
+
     def __repr__(self) -> str:
         bound = f"at most {self.max_per_period} in any {self.rate.period}"
         return f"<DistributedRateLimiter {self.name} {self.rate} {self.mode}: {bound}, on {self._backend!r}>"

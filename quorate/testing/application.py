@@ -22,7 +22,6 @@ from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.lifetime import Instance, State
 from quorate.transactions.log import REPORT_DELAY_S, CoordinatorLog
 from quorate.transactions.sagas.registry import SagaRegistry
-from quorate.transactions.sagas.runner import Runner
 
 T = TypeVar("T")
 
@@ -134,23 +133,15 @@ def disconnect(client: Client) -> None:
                     if isinstance(dependent, Claim):
                         dependent.is_discarded = True  # JobLost would end a worker that later tests need.
                     dependent.on_session_lost()
-    client._network.closed_because = "this operation began outside the current test; give the fixture that started it the function scope"
-    client.abort()
-    for task in list(client._network.tasks.running):
-        with suppress(RuntimeError):
-            task.cancel()
-    client._reopen_if_closed()
+    client._start_over("this operation began outside the current test; give the fixture that started it the function scope")
 
 
 def end_fallbacks() -> None:
     """Makes the rate limiters that have detected an outage query the cluster on their next request."""
 
-    def end(limiter: DistributedRateLimiter) -> None:
-        limiter._outages = dict.fromkeys(limiter._outages, 0)
-
     for limiter in isolation.tracked(DistributedRateLimiter):
-        if limiter._outages and (client := next(iter(limiter._owners.values()), None)):
-            call_on(client._network.loop, partial(end, limiter))
+        if limiter._outages and limiter._client is not None:
+            call_on(limiter._client._event_loop, limiter._end_outages)
 
 
 def reset() -> None:
@@ -158,33 +149,17 @@ def reset() -> None:
     wait(submit(_stop_coordinators()))
     for registry in isolation.tracked(SagaRegistry):
         if (runner := registry.runner) is not None:
-            call_on(runner._log.log._client._network.loop, partial(_drop_runs, runner))
+            call_on(runner.client_loop, runner.drop_runs)
     for client in isolation.tracked(Client):
-        network = client._network
-        if network.loop is not None and network.is_closed:  # The loop might be that of a parent process.
-            client._reopen_if_closed()
-        elif network.loop is not None or (network.is_closed and type(client) is Client):
-            call_on(network.loop, partial(disconnect, client))
+        client._reset(partial(_disconnect_on, client))
     isolation.reset_all()
     clock.restore_wall_clock()
     for log in isolation.tracked(CoordinatorLog):
-        call_on(log._client._network.loop, partial(_forget_heartbeat, log))  # `log.loop` might be that of a parent process.
+        call_on(log.client_loop, log.forget_heartbeat)
 
 
-def _drop_runs(runner: Runner) -> None:
-    """Interrupts the steps of an asyncio runner that outlives a test."""
-    for slot in runner._slots.values():
-        if slot.execution is not None:
-            slot.execution._journal.unreported = None  # The next cluster does not know the run, which would be logged as an error.
-        if slot.task is not None:
-            with suppress(RuntimeError):  # The loop is closed.
-                slot.task.cancel()
-
-
-def _forget_heartbeat(log: CoordinatorLog) -> None:
-    """Makes an asyncio coordinator that outlives a test discard the time and the transaction count of the previous cluster."""
-    log._stale_at = 0.0
-    log._ahead_ms = clock.unix_ms() - int(log.loop.time() * 1000)  # A transaction gets its id before the next heartbeat.
+def _disconnect_on(client: Client, loop: asyncio.AbstractEventLoop | None) -> None:
+    call_on(loop, partial(disconnect, client))
 
 
 async def _stop_coordinators() -> None:

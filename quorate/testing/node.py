@@ -13,7 +13,7 @@ from quorate.cluster.config.settings import GroupConfig, LogConfig, NodeConfig
 from quorate.cluster.embedded import EmbeddedClient
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.node import Node
-from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.journal import WriteAheadLog
 from quorate.cluster.storage.memory_files import MemoryFiles
 from quorate.cluster.wire.tcp import Address
 
@@ -74,7 +74,7 @@ class PrivateNode(EmbeddedClient):
         )
 
 
-def _write_soon(journal: Journal) -> None:
+def _write_soon(journal: WriteAheadLog) -> None:
     def write() -> None:
         while journal.step():
             pass

@@ -16,7 +16,7 @@ from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.scopes import Stage
 from quorate.transactions.client.transaction import Transaction
 from quorate.transactions.commands import Decision, Expiry
-from quorate.transactions.coordinator.driver import SCAN_INTERVAL_MS, Driver
+from quorate.transactions.coordinator.driver import SCAN_INTERVAL_MS, PhaseTwoDriver
 from quorate.transactions.coordinator.groups import expire
 from quorate.transactions.coordinator.service import TransactionsService
 from quorate.transactions.errors import Outcome
@@ -44,7 +44,7 @@ class Transactions:
         self._crashed: list[Transaction] = []
 
     @property
-    def driver(self) -> Driver:
+    def driver(self) -> PhaseTwoDriver:
         [driver] = [service.driver for service in self._node.services if isinstance(service, TransactionsService)]
         assert driver is not None, "the only node is the leader"
         return driver

@@ -75,6 +75,10 @@ class Execution(ActionHost):
                 if journal.unreported is not None:
                     self.participants.watch_steps(self.life.log, self.life.gid, [journal.unreported])
 
+    def forget_unreported(self) -> None:
+        """Drops a step whose result the log lacks, because the next test's cluster does not know the run."""
+        self._journal.unreported = None
+
     async def _call(self, function: SagaFunction) -> BaseException | None:
         """Runs the function until the journal has stopped. Returns the function's exception, if it was unexpected."""
         journal, token = self._journal, current.set(self)

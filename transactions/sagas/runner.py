@@ -129,6 +129,19 @@ class Runner:
         if self._has_backlog:
             self.should_poll.set()
 
+    @property
+    def client_loop(self) -> asyncio.AbstractEventLoop | None:
+        return self._log.log.client_loop
+
+    def drop_runs(self) -> None:
+        """Interrupts the steps of a runner that outlives a test."""
+        for slot in self._slots.values():
+            if slot.execution is not None:
+                slot.execution.forget_unreported()
+            if slot.task is not None:
+                with suppress(RuntimeError):  # The loop is closed.
+                    slot.task.cancel()
+
     async def stop(self, timeout_s: float) -> None:
         """Hands each run over after its current step, or interrupts that step after the timeout."""
         self._concurrency = 0
