@@ -2,20 +2,17 @@
 
 The protocol core makes decisions, the `Driver` executes the core's effects, and the `Applier` applies committed entries. Each proposal has
 a unique token (`Entry.origin`). The proposal is tracked until an entry with that token commits, the core refuses the proposal (a definite
-error), or the proposal times out (an uncertain outcome). All linearizable reads that arrive in the same batch of inputs share one read
-barrier.
+error), or the proposal times out (an uncertain outcome). Reads wait in `ReadBarriers`.
 """
 
-import asyncio
 from collections.abc import Callable, Collection, Iterable
-from itertools import count
 from math import inf
-from operator import attrgetter
 from typing import Protocol
 
 from quorate.clock import Clock, perf_counter
-from quorate.cluster.replica.admission import WAITING_MAX, AdmissionControl, Pacing, Unpaced, WriteAdmission
+from quorate.cluster.replica.admission import AdmissionControl, Pacing, Unpaced, WriteAdmission
 from quorate.cluster.replica.applying import ENTRY_BYTES, Applier
+from quorate.cluster.replica.barriers import ReadBarriers
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.leader_wait import LeaderWait
@@ -57,11 +54,6 @@ CHANGE_RETRY_S = 0.05
 
 A change must wait until the previous change, or a new leader's first entry, has committed. That usually happens within this time.
 """
-
-IDLE_BARRIER_MS = 100
-"""The shortest interval between two read barriers for background renewals. It is small beside any TTL that permits the delay."""
-
-_LEADER_TERM = attrgetter("leader_term")
 
 
 class Snapshots(Protocol):
@@ -171,14 +163,7 @@ class RequestHandler:
         self._group_machine = machine if isinstance(machine, GroupMachine) else None
         self._writes = WriteAdmission(self, self._life, hooks, self._group_machine)
         self._merger = WriteMerger(self._propose)
-        self._read_tokens = count(1)
-        self._reads: list[Read] = []
-        self._lease_reads: list[Read] = []
-        self._idle_reads: list[Read] = []
-        self._idle_barrier_ms = -inf
-        self._reading: dict[Token, list[Read]] = {}
-        """The reads that are waiting for the core to confirm their read barrier."""
-        self._read_count = 0
+        self._barriers = ReadBarriers(self, clock)
         self._changing: dict[Token, tuple[Responder, int]] = {}
         """The pending membership changes and leadership transfers."""
         self._transfers: set[Token] = set()
@@ -263,12 +248,9 @@ class RequestHandler:
     def _fail_all(self, error: QuorateError) -> None:
         self._refuse_unproposed(Unavailable(error.message))
         self.applier.fail_all(error)
-        for read in [*self._reads, *self._lease_reads, *self._idle_reads, *(read for batch in self._reading.values() for read in batch)]:
-            read.responder.fail(read.request_id, error)
+        self._barriers.fail_all(error)
         for responder, request_id in self._changing.values():
             responder.fail(request_id, error)
-        self._reads, self._lease_reads, self._idle_reads = [], [], []
-        self._reading.clear()
         self._changing.clear()
 
     # Requests.
@@ -336,34 +318,13 @@ class RequestHandler:
         read = Read(responder, request_id, query, leader_term)
         if consistency == 2:  # Consistency.LOCAL
             self.applier.reads.answer(read)
-            return
-        self._read_count += 1
-        if self._read_count + self.applier.reads.count > WAITING_MAX:
-            self._read_count -= 1
-            raise self._too_many_reads()
-        (self._lease_reads if consistency == 1 else self._reads).append(read)
-        self.driver.wake()
-
-    def _too_many_reads(self) -> Overloaded:
-        return Overloaded(f"{self.node} is overloaded, with {WAITING_MAX} reads waiting; retry later")
+        else:
+            self._barriers.add(read, consistency == 1)
 
     def confirm_idle(self, responder: Responder, request_id: int, query: Callable[[], object], leader_term: int) -> None:
         """Serves a renewal that no caller waits for. If another has just started a read barrier, it waits briefly to share the next one."""
         self.check_running()
-        if self._read_count + self.applier.reads.count >= WAITING_MAX:
-            raise self._too_many_reads()
-        self._read_count += 1
-        self._idle_reads.append(Read(responder, request_id, query, leader_term))
-        if len(self._idle_reads) == 1:
-            if 0 <= (passed_ms := self._clock.now_ms() - self._idle_barrier_ms) < IDLE_BARRIER_MS:
-                asyncio.get_running_loop().call_later((IDLE_BARRIER_MS - passed_ms) / 1000, self._start_idle_barrier)
-            else:
-                self._start_idle_barrier()
-
-    def _start_idle_barrier(self) -> None:
-        self._reads += self._idle_reads
-        self._idle_reads, self._idle_barrier_ms = [], self._clock.now_ms()
-        self.driver.wake()
+        self._barriers.add_idle(Read(responder, request_id, query, leader_term))
 
     def reconfigure_for(self, responder: Responder, request_id: int, change: MembershipChange) -> None:
         self.check_running()
@@ -391,16 +352,7 @@ class RequestHandler:
         self._merger.flush()
 
     def start_reads(self) -> None:
-        if self._reads:
-            reads, self._reads = self._reads, []
-            token = next(self._read_tokens)
-            self._reading[token] = reads
-            self.core.read(token)
-        if self._lease_reads:
-            reads, self._lease_reads = self._lease_reads, []
-            token = next(self._read_tokens)
-            self._reading[token] = reads
-            self.core.read(token, lease=True)
+        self._barriers.request()
 
     def apply(self) -> None:
         self.applier.run()
@@ -414,12 +366,7 @@ class RequestHandler:
         if effects.committed:
             self.applier.enqueue(effects.committed)
         for ready in effects.reads:
-            reads = self._reading.pop(ready.token)
-            self._read_count -= len(reads)
-            if any(map(_LEADER_TERM, reads)):
-                self._confirm([read for read in reads if read.leader_term])
-                reads = [read for read in reads if not read.leader_term]
-            self.applier.reads.add(ready.index, reads)
+            self._barriers.on_passed(ready.token, ready.index)
         for token in effects.done:
             if token in self._changing:
                 responder, request_id = self._changing.pop(token)
@@ -438,19 +385,10 @@ class RequestHandler:
             self._check_leadership()
             self._check_members()
 
-    def _confirm(self, renewals: list[Read]) -> None:
-        """Answers the renewals of this leader's term. A former leader can pass a barrier through its successor, which has not seen them."""
-        term = self.applier.term if self.serving else 0
-        self.scheduler.start(self.applier.reads.confirm([read for read in renewals if read.leader_term == term]))
-        if outdated := [read for read in renewals if read.leader_term != term]:
-            self.applier.fail_each(outdated, self.not_leader())
-
     def _on_refused(self, refused: RequestRefused) -> None:
         error = self._error_of(refused)
-        if refused.token in self._reading:
-            reads = self._reading.pop(refused.token)
-            self._read_count -= len(reads)
-            self.applier.fail_each(reads, error)
+        if refused.token in self._barriers.requested:
+            self._barriers.on_refused(refused.token, error)
         elif refused.token in self._changing:
             responder, request_id = self._changing.pop(refused.token)
             responder.fail(request_id, error)

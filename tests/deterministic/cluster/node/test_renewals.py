@@ -10,7 +10,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.client.leader import Leader
 from quorate.cluster.config.settings import TimingConfig
 from quorate.cluster.kv import forwarding
-from quorate.cluster.replica.request_handling import IDLE_BARRIER_MS, RequestHandler
+from quorate.cluster.replica.barriers import IDLE_BARRIER_MS, ReadBarriers
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import LeaseNotFound, NotLeader
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
@@ -248,9 +248,9 @@ def test_a_lease_is_kept_when_a_firewall_forgets_all_connections(running, engine
 
 def test_idle_renewals_share_barriers_and_explicit_ones_do_not_wait(running, monkeypatch):
     with running(nodes=1) as world:
-        barriers, start_reads = [], RequestHandler.start_reads
+        barriers, request = [], ReadBarriers.request
         leases = [world.lease(6) for _ in range(40)]
-        monkeypatch.setattr(RequestHandler, "start_reads", lambda self: (self._reads and barriers.append(1), start_reads(self)))
+        monkeypatch.setattr(ReadBarriers, "request", lambda self: (self._reads and barriers.append(1), request(self)))
         world.cluster.run_for(2 * SECOND)
         assert 40 == world.requests["keep_alive"]
         assert len(barriers) <= 10

@@ -240,7 +240,7 @@ async def test_a_refused_barrier_refuses_all_its_reads(world: World, answers: An
     await refuse(world, Reason.NOT_LEADER, world.core.token())
 
     assert {1, 2} == answers.errors.keys()
-    assert 0 == world.replica._read_count
+    assert 0 == world.replica._barriers.count
 
 
 async def test_excess_reads_are_refused_until_slots_are_free(world: World, answers: Answers) -> None:
