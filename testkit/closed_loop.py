@@ -35,7 +35,7 @@ class Spans:
         return zip(self.begun, self.ended, strict=True)
 
 
-class Driver:
+class LoadDriver:
     """Runs request loops and records the timing of each request.
 
     Errors of the classes listed in `tolerated` are counted, and the loop continues. Any other error ends the loop that raised it and
@@ -170,12 +170,14 @@ class Driver:
         return sum(self.measured_from <= ended <= self.measured_until for _, ended in self.spans()) / self.measured_s
 
 
-async def measure(requests: Requests, in_flight: int, seconds: float | None = None, *, warm_s: float = 0.0, drain: bool = False) -> Driver:
+async def measure(
+    requests: Requests, in_flight: int, seconds: float | None = None, *, warm_s: float = 0.0, drain: bool = False
+) -> LoadDriver:
     """Measures concurrent request loops that all take their requests from one iterator (`requests`). Any error ends the measurement.
 
-    `in_flight` is the number of loops. See `Driver.measure` for the other arguments.
+    `in_flight` is the number of loops. See `LoadDriver.measure` for the other arguments.
     """
-    driver = Driver()
+    driver = LoadDriver()
     await driver.measure((driver.repeat(requests) for _ in range(in_flight)), seconds, warm_s=warm_s, drain=drain)
     return driver
 

@@ -21,7 +21,7 @@ from quorate.quantiles import quantile
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
-    from quorate.testkit.closed_loop import Driver
+    from quorate.testkit.closed_loop import LoadDriver
 
 KINDS = ("put", "get", "mixed")
 SECONDS_DEFAULT = 5.0
@@ -70,8 +70,8 @@ def bench(
     wanted = consistency(level)
     value, rng = b"x" * size, Random(0)
 
-    async def work(client: "Client") -> "Driver":
-        from quorate.testkit.closed_loop import Driver
+    async def work(client: "Client") -> "LoadDriver":
+        from quorate.testkit.closed_loop import LoadDriver
 
         def write() -> Awaitable[object]:
             return client.put(f"{PREFIX}{rng.randrange(keys):08}", value)
@@ -84,7 +84,7 @@ def bench(
 
         await write()  # This connects, opens the session and finds the leader before the measurement starts.
         requests = islice(iter({"put": write, "get": read, "mixed": either}[kind], None), ops or OPERATIONS_MAX)
-        driver = Driver(QuorateError, error_pause_s=0)
+        driver = LoadDriver(QuorateError, error_pause_s=0)
         await driver.measure((driver.repeat(requests) for _ in range(in_flight)), None if ops else secs, drain=True)
         return driver
 

@@ -14,7 +14,7 @@ from msgpack import unpackb
 from quorate.cluster.kv import operations as op
 from quorate.cluster.kv.history import HistoryLimits
 from quorate.cluster.kv.locks import Branch
-from quorate.cluster.kv.operations import Condition, Delete, Invalid, Put, Request, Selection, Stage, Step, Transaction
+from quorate.cluster.kv.operations import Condition, Delete, EvaluationStage, Invalid, Put, Request, Selection, Step, Transaction
 from quorate.cluster.kv_api import codes, limits
 from quorate.cluster.kv_api.codes import BAD_REQUEST, PUT, TOO_LARGE
 from quorate.cluster.kv_api.commands import Operation, SortTarget, Target, encode
@@ -257,7 +257,7 @@ class _Decoder:
             raise bad_request(StoredMessage.OPERATION_NOT_AN_ARRAY.format())
         except Refusal as refusal:
             status, message, number = refusal.args
-            return Invalid(status, message, number, Stage.CHOOSE_BRANCHES if is_extended else Stage.RUN)
+            return Invalid(status, message, number, EvaluationStage.CHOOSE_BRANCHES if is_extended else EvaluationStage.RUN)
 
     def _operation(self, array: Any, *, is_extended: bool) -> Step:
         is_checked_early = False
@@ -281,7 +281,7 @@ class _Decoder:
             return UNKNOWN_STEP
         except Refusal as refusal:
             status, message, number = refusal.args
-            return Invalid(status, message, number, Stage.CHECK_PUTS if is_checked_early else Stage.RUN)
+            return Invalid(status, message, number, EvaluationStage.CHECK_PUTS if is_checked_early else EvaluationStage.RUN)
 
     def _swap(self, key: bytes, expected: object, value: object, lease: int) -> op.Swap:
         expected, end = 0 if expected in (None, 0) else expected, key + b"\0"

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from quorate.cluster.kv.drafts import Draft
 from quorate.cluster.kv.encoding import PartialResult, outcome_head, pack_pair, pack_pairs, range_result, result_of, selection_result
-from quorate.cluster.kv.operations import Delete, Invalid, Put, Request, Selection, Stage, Swap, Transaction
+from quorate.cluster.kv.operations import Delete, EvaluationStage, Invalid, Put, Request, Selection, Swap, Transaction
 from quorate.cluster.kv.selection import Reader, Selected, holds, results_too_large
 from quorate.cluster.kv.store import Store, fields, lease_of, pack
 from quorate.cluster.kv.views import View
@@ -69,7 +69,7 @@ def _choose(reader: Reader, transaction: Transaction, leaves: list[Leaf]) -> Wor
     for step in transaction.then if path.succeeded else transaction.otherwise:
         if type(step) is Transaction:
             path.steps.append((yield from _choose(reader, step, leaves)))
-        elif type(step) is Invalid and step.stage is Stage.CHOOSE_BRANCHES:
+        elif type(step) is Invalid and step.stage is EvaluationStage.CHOOSE_BRANCHES:
             raise step.refusal()
         else:
             path.steps.append(step)
@@ -154,7 +154,7 @@ class Evaluator:
                     self._store.lease_to_attach(leaf.lease)
             elif type(leaf) is Selection and leaf.revision:
                 earlier.append(leaf)
-            elif type(leaf) is Invalid and leaf.stage is Stage.CHECK_PUTS:
+            elif type(leaf) is Invalid and leaf.stage is EvaluationStage.CHECK_PUTS:
                 raise leaf.refusal()
         return earlier
 

@@ -328,9 +328,9 @@ class KeepAlives:
     def _retry_next(self) -> None:
         for _ in range(min(self._retry_count, RETRIES_PER_STEP)):
             self._retry_count -= 1
-            connection, id, *renewal = self._pending.popleft()
+            connection, id, lease, serial, nonce = self._pending.popleft()
             try:
-                self.keep_alive(connection, id, *renewal)
+                self.keep_alive(connection, id, lease, serial, nonce)
             except QuorateError as error:
                 connection.fail(id, error)
         if self._retry_count:

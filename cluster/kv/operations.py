@@ -13,7 +13,7 @@ from quorate.cluster.kv_api.limits import Refusal
 _BAD_ARGUMENTS = "INVALID_KEY", "INVALID_BOUND", "INVALID_NUMBER", "INVALID_OPERAND", "INVALID_TTL", "INVALID_LEASE_ID"
 
 
-class Stage(Enum):
+class EvaluationStage(Enum):
     """The stages of a transaction, in order. The error of an earlier stage takes precedence, as it does in etcd."""
 
     CHOOSE_BRANCHES = auto()
@@ -28,7 +28,7 @@ class Invalid:
     status: int
     message: str
     number: int = 0
-    stage: Stage = Stage.RUN
+    stage: EvaluationStage = EvaluationStage.RUN
 
     @property
     def is_bad_argument(self) -> bool:

@@ -16,7 +16,7 @@ from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit, memory_limits
 from quorate.cluster.node.engines import make_core
 from quorate.cluster.storage.files import Files, RealFiles
-from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.journal import WriteAheadLog
 from quorate.cluster.storage.snapshots import start_thread
 from quorate.cluster.wire.tcp import Resolve, resolve
 from quorate.protocols.core import Configuration, Core, Recovered
@@ -56,10 +56,10 @@ class Environment:
     """Resolves the host names of other nodes."""
     in_background: Callable[[Callable[[], None]], None] = start_thread
     """Runs slow disk work outside the event loop."""
-    steps_journal: Callable[[Journal], None] | None = None
+    steps_journal: Callable[[WriteAheadLog], None] | None = None
     """An optional callback that replaces the journal's background threads.
 
-    The callback is called for each queued write, and must arrange for `Journal.step` to be called.
+    The callback is called for each queued write, and must arrange for `WriteAheadLog.step` to be called.
     """
     make_core: MakeCore = make_core
     timer_ticks: int = 1

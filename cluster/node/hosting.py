@@ -16,7 +16,7 @@ from random import Random
 from quorate.clock import Clock
 from quorate.cluster.config.settings import GROUPS_MAX, TICK_MS, UNSAFE, NodeConfig
 from quorate.cluster.node.divergence.calls import CALL_TAGS
-from quorate.cluster.node.divergence.quarantine import Quarantine, Stage
+from quorate.cluster.node.divergence.quarantine import Quarantine, QuarantineStage
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.service_groups import ServiceGroups
 from quorate.cluster.node.services import make_machine
@@ -30,7 +30,7 @@ from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import DEFAULT_GROUP, FORMATS, OWN_GROUP
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import LogFailed
-from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.journal import WriteAheadLog
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.errors import ProtocolError
 from quorate.logs import logger
@@ -51,7 +51,7 @@ class GroupHost:
         config: NodeConfig,
         environment: Environment,
         directory: DataDirectory,
-        journal: Journal,
+        journal: WriteAheadLog,
         clock: Clock,
         scheduler: TurnScheduler,
         start: Callable[[Coroutine[object, object, None]], object],
@@ -242,7 +242,7 @@ class GroupHost:
         elif type(message) is SleepReport:
             self._sleep_reports.receive(sender, message)
         elif replica is not None:
-            if self.quarantines[group].stage is Stage.ISOLATED:
+            if self.quarantines[group].stage is QuarantineStage.ISOLATED:
                 return
             try:
                 replica.receive(sender, message)

@@ -144,7 +144,7 @@ class Node(WiredNode):
         finally:
             directory.close_journal(journal)
             if self._opened is not None:
-                self._opened.witness.close()
+                self._opened.clone_detector.close()
 
     def _on_disqualified(self, reason: StorageError) -> None:
         async def fail() -> None:
@@ -203,7 +203,9 @@ class Node(WiredNode):
 
     async def _stay_suspended(self) -> None:
         self._keep_discovering()
-        await suspension.Suspension(self.opened.directory, self.opened.network, self.opened.witness, self.alarms, self._set_detail).run()
+        await suspension.Suspension(
+            self.opened.directory, self.opened.network, self.opened.clone_detector, self.alarms, self._set_detail
+        ).run()
 
     def _keep_discovering(self) -> None:
         if self.config.discover.is_on:
@@ -223,10 +225,12 @@ class Node(WiredNode):
         await self.opened.hosting.host(initial, recovered)
         self._on_bootstrap_done()
         self.start(self.readiness.run())
-        self.start(self.opened.witness.run(self.environment.in_background, network.exchange_marks))
+        self.start(self.opened.clone_detector.run(self.environment.in_background, network.exchange_marks))
         if directory.repair_reason:
             self.start(
-                suspension.await_repair(directory, network, self.opened.witness, self.alarms, self._set_detail, lambda: self.is_serving)
+                suspension.await_repair(
+                    directory, network, self.opened.clone_detector, self.alarms, self._set_detail, lambda: self.is_serving
+                )
             )
         self._keep_discovering()
         if self.config.replicas.check_interval_s and self.environment.has_ports:

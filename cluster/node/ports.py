@@ -24,7 +24,7 @@ from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, handshake_count, listen, stop_accepting
 from quorate.cluster.wire.draining import GRACE_S, HANDSHAKES_S, STOPPING, wait_while
 from quorate.cluster.wire.meters import RequestMeters
-from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
+from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, ServerConnection, StreamFlusher, closing_frame
 from quorate.cluster.wire.tcp import Address, AnyProtocol, descriptor, hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest, Forbidden, Unavailable
 from quorate.tasks import timeout_after
@@ -49,7 +49,7 @@ class Ports:
         environment: Environment,
         security: NodeSecurity,
         services: Sequence[Service],
-        outbox: Outbox,
+        outbox: StreamFlusher,
     ) -> None:
         self.methods: Mapping[str, Method] = {}
         """The RPC methods that clients can call. They are set before the first client connects."""

@@ -18,10 +18,10 @@ from dataclasses import replace
 
 from quorate.cluster.node.addresses import CHANGE_TIMEOUT_S, SCAN_DELAY_S
 from quorate.cluster.node.services import HostingNode
+from quorate.cluster.peers.clone_detection import CloneDetector
 from quorate.cluster.peers.dialing import say_hello
 from quorate.cluster.peers.hello import ANY_NODE, Hello
 from quorate.cluster.peers.peers import PeerNetwork
-from quorate.cluster.peers.witness import Witness
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP, REBUILD_COMMANDS_VERSION
 from quorate.cluster.storage.storage_ids import descent_of, supersedes
@@ -38,8 +38,8 @@ CONFIRM_TIMEOUT_S = 10.0
 class MemberRepair:
     """Replaces members with their successors in the groups that this node leads."""
 
-    def __init__(self, node: HostingNode, network: PeerNetwork, witness: Witness) -> None:
-        self._witness = witness
+    def __init__(self, node: HostingNode, network: PeerNetwork, clone_detector: CloneDetector) -> None:
+        self._clone_detector = clone_detector
         self._node = node
         self._network = network
         self._offers: dict[NodeId, str] = {}
@@ -97,7 +97,7 @@ class MemberRepair:
             return False
         stream.close("query complete")
         if found.storage == member.storage:
-            raise self._witness.refuse_clone(member.name, member.peer_address, hello.address)
+            raise self._clone_detector.refuse_clone(member.name, member.peer_address, hello.address)
         return found.storage == hello.storage
 
     def _check_groups(self, name: NodeId) -> None:

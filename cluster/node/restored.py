@@ -21,7 +21,7 @@ from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.storage.backups import BackupReader, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.files import reader_of
-from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.journal import WriteAheadLog
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.cluster.storage.storage_ids import first_start_unix_ms
 from quorate.logs import logger
@@ -48,7 +48,7 @@ The Unix time in microseconds reaches this limit in the year 2255.
 """
 
 
-async def install_restored(directory: DataDirectory, journal: Journal, members: Configuration) -> bool:
+async def install_restored(directory: DataDirectory, journal: WriteAheadLog, members: Configuration) -> bool:
     """Installs the backup that `quorate restore` left in the data directory. Returns False if the directory contains no backup."""
     if not directory.files.exists(directory.restored_path):
         return False

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from quorate.cluster.alarms import AlarmKind, Alarms
 from quorate.cluster.config.settings import UNSAFE
 from quorate.cluster.node.repair import CONFIRM_TIMEOUT_S
+from quorate.cluster.peers.clone_detection import NOTICED_LATE, CloneDetector
 from quorate.cluster.peers.dialing import say_hello
 from quorate.cluster.peers.peers import PeerLink, PeerNetwork
-from quorate.cluster.peers.witness import NOTICED_LATE, Witness
 from quorate.cluster.replicated_log import REBUILD_COMMANDS_VERSION
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import ClonedDirectory, DamagedLog, DamagedSnapshot, OutdatedDirectory, without_advice
@@ -62,11 +62,11 @@ class Suspension:
     """The state of a suspended node. `on_detail` receives each new explanation of why the node is not ready."""
 
     def __init__(
-        self, stand_in: DataDirectory, network: PeerNetwork, witness: Witness, alarms: Alarms, on_detail: Callable[[str], None]
+        self, stand_in: DataDirectory, network: PeerNetwork, clone_detector: CloneDetector, alarms: Alarms, on_detail: Callable[[str], None]
     ) -> None:
         self._stand_in = stand_in
         self._network = network
-        self._witness = witness
+        self._clone_detector = clone_detector
         self._alarms = alarms
         self._on_detail = on_detail
         self._refusals: dict[NodeId, str] = {}
@@ -119,7 +119,7 @@ class Suspension:
             try:
                 stream, welcome = await say_hello(identity, link.peer, address, resolve=resolve, method="rebuild", wait_s=CONFIRM_TIMEOUT_S)
             except BadRequest as error:
-                if verdict := self._witness.verdict_in(link.peer, error):
+                if verdict := self._clone_detector.verdict_in(link.peer, error):
                     self._network.on_disqualified(verdict)
                 refusal = error.message
             except (OSError, ValueError, QuorateError) as error:
@@ -127,23 +127,23 @@ class Suspension:
             else:
                 stream.close("query complete")
                 if welcome.replaces:
-                    reason = _with_doubt(self._stand_in.suspension, self._stand_in, self._witness)
+                    reason = _with_doubt(self._stand_in.suspension, self._stand_in, self._clone_detector)
                     raise RebuildConfirmed(reason, recorded=welcome.replaces, offered=identity.storage)
                 refusal = failure = ""
                 break
         self._refusals[link.peer], self._failures[link.peer] = refusal, failure
 
 
-def _with_doubt(reason: str, directory: DataDirectory, witness: Witness) -> str:
+def _with_doubt(reason: str, directory: DataDirectory, clone_detector: CloneDetector) -> str:
     """Adds any evidence that the cluster has lost writes, because the old files could then be their last copy."""
-    doubt = witness.late_refusal or directory.repair_reason
+    doubt = clone_detector.late_refusal or directory.repair_reason
     return f"{reason}. {doubt}" if NOTICED_LATE in doubt and NOTICED_LATE not in reason else reason
 
 
 async def await_repair(
     directory: DataDirectory,
     network: PeerNetwork,
-    witness: Witness,
+    clone_detector: CloneDetector,
     alarms: Alarms,
     on_detail: Callable[[str], None],
     is_ready: Callable[[], bool],
@@ -167,7 +167,7 @@ async def await_repair(
             if obstacle:
                 logger().warning(BLOCKED, reason=obstacle.removeprefix(". "))
         await asyncio.sleep(READY_POLL_S)
-    if NOTICED_LATE in (reason := _with_doubt(directory.repair_reason, directory, witness)):
+    if NOTICED_LATE in (reason := _with_doubt(directory.repair_reason, directory, clone_detector)):
         directory.record_repair_reason(reason)
         remedy = f"To clear this alarm, delete {directory.damaged_path} and restart the node."
         alarms.set(AlarmKind.LOG_INCOMPLETE, f"This node has been rebuilt. Cause: {reason}. {remedy}")

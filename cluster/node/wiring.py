@@ -35,9 +35,9 @@ from quorate.cluster.node.services import Service, StatusLine, groups_of_service
 from quorate.cluster.node.tasks import NodeTasks, respond_with
 from quorate.cluster.node.upgrade import Upgrade
 from quorate.cluster.peers.bootstrap import Bootstrapper
+from quorate.cluster.peers.clone_detection import CloneDetector
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.peers import PeerNetwork
-from quorate.cluster.peers.witness import Witness
 from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.turns import GAPS_PER_ELECTION_TIMEOUT, TurnScheduler
@@ -47,9 +47,9 @@ from quorate.cluster.security.access.control import AccessControl
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.storage.background import DiskQueue
 from quorate.cluster.storage.directory import DataDirectory
-from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.journal import WriteAheadLog
 from quorate.cluster.wire.budgets import MEMORY_BYTES_MAX, Budgets
-from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection
+from quorate.cluster.wire.rpc import Method, ServerConnection, StreamFlusher
 from quorate.errors import BadRequest, Unavailable
 from quorate.protocols.core import Configuration
 
@@ -61,13 +61,13 @@ class OpenParts:
     """The parts of a node that exist once its data directory and its log are open."""
 
     directory: DataDirectory
-    journal: Journal
+    journal: WriteAheadLog
     recent_syncs: RecentSyncs
     hosting: GroupHost
     network: PeerNetwork
     addresses: AddressRecorder
     upgrade: Upgrade
-    witness: Witness
+    clone_detector: CloneDetector
     repair: MemberRepair
     stalls: StallDetector
     scrubber: Scrubber
@@ -97,7 +97,7 @@ class WiredNode(ServingNode):
         self.started_ms = environment.clock.now_ms()
         self.stopping = asyncio.Event()
         self.tasks = NodeTasks()
-        self._outbox = Outbox()
+        self._outbox = StreamFlusher()
         self.security = NodeSecurity(self, config, CONNECTIONS_MAX)
         self.services = [kind(self, settings_of(kind, config)) for kind in installed_services().values()]
         self.ports = Ports(self, config, environment, self.security, self.services, self._outbox)
@@ -115,15 +115,19 @@ class WiredNode(ServingNode):
         return self._opened
 
     def connect_parts(
-        self, directory: DataDirectory, journal: Journal, on_hosted: Callable[[Replica], None], on_members: Callable[[Configuration], None]
+        self,
+        directory: DataDirectory,
+        journal: WriteAheadLog,
+        on_hosted: Callable[[Replica], None],
+        on_members: Callable[[Configuration], None],
     ) -> None:
         """Creates the components that need the data directory. This does not open any ports or start any tasks."""
         config, environment = self.config, self.environment
-        witness = Witness(config.node, directory, journal, self.alarms, partial(self.readiness.is_caught_up, DEFAULT_GROUP))
+        clone_detector = CloneDetector(config.node, directory, journal, self.alarms, partial(self.readiness.is_caught_up, DEFAULT_GROUP))
 
         def on_synced() -> None:
             scheduler.on_synced()
-            witness.changed.set()
+            clone_detector.changed.set()
 
         journal.on_synced = on_synced
         scheduler = TurnScheduler(
@@ -148,7 +152,7 @@ class WiredNode(ServingNode):
             routes=config.routes,
             coalesces=config.timing.coalesced,
             refusal=partial(self.ports.limit.refusal, "peer"),
-            witness=witness,
+            clone_detector=clone_detector,
             log_sequence=lambda: journal.sequence,
             patience_s=config.timing.election_timeout_ms / 1000,
         )
@@ -166,8 +170,8 @@ class WiredNode(ServingNode):
             network=network,
             addresses=AddressRecorder(self, network),
             upgrade=upgrade,
-            witness=witness,
-            repair=MemberRepair(self, network, witness),
+            clone_detector=clone_detector,
+            repair=MemberRepair(self, network, clone_detector),
             stalls=StallDetector(self, config, self.alarms, directory, journal, network),
             scrubber=Scrubber(self, self.alarms, directory, journal, self._disk_queue()),
             checks=checks,

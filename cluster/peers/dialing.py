@@ -13,7 +13,7 @@ from itertools import accumulate
 
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import Welcome, from_row, to_row
-from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, REQUEST, Outbox, Stream, pack
+from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, REQUEST, Stream, StreamFlusher, pack
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Connect, Resolve, connect, resolve, set_keepalive, split_address
 from quorate.errors import ProtocolError, from_wire
 from quorate.protocols.core import NodeId
@@ -37,7 +37,7 @@ class PeerOutbound(Stream):
         self,
         identity: PeerIdentity,
         destination: NodeId,
-        outbox: Outbox | None,
+        outbox: StreamFlusher | None,
         history: Callable[[], bytes] = bytes,
         method: str = "hello",
     ) -> None:
@@ -108,7 +108,7 @@ async def say_hello(
     identity: PeerIdentity,
     destination: NodeId,
     address: str,
-    outbox: Outbox | None = None,
+    outbox: StreamFlusher | None = None,
     resolve: Resolve = resolve,
     history: Callable[[], bytes] = bytes,
     method: str = "hello",

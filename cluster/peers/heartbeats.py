@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from msgpack import Packer, unpackb
 
 from quorate.cluster.wire.codec import encode, schema_of
-from quorate.cluster.wire.rpc import NOTIFICATION, Outbox, pack
+from quorate.cluster.wire.rpc import NOTIFICATION, StreamFlusher, pack
 from quorate.protocols.core import TAGS, Message
 
 ROWS_MAX = 4096
@@ -33,7 +33,7 @@ _pack_rows: Callable[[object], bytes] = Packer(autoreset=True).pack
 class HeartbeatBatch:
     """Collects the heartbeats and heartbeat responses for one peer during a scheduler pass, and sends one frame per message type."""
 
-    def __init__(self, outbox: Outbox, send: Callable[[bytes], None]) -> None:
+    def __init__(self, outbox: StreamFlusher, send: Callable[[bytes], None]) -> None:
         self._outbox = outbox
         self._send = send
         self._waiting: dict[type[Message], list[tuple[str, Message]]] = {}
@@ -52,7 +52,7 @@ class HeartbeatBatch:
 
 
 def pack_message(group: str, message: Message, sequence: int = 0) -> bytes:
-    """Packs a single message into its own frame. `sequence` is the position of the sender's log, or 0 to omit it (witness.py)."""
+    """Packs a single message into its own frame. `sequence` is the position of the sender's log, or 0 to omit it (clone_detection.py)."""
     payload = encode(message)
     if sequence:
         return pack((NOTIFICATION, "m", (group, zlib.crc32(payload) ^ sequence, payload, sequence)))

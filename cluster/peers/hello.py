@@ -21,7 +21,7 @@ PROTOCOL_VERSION = FORMATS[COMMANDS_VERSION].protocol
 - Version 5 added command versions to logs.
 - Version 6 added a range of versions, the cluster id and the client address to `Hello`.
 - Version 7 has the same messages as version 6. The leader uses it to determine which commands a member can apply.
-- Version 8 added the history of the sender's log to `Hello`, the log's position to messages, and pings (witness.py).
+- Version 8 added the history of the sender's log to `Hello`, the log's position to messages, and pings (clone_detection.py).
   It also added the frames that report clocks (clocks.py) and slow disks (node/disk/stalls.py), and tunnels (peers.py).
 - Version 9 added the reports of sleeping groups (protocols/shared/sleeping.py).
 - Version 10 added progress reports on links, relayed client connections and forwarded lease renewals.
@@ -29,7 +29,7 @@ PROTOCOL_VERSION = FORMATS[COMMANDS_VERSION].protocol
 OLDEST_PROTOCOL_VERSION = 6
 """The oldest protocol version from which a rolling upgrade is possible (node/upgrade.py)."""
 
-WITNESS_PROTOCOL_VERSION = TUNNEL_PROTOCOL_VERSION = 8
+POSITION_PROTOCOL_VERSION = TUNNEL_PROTOCOL_VERSION = 8
 SLEEP_PROTOCOL_VERSION = 9
 RELAY_PROTOCOL_VERSION = 10
 DELIVERY_PROTOCOL_VERSION = 10
@@ -76,7 +76,7 @@ class Hello:
     field.
     """
     history: bytes = b""
-    """The encoded history of the sender's log (witness.py). It is empty in a query, which is not followed by messages."""
+    """The encoded history of the sender's log (clone_detection.py). It is empty in a query, which is not followed by messages."""
     lease_ms: int = 0
     """The sender's `timing.lease_ms`, or 0 if its release does not send this field."""
     priority: int = -1

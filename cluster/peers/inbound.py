@@ -6,13 +6,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import NoReturn, Protocol
 
+from quorate.cluster.peers.clone_detection import CloneDetector
 from quorate.cluster.peers.delivery import REPORT_S
 from quorate.cluster.peers.dialing import HELLO_S_MAX, PEER_TIMEOUT_S
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import unpack_heartbeats
 from quorate.cluster.peers.hello import ANY_NODE, DELIVERY_PROTOCOL_VERSION, Hello, from_row, to_row
 from quorate.cluster.peers.rivals import Pings, are_rivals
-from quorate.cluster.peers.witness import Witness
 from quorate.cluster.storage.high_water import Mark, decode_marks
 from quorate.cluster.storage.storage_ids import is_former
 from quorate.cluster.wire.codec import decode
@@ -32,7 +32,7 @@ class Receiver(Protocol):
     """The part of `PeerNetwork` that an inbound connection uses."""
 
     identity: PeerIdentity
-    witness: Witness | None
+    clone_detector: CloneDetector | None
     inbound: dict["PeerInbound", None]
     corrupt_count: int
     unrecognized_count: int
@@ -120,9 +120,9 @@ class PeerInbound(Stream):
         self._network.on_inbound_closed(self)
 
     def report_position(self) -> None:
-        if self.hello and self._mark and self._network.witness and self._sequence > self._mark.sequence:
+        if self.hello and self._mark and self._network.clone_detector and self._sequence > self._mark.sequence:
             self._mark = self._mark._replace(sequence=self._sequence)
-            self._network.witness.observe(self.hello.storage, self._mark)
+            self._network.clone_detector.observe(self.hello.storage, self._mark)
 
     def _on_frame(self, frame: object) -> None:
         if self.hello is None:
@@ -213,7 +213,7 @@ class PeerInbound(Stream):
     def is_rival_of(self, newcomer: Hello) -> bool:
         return self.hello is not None and self.is_open and are_rivals(self.hello, newcomer)
 
-    async def _challenge(self, rival: "PeerInbound", witness: Witness, request_id: int, hello: Hello) -> None:
+    async def _challenge(self, rival: "PeerInbound", clone_detector: CloneDetector, request_id: int, hello: Hello) -> None:
         """Admits this connection in the place of a dead one, or refuses it as a clone (rivals.py)."""
         try:
             if not await rival._pings.is_alive(rival):
@@ -222,7 +222,7 @@ class PeerInbound(Stream):
                 self._admit(request_id, hello)
             elif await self._pings.is_alive(self):
                 assert rival.hello is not None
-                raise witness.refuse_clone(hello.source, rival.place(rival.hello), self.place(hello))
+                raise clone_detector.refuse_clone(hello.source, rival.place(rival.hello), self.place(hello))
         except BadRequest as refusal:
             self._refuse(request_id, refusal)
 
@@ -259,21 +259,21 @@ class PeerInbound(Stream):
         self._network.probe_links()
 
     def _admit(self, request_id: int, hello: Hello) -> None:
-        identity, witness = self._network.identity, self._network.witness if hello.history else None
+        identity, clone_detector = self._network.identity, self._network.clone_detector if hello.history else None
         try:
             if identity.tls is not None:
                 identity.tls.check_peer(hello.source, self.transport)
-            if witness and (rival := next((other for other in self._network.inbound if other.is_rival_of(hello)), None)):
-                self._contest = asyncio.create_task(self._challenge(rival, witness, request_id, hello))
+            if clone_detector and (rival := next((other for other in self._network.inbound if other.is_rival_of(hello)), None)):
+                self._contest = asyncio.create_task(self._challenge(rival, clone_detector, request_id, hello))
                 return
             welcome = identity.welcome(hello)
-            if witness:
-                self._mark = witness.admit(hello, has_majority=self._has_majority_without(hello.source))
+            if clone_detector:
+                self._mark = clone_detector.admit(hello, has_majority=self._has_majority_without(hello.source))
         except BadRequest as refusal:
             self._network.on_refused(hello.source, refusal.message)
-            if witness and "replaced" in refusal.details:
+            if clone_detector and "replaced" in refusal.details:
                 if (member := identity.configuration().get(hello.source)) and is_former(hello.storage, member.storage):
-                    raise witness.refuse_former(hello, has_majority=self._has_majority_without(hello.source)) from None
+                    raise clone_detector.refuse_former(hello, has_majority=self._has_majority_without(hello.source)) from None
                 self._network.on_other_storage(hello)
             raise
         self.send(pack((RESPONSE, request_id, None, to_row(replace(welcome, connected=self._network.announced())))))

@@ -3,7 +3,7 @@
 A node sends on the connection that it opened, and receives on the connection that the peer opened (inbound.py). A link starts with a
 `Hello` message (hello.py), and then carries notifications of the form ["m", [group, crc32, payload]] and coalesced heartbeats
 (heartbeats.py). Since protocol 8, a message has the position of the sender's log as a fourth element, which is XORed into its checksum
-(witness.py). Delivery is best effort. Sending on a full or closed link never blocks. Instead, the message is dropped and counted.
+(clone_detection.py). Delivery is best effort. Sending on a full or closed link never blocks. Instead, the message is dropped and counted.
 
 Liveness never waits behind data. While a link has a backlog (delivery.py), heartbeats, votes and other urgent messages are sent in the idle
 direction of the connection that the peer opened.
@@ -21,18 +21,18 @@ from functools import partial
 from random import Random
 
 from quorate.backoff import Backoff
+from quorate.cluster.peers.clone_detection import CloneDetector
 from quorate.cluster.peers.delivery import POSITION_BYTES, Delivery
 from quorate.cluster.peers.dialing import PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message
-from quorate.cluster.peers.hello import ANY_NODE, DELIVERY_PROTOCOL_VERSION, TUNNEL_PROTOCOL_VERSION, WITNESS_PROTOCOL_VERSION, Hello
+from quorate.cluster.peers.hello import ANY_NODE, DELIVERY_PROTOCOL_VERSION, POSITION_PROTOCOL_VERSION, TUNNEL_PROTOCOL_VERSION, Hello
 from quorate.cluster.peers.inbound import PeerInbound
-from quorate.cluster.peers.witness import Witness
 from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, listen
 from quorate.cluster.storage.errors import StorageError
 from quorate.cluster.storage.storage_ids import descent_of
-from quorate.cluster.wire.rpc import NOTIFICATION, RESPONSE, Outbox, pack
+from quorate.cluster.wire.rpc import NOTIFICATION, RESPONSE, StreamFlusher, pack
 from quorate.cluster.wire.tcp import Resolve, hosts_to_listen_on, join_address, resolve, split_address
 from quorate.errors import BadRequest, QuorateError, to_wire
 from quorate.logs import logger
@@ -212,11 +212,11 @@ class PeerLink:
 
     async def _connect_once(self) -> None:
         network = self._network
-        history = network.witness.introduction if network.witness else bytes
+        history = network.clone_detector.introduction if network.clone_detector else bytes
         try:
             stream, welcome = await say_hello(network.identity, self.peer, self.address, network.outbox, network.resolve, history)
         except BadRequest as refusal:
-            if network.witness and (verdict := network.witness.verdict_in(self.peer, refusal)):
+            if network.clone_detector and (verdict := network.clone_detector.verdict_in(self.peer, refusal)):
                 network.on_disqualified(verdict)
             raise
         try:
@@ -247,7 +247,7 @@ class PeerNetwork:
         identity: PeerIdentity,
         on_message: Callable[[str, NodeId, Message], None],
         on_lost: Callable[[NodeId], None],
-        outbox: Outbox | None = None,
+        outbox: StreamFlusher | None = None,
         *,
         link_queue_max: int = LINK_QUEUE_MAX,
         rng: Random | None = None,
@@ -255,7 +255,7 @@ class PeerNetwork:
         routes: Mapping[NodeId, str] | None = None,
         coalesces: bool = True,
         refusal: Callable[[int], str] = lambda descriptor: "",
-        witness: Witness | None = None,
+        clone_detector: CloneDetector | None = None,
         log_sequence: Callable[[], int] = lambda: 0,
         patience_s: float = 1.0,
     ) -> None:
@@ -272,14 +272,14 @@ class PeerNetwork:
         """The addresses to dial instead of the peers' advertised addresses."""
         self.rng = rng or Random()
         self.resolve = resolve
-        self.outbox = outbox or Outbox()
+        self.outbox = outbox or StreamFlusher()
         self.link_queue_max = link_queue_max
         self.on_message = on_message
         self._on_lost = on_lost
         self.on_reachable: Callable[[], None] = lambda: None
         """Called when both connections with a peer have become open."""
         self.on_low_disk: Callable[[NodeId], None] = lambda peer: None
-        self.witness = witness
+        self.clone_detector = clone_detector
         self.log_sequence = log_sequence
         """Returns the durable position of this node's log."""
         self.on_disqualified: Callable[[StorageError], None] = lambda reason: None
@@ -522,7 +522,7 @@ class PeerNetwork:
         if message.is_heartbeat and self.coalesces:
             link.heartbeats.add(group, message)
             return
-        if link.protocol < WITNESS_PROTOCOL_VERSION:
+        if link.protocol < POSITION_PROTOCOL_VERSION:
             link.send(pack_message(group, message), group, message)
             return
         if message is not self._last_message or group != self._last_group:
@@ -536,9 +536,9 @@ class PeerNetwork:
         return link is not None and link.delivery is not None and link.delivery.is_in_transit(group)
 
     def exchange_marks(self, own: bytes) -> None:
-        """Announces this node's high-water mark, and passes the latest positions of the peers to the witness."""
+        """Announces this node's high-water mark, and passes the latest positions of the peers to the clone detector."""
         for link in self.links.values():
-            if link.is_up and link.protocol >= WITNESS_PROTOCOL_VERSION and link.announced_mark != own:
+            if link.is_up and link.protocol >= POSITION_PROTOCOL_VERSION and link.announced_mark != own:
                 link.announced_mark = own
                 link.send(pack((NOTIFICATION, "mark", (own,))))
         for connection in self.inbound:

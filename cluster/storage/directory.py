@@ -35,7 +35,7 @@ from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS, REBU
 from quorate.cluster.storage.errors import DamagedDirectory, DamagedLog, DirectoryInUse, StorageError, WrongDirectory
 from quorate.cluster.storage.files import Files, RealFiles, make_directory
 from quorate.cluster.storage.high_water import RUNS_MAX, HighWaterFile, Mark, decode_marks, encode_marks, includes
-from quorate.cluster.storage.journal import Journal, JournalOptions, Loop
+from quorate.cluster.storage.journal import JournalOptions, Loop, WriteAheadLog
 from quorate.cluster.storage.memory_files import MemoryFiles
 from quorate.cluster.storage.metadata import FORMAT, Fields, MetadataFiles, configuration_field, integer_field, text_field
 from quorate.cluster.storage.quarantine import LASTING, ONCE, QuarantineOrder, damaged_path, unused_aside
@@ -290,13 +290,13 @@ class DataDirectory:
         self.metadata.write("groups.json", {name: began.encode().decode() for name, began in created_groups.items()})
         self.created_groups = created_groups
 
-    def open_journal(self, loop: Loop, options: JournalOptions | None = None) -> Journal:
+    def open_journal(self, loop: Loop, options: JournalOptions | None = None) -> WriteAheadLog:
         """Recovers the log. After a clean shutdown, also checks that the log ends at the position recorded in clean.json.
 
         Raises `DamagedLog` if the log is corrupt.
         """
         clean = self.clean_end()
-        journal = Journal.open(
+        journal = WriteAheadLog.open(
             self._path("wal"),
             loop,
             fresh=not self._has_journal,
@@ -332,7 +332,7 @@ class DataDirectory:
         is_founder = self.bootstrap is not None and len(self.bootstrap.members) == 1
         return is_founder and self.commands_version >= REBUILD_COMMANDS_VERSION and self.high_water.marks.keys() == {self.storage}
 
-    def missing_end(self, journal: Journal) -> DamagedLog | None:
+    def missing_end(self, journal: WriteAheadLog) -> DamagedLog | None:
         """Returns the evidence that the end of a recovered log is missing, if there is any."""
         end, mark = journal.recovery.position, self.high_water.marks.get(self.storage)
         if journal.recovery.cut_off or mark is None or includes([*self.runs, Mark(INCARNATION_MAX + 1, 0, end.sequence)], mark):
@@ -340,14 +340,14 @@ class DataDirectory:
         what = f"the log ends with batch {end.sequence}, but it had reached batch {mark.sequence} in incarnation {mark.incarnation}"
         return DamagedLog(self._path("wal"), end.offset, what)
 
-    def check_complete(self, journal: Journal) -> None:
+    def check_complete(self, journal: WriteAheadLog) -> None:
         """Raises StorageError unless the log is known to be complete."""
         if damage := self.missing_end(journal):
             raise damage
         if not self.high_water.is_stored and self.runs and not self.files.exists(self._path("clean.json")):
             raise DamagedDirectory(self._path("high-water"), "the file is missing or corrupt, so the log might be incomplete")
 
-    def begin_run(self, journal: Journal) -> str:
+    def begin_run(self, journal: WriteAheadLog) -> str:
         """Durably records where this run begins in the log. Raises StorageError unless the log is complete. Returns a warning, if any."""
         warning, place, recovery = "", self._current_place(), journal.recovery
         is_copy = "" not in (place, self._place) and place != self._place
@@ -433,7 +433,7 @@ class DataDirectory:
         self.files.remove(self._path("clean.json"))
         self.files.sync_directory(self.path)
 
-    def close_journal(self, journal: Journal) -> None:
+    def close_journal(self, journal: WriteAheadLog) -> None:
         """Writes the queued records, stops the log, and records a clean shutdown unless the log has failed."""
         position = journal.close()
         if position is not None:

@@ -44,19 +44,19 @@ class Loop(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class JournalOptions:
-    """The options of a journal. If `threads` is False, the caller must call `Journal.step` itself, as tests and simulations do."""
+    """The options of a journal. If `threads` is False, the caller must call `WriteAheadLog.step` itself, as tests and simulations do."""
 
     segment_bytes: int = SEGMENT_BYTES
     segments_max: int = SEGMENTS_MAX
     threads: bool = True
-    on_put: Callable[["Journal"], None] | None = None
-    """Called when a write is queued, so that the owner of a journal without threads knows when to call `Journal.step`."""
+    on_put: Callable[["WriteAheadLog"], None] | None = None
+    """Called when a write is queued, so that the owner of a journal without threads knows when to call `WriteAheadLog.step`."""
 
 
 class GroupLog:
     """The `Storage` implementation for one group. All methods must be called from the event loop's thread."""
 
-    def __init__(self, journal: "Journal", name: str, fold: Fold) -> None:
+    def __init__(self, journal: "WriteAheadLog", name: str, fold: Fold) -> None:
         self.name = name
         self._journal = journal
         self._bytes_name = name.encode()
@@ -137,8 +137,8 @@ class GroupLog:
             self._barriers.append((self._written, serial, synced))
 
 
-class Journal:
-    """The log of a node. Create it with `Journal.open`."""
+class WriteAheadLog:
+    """The log of a node. Create it with `WriteAheadLog.open`."""
 
     def __init__(
         self,
@@ -201,7 +201,7 @@ class Journal:
         options: JournalOptions | None = None,
         rng: Random | None = None,
         before_first_write: Callable[[], None] | None = None,
-    ) -> "Journal":
+    ) -> "WriteAheadLog":
         """Recovers the log in `directory`. If `fresh` is True, a missing log is created instead of being reported as damage.
 
         `reached_sequence` is a batch that the log is known to have reached. Only segments before that batch can be ignored as leftovers.
@@ -217,14 +217,14 @@ class Journal:
             if not fresh:
                 raise DamagedLog(directory, 0, "the log has no segments")
             recovery = create_log(segments, (rng or SystemRandom()).getrandbits(64))
-            return Journal(segments, recovery, Retention(1), {}, options, loop, before_first_write)
+            return WriteAheadLog(segments, recovery, Retention(1), {}, options, loop, before_first_write)
         try:
             reader = _Reader(segments, numbers, clean)
         except DamagedLog:
             if (needed := without_leftovers(segments, numbers, reached_sequence)) == numbers:
                 raise
             reader = _Reader(segments, needed, clean)
-        return Journal(segments, reader.recovery, reader.retention, reader.folds, options, loop, before_first_write)
+        return WriteAheadLog(segments, reader.recovery, reader.retention, reader.folds, options, loop, before_first_write)
 
     def group(self, name: str) -> GroupLog:
         """Returns the group's part of the log. Repeated calls return the same object."""

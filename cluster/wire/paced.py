@@ -15,7 +15,7 @@ import msgpack
 from quorate.cluster.scheduler import URGENT
 from quorate.cluster.wire.budgets import Account, Budgets
 from quorate.cluster.wire.request_limits import too_large
-from quorate.cluster.wire.stream import BUSY_ID, DECODER_BYTES, INVALID_DATA, WRITE_HIGH_WATER, Outbox, Stream
+from quorate.cluster.wire.stream import BUSY_ID, DECODER_BYTES, INVALID_DATA, WRITE_HIGH_WATER, Stream, StreamFlusher
 from quorate.errors import Overloaded, QuorateError, TooLarge
 
 T = TypeVar("T")
@@ -85,7 +85,7 @@ class PacedStream(Stream):
         "_upload",
     )
 
-    def __init__(self, budgets: Budgets, frame_size_max: int, outbox: Outbox | None) -> None:
+    def __init__(self, budgets: Budgets, frame_size_max: int, outbox: StreamFlusher | None) -> None:
         super().__init__(frame_size_max=frame_size_max, outbox=outbox)
         self._scheduler = budgets.scheduler
         self._share = budgets.scheduler.join(self)

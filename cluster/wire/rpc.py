@@ -22,8 +22,8 @@ from quorate.cluster.wire.stream import FEED_BYTES_MAX as FEED_BYTES_MAX
 from quorate.cluster.wire.stream import TLS_RECORD as TLS_RECORD
 from quorate.cluster.wire.stream import UNEXPECTED_TLS as UNEXPECTED_TLS
 from quorate.cluster.wire.stream import WRITE_HIGH_WATER as WRITE_HIGH_WATER
-from quorate.cluster.wire.stream import Outbox as Outbox
 from quorate.cluster.wire.stream import Stream as Stream
+from quorate.cluster.wire.stream import StreamFlusher as StreamFlusher
 from quorate.cluster.wire.tcp import limit_unsent, set_keepalive
 from quorate.errors import BadRequest, Overloaded, ProtocolError, QuorateError, Unavailable, Uncertain, to_wire
 from quorate.logs import logger
@@ -153,7 +153,7 @@ class ServerConnection(PacedStream):
         methods: Mapping[str, Method],
         *,
         frame_size_max: int = CLIENT_FRAME_MAX,
-        outbox: Outbox | None = None,
+        outbox: StreamFlusher | None = None,
         on_open: Callable[["ServerConnection"], None] | None = None,
         on_closed: Callable[["ServerConnection"], None] | None = None,
         meters: RequestMeters | None = None,

@@ -45,7 +45,7 @@ class Flushable(Protocol):
         """Writes the data queued in this loop iteration, or passes it to a stream."""
 
 
-class Outbox:
+class StreamFlusher:
     """Collects the streams that have data to write in this event loop iteration, and flushes them together. If `flush` is not called
     explicitly, a scheduled callback calls it.
     """
@@ -68,10 +68,10 @@ class Outbox:
 class Stream(asyncio.Protocol):
     """Either side of a framed connection. A subclass handles frames in `_on_frame` and the disconnect in `_on_closed`.
 
-    Streams that share an Outbox are flushed together when the work of a loop iteration is done.
+    Streams that share an StreamFlusher are flushed together when the work of a loop iteration is done.
     """
 
-    def __init__(self, *, frame_size_max: int, outbox: Outbox | None = None) -> None:
+    def __init__(self, *, frame_size_max: int, outbox: StreamFlusher | None = None) -> None:
         self._frame_size_max = frame_size_max
         self._unpacker: msgpack.Unpacker | None = None
         self._transport: asyncio.Transport | None = None
@@ -79,7 +79,7 @@ class Stream(asyncio.Protocol):
         self._outgoing: list[bytes] = []
         self._outgoing_size = 0
         self._paused = False
-        self._outbox = outbox or Outbox()
+        self._outbox = outbox or StreamFlusher()
         self.closed_because = ""
         """The reason why this side closed the connection. It is empty if the peer closed the connection."""
         self._received_bytes = 0

@@ -12,7 +12,7 @@ from quorate.protocols.core import NO_ORIGIN, Entry, InvalidMessage, Kind, Membe
 from quorate.protocols.fastpaxos.messages import Any, Close, Closed, Values
 from quorate.protocols.fastpaxos.proposer import Proposer
 from quorate.protocols.fastpaxos.proposing import FastProposals
-from quorate.protocols.fastpaxos.stage import Stage
+from quorate.protocols.fastpaxos.stage import FastRound
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.votes import Value, Vote, vote_of
 from quorate.protocols.fastpaxos.voting import FastVoting
@@ -37,7 +37,7 @@ class LoserDetector:
         """The IDs of the values that had votes but no slot at the previous check."""
         self._next_check_at = 0
 
-    def remain(self, stage: Stage, *, is_idle: bool) -> bool:
+    def remain(self, stage: FastRound, *, is_idle: bool) -> bool:
         """Returns True if the fast round should end because a value has received votes but won no slot.
 
         If `is_idle` is True, all slots are already decided, so the value cannot win a slot later and the result is True at once. Otherwise

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from quorate.protocols.core import Entry, Kind, Reason, Token
 from quorate.protocols.fastpaxos.messages import Values
-from quorate.protocols.fastpaxos.stage import Stage
+from quorate.protocols.fastpaxos.stage import FastRound
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.voting import FastVoting
 from quorate.protocols.shared.log import HEADER_SIZE, pack, packed_size
@@ -72,7 +72,7 @@ class Proposer:
         if pending is not None:
             self.bytes -= len(pending.data) + HEADER_SIZE
 
-    def due(self, stage: Stage) -> list[Token]:
+    def due(self, stage: FastRound) -> list[Token]:
         """Returns the tokens of the values to send now.
 
         New values are always included. A value is also resent periodically if it is overdue or was last sent for an earlier round.
@@ -117,7 +117,7 @@ class Proposer:
                 state.send(name, message)
         self.voting.vote(values)
 
-    def _flush_classic(self, stage: Stage, tokens: list[Token]) -> None:
+    def _flush_classic(self, stage: FastRound, tokens: list[Token]) -> None:
         """Forwards this node's pending values to the leader while there is no fast round. This applies only to values that have been sent
         before. New proposals are refused.
         """
@@ -130,7 +130,7 @@ class Proposer:
             for message in self._messages(stage, values):
                 state.send(state.leader, message)
 
-    def take(self, stage: Stage, tokens: Iterable[Token]) -> list[Entry]:
+    def take(self, stage: FastRound, tokens: Iterable[Token]) -> list[Entry]:
         """Marks the values as sent for this round, and returns them as entries."""
         values: list[Entry] = []
         for token in tokens:
@@ -139,7 +139,7 @@ class Proposer:
             values.append(Entry(0, stage.ballot, token, Kind.COMMAND, pending.data))
         return values
 
-    def _messages(self, stage: Stage, values: list[Entry]) -> list[Values]:
+    def _messages(self, stage: FastRound, values: list[Entry]) -> list[Values]:
         parts: list[list[Entry]] = [[]]
         size = 0
         for value in values:

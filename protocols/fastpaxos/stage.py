@@ -13,7 +13,7 @@ NO_VOTES: Mapping[NodeId, int] = {}
 
 
 @dataclass(slots=True)
-class Stage:
+class FastRound:
     """The state of one fast round and of its recovery round. The fast round is identified by `ballot` and `number`, and the recovery round
     has the next higher number.
     """

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from quorate.protocols.core import FAST, NO_ORIGIN, Entry, InvalidMessage, Kind, NodeId, first_term, original
 from quorate.protocols.fastpaxos.messages import Any, Close, Closed, Values, Voted
 from quorate.protocols.fastpaxos.picking import pick
-from quorate.protocols.fastpaxos.stage import Stage
+from quorate.protocols.fastpaxos.stage import FastRound
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.votes import Value, Vote, fast_vote, stage_of
 from quorate.protocols.multipaxos.acceptor import Acceptor, pack_votes
@@ -31,7 +31,7 @@ class FastVoting:
     def __init__(self, state: FastState, acceptor: Acceptor) -> None:
         self.state = state
         self.acceptor = acceptor
-        self._stage: Stage | None = None
+        self._stage: FastRound | None = None
         self.fresh: list[tuple[int, int, int]] = []
         """The votes cast during the current batch of inputs, as (round number, slot, value ID)."""
         self.noted = state.commit
@@ -46,7 +46,7 @@ class FastVoting:
         self._answered_close: Close | None = None
 
     @property
-    def stage(self) -> Stage | None:
+    def stage(self) -> FastRound | None:
         """The latest fast round of the current ballot, whether or not it has ended."""
         stage = self._stage
         return stage if stage is not None and stage.ballot == self.state.ballot else None
@@ -68,14 +68,14 @@ class FastVoting:
 
     # Acceptor
 
-    def on_announcement(self, message: Any | Values) -> Stage | None:
+    def on_announcement(self, message: Any | Values) -> FastRound | None:
         """Handles the announcement of a fast round, from the coordinator or relayed by a proposer. Returns the current round."""
         state, stage = self.state, self.stage
         if message.ballot != state.ballot or (stage is not None and message.stage <= stage.number):
             return stage
         if not 0 < message.stage < STAGE_MAX:
             raise InvalidMessage(f"the stage of a fast round must be between 1 and {STAGE_MAX - 1}, got {message.stage}")
-        stage = self._stage = Stage(message.ballot, message.stage, message.first, message.through, following=message.first)
+        stage = self._stage = FastRound(message.ballot, message.stage, message.first, message.through, following=message.first)
         self.note_chosen()
         if stage.is_fast and state.fast_rules.may_enter(stage.number, state.stage) and state.decides(state.present):
             # The acceptor must know the values that were chosen in this round's slots before it joined, because one of those values might

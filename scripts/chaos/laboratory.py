@@ -39,7 +39,7 @@ from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Budget, Verdict
-from quorate.testkit.closed_loop import Driver, Requests, longest_gap_ms
+from quorate.testkit.closed_loop import LoadDriver, Requests, longest_gap_ms
 
 KEYS = 8
 """The number of keys. Half of the calls go to the first key, and the remaining calls are spread over all keys."""
@@ -62,12 +62,12 @@ class Laboratory:
     recorder: Recorder = field(init=False)
     keys: str = field(init=False)
     """The prefix of all keys in the recorded history."""
-    driver: Driver = field(init=False)
+    driver: LoadDriver = field(init=False)
     """The load driver, which records the start and end time of each call."""
 
     def __post_init__(self) -> None:
         self.recorder = Recorder(now_ns=BootClock().now_ns, model="kv", seed=self.seed)
-        self.keys, self.driver = f"{self.prefix}{secrets.token_hex(4)}/", Driver(QuorateError, error_pause_s=0)
+        self.keys, self.driver = f"{self.prefix}{secrets.token_hex(4)}/", LoadDriver(QuorateError, error_pause_s=0)
 
     async def clean_up(self) -> None:
         """Heals the cluster and removes the script's keys."""

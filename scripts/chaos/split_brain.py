@@ -25,7 +25,7 @@ from quorate.protocols.core import ForcePrimary
 from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.verdict import Verdict
-from quorate.testkit.closed_loop import Driver
+from quorate.testkit.closed_loop import LoadDriver
 from quorate.testkit.demo import table
 
 TIMEOUT_S = 5.0
@@ -69,7 +69,7 @@ async def replace_primary(lab: Laboratory, former: str) -> tuple[str, str]:
 
 async def write_loop(lab: Laboratory, client: Client, side: str, written: dict[str, str], seconds: float) -> None:
     """Writes a sequence of new keys for the given number of seconds, and records the acknowledged writes in `written`."""
-    recorded, driver = RecordedClient(client, lab.recorder), Driver(QuorateError, error_pause_s=0)
+    recorded, driver = RecordedClient(client, lab.recorder), LoadDriver(QuorateError, error_pause_s=0)
 
     async def write(number: int) -> None:
         key = f"{lab.keys}{side}/{number}"

@@ -16,7 +16,7 @@ from time import perf_counter
 from quorate import Client, Lock, connect
 from quorate.cluster.local import LocalCluster
 from quorate.primitives.backends.keys.backend import backend_of
-from quorate.testkit.closed_loop import Driver, longest_gap_ms
+from quorate.testkit.closed_loop import LoadDriver, longest_gap_ms
 from quorate.testkit.demo import temporary_cluster, until
 
 TTL_S = 2.0
@@ -65,7 +65,7 @@ async def kill_leader(cluster: LocalCluster) -> tuple[float, float]:
     """Kills the leader and returns two durations in seconds: the longest gap between lock acquisitions and the longest gap
     between writes.
     """
-    grants, writes = Driver(), Driver()
+    grants, writes = LoadDriver(), LoadDriver()
 
     async def take(client: Client) -> None:
         async with Lock("handed over", on=client):
@@ -91,7 +91,7 @@ async def kill_leader(cluster: LocalCluster) -> tuple[float, float]:
     return longest_gap_s(grants), longest_gap_s(writes)
 
 
-def longest_gap_s(driver: Driver) -> float:
+def longest_gap_s(driver: LoadDriver) -> float:
     successes = [ended for _, ended in driver.spans()]
     return longest_gap_ms(successes, min(successes), max(successes)) / 1000
 

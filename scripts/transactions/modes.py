@@ -20,7 +20,7 @@ from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
 
 from quorate import connect
-from quorate.testkit.closed_loop import Driver
+from quorate.testkit.closed_loop import LoadDriver
 from quorate.testkit.comparison.transactions.observations import duration_ms
 from quorate.testkit.comparison.transactions.transfers import (
     AtTransfers,
@@ -161,7 +161,7 @@ async def observe(payments: Payments, service: Service) -> tuple[float, float]:
     The first is the longest wait of a concurrent customer. The second is the total time during which readers saw a wrong sum of the
     balances.
     """
-    visits = Driver()
+    visits = LoadDriver()
 
     async def is_wrong() -> bool:
         return await payments.total() != 2 * BALANCE

@@ -20,7 +20,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.errors import QuorateError
 from quorate.quantiles import quantile
 from quorate.testkit.chaos.workloads.workload import Workload
-from quorate.testkit.closed_loop import Driver, longest_gap_ms
+from quorate.testkit.closed_loop import LoadDriver, longest_gap_ms
 from quorate.testkit.comparison.engines import REFERENCE, fails_over_automatically
 from quorate.testkit.comparison.load import WARM_S, run_workload, write
 from quorate.testkit.comparison.measurements import of, ratios
@@ -77,7 +77,7 @@ def counters(cluster: LocalCluster) -> dict[str, float]:
     return sums
 
 
-def figures(load: Driver, before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
+def figures(load: LoadDriver, before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
     """Returns the throughput, latency and cost per operation at one load level.
 
     The nodes' counters include the warm-up period, so the operations of that period are also counted when the cost per operation is
@@ -162,7 +162,7 @@ class LiveMeasurement:
         for key, figure in figures(load, before, after).items():
             self._add_sample(f"{self._rows}.{key}.{in_flight}", engine, figure)
 
-    def _load(self, cluster: LocalCluster, in_flight: int, seconds: float, meanwhile: Callable[[], None] = lambda: None) -> Driver:
+    def _load(self, cluster: LocalCluster, in_flight: int, seconds: float, meanwhile: Callable[[], None] = lambda: None) -> LoadDriver:
         workload = self._plan.workload
         address_of = cluster.etcd_address if workload is not None and workload.uses_etcd_port else cluster.client_address
         addresses = {name: address_of(name) for name in cluster.names}

@@ -12,7 +12,7 @@ from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads.workload import Workload
 from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import Recorder
-from quorate.testkit.closed_loop import Driver
+from quorate.testkit.closed_loop import LoadDriver
 
 VALUE = b"v" * 100
 KEYS = 10_000
@@ -23,9 +23,9 @@ UNLIMITED = 10**9
 """A rate limit, in operations per second, that is too high for any workload to reach."""
 
 
-async def write(addresses: Mapping[str, str], in_flight: int, seconds: float, meanwhile: Callable[[], None]) -> Driver:
+async def write(addresses: Mapping[str, str], in_flight: int, seconds: float, meanwhile: Callable[[], None]) -> LoadDriver:
     """Measures `put` requests from one client. A callback (`meanwhile`) runs in a separate thread during the measurement."""
-    driver, rng = Driver(QuorateError, error_pause_s=RETRY_S), Random(0)
+    driver, rng = LoadDriver(QuorateError, error_pause_s=RETRY_S), Random(0)
     async with connect(",".join(addresses.values()), credentials=Credentials()) as client:
         puts = iter(lambda: client.put(f"compare/{rng.randrange(KEYS):05}", VALUE), None)
         async with driver.running(driver.repeat(puts) for _ in range(in_flight)):
@@ -33,7 +33,7 @@ async def write(addresses: Mapping[str, str], in_flight: int, seconds: float, me
     return driver
 
 
-async def _measure(driver: Driver, seconds: float, meanwhile: Callable[[], None]) -> None:
+async def _measure(driver: LoadDriver, seconds: float, meanwhile: Callable[[], None]) -> None:
     await asyncio.sleep(WARM_S)
     driver.begin_measuring()
     await asyncio.gather(asyncio.to_thread(meanwhile), asyncio.sleep(seconds))
@@ -52,12 +52,12 @@ class _Clock:
 
 async def run_workload(
     kind: type[Workload], addresses: Mapping[str, str], in_flight: int, seconds: float, meanwhile: Callable[[], None]
-) -> Driver:
+) -> LoadDriver:
     """Measures a workload with concurrent clients, each of which runs one operation at a time.
 
     `in_flight` is the number of clients. The history is kept in memory and is not checked.
     """
-    driver, clock = Driver(), _Clock()
+    driver, clock = LoadDriver(), _Clock()
     with Recorder(now_ns=clock.now_ns, model=kind.models[0]) as recorder:
         async with kind(Load(clients=in_flight, rate=UNLIMITED), addresses, recorder, clock, 0) as workload:
             workload.start()

@@ -14,7 +14,7 @@ from functools import partial
 from random import Random
 
 from quorate.cluster.storage.files import Stamp
-from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.journal import WriteAheadLog
 from quorate.cluster.storage.memory_files import MemoryFiles
 from quorate.testkit.node_faults.faulty_files import Crash, FaultyFiles
 from quorate.testkit.node_simulator.loop import SimulatedLoop
@@ -106,9 +106,9 @@ class JournalSteps:
         self._loop = loop
         self._latency = latency
         self.in_thread: Callable[[Callable[[], None]], None] = lambda work: work()
-        self._writing: Journal | None = None
+        self._writing: WriteAheadLog | None = None
 
-    def put(self, journal: Journal) -> None:
+    def put(self, journal: WriteAheadLog) -> None:
         """Schedules a write, because the journal has queued data."""
         if self._writing is None:
             self._writing = journal

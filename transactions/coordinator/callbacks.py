@@ -28,7 +28,7 @@ from quorate.cluster.security.tls.credentials import files_of
 from quorate.errors import QuorateError
 from quorate.tasks import cancel_all, timeout_after
 from quorate.transactions.administration import Administration
-from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
+from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, PhaseTwoDriver
 from quorate.transactions.header import HEADER, refused_of, votes_of
 from quorate.transactions.records import AS_DECIDED, GROUP, Branch, Mode, TransactionRecord
 
@@ -197,7 +197,7 @@ class LeaderWorker(ConnectedWorker):
 class ServiceFinisher:
     """A worker of the driver that calls the confirm and cancel endpoints of services while this node is the leader."""
 
-    def __init__(self, services: Iterable[str], callbacks: Callbacks, driver: Driver, log: Callable[[], Administration]) -> None:
+    def __init__(self, services: Iterable[str], callbacks: Callbacks, driver: PhaseTwoDriver, log: Callable[[], Administration]) -> None:
         self._callbacks = callbacks
         self._driver = driver
         self._log = log

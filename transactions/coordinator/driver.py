@@ -125,7 +125,7 @@ class DriverWork:
     expired: list[Expiry] = field(default_factory=list)
 
 
-class Driver:
+class PhaseTwoDriver:
     """Schedules the rollback of expired transactions and phase two of decided transactions, for as long as this node is the leader."""
 
     def __init__(self, machine: CoordinatorMachine, now_ms: int) -> None:

@@ -21,7 +21,7 @@ from quorate.cluster.node.services import HostingNode
 from quorate.errors import QuorateError
 from quorate.tasks import gather_all
 from quorate.transactions.commands import Decision, Expire, Expiry, Finish, Report
-from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
+from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, PhaseTwoDriver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.encoding import stamped
 from quorate.transactions.records import ACTIVE, AS_DECIDED, COMMITTED, BranchState, began_ms
@@ -153,7 +153,7 @@ class GroupWorker:
     the log.
     """
 
-    def __init__(self, node: HostingNode, log: "Replica", machine: CoordinatorMachine, driver: Driver) -> None:
+    def __init__(self, node: HostingNode, log: "Replica", machine: CoordinatorMachine, driver: PhaseTwoDriver) -> None:
         self._node = node
         self._log = log
         self._machine = machine

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import cached_property
 
 from quorate.errors import BadRequest
-from quorate.transactions.coordinator.driver import Driver
+from quorate.transactions.coordinator.driver import PhaseTwoDriver
 from quorate.transactions.owners import REASSIGNED_MAX, identity_digest, owner_of, with_owner
 from quorate.transactions.records import ACTIVE, Branch, Mode, capability
 
@@ -24,7 +24,7 @@ ANY_OWNER = "*"
 class Successors:
     """Finds the connected owners to which branches could be reassigned. One instance serves one report."""
 
-    def __init__(self, driver: Driver | None) -> None:
+    def __init__(self, driver: PhaseTwoDriver | None) -> None:
         self._workers = () if driver is None else driver.workers.values()
 
     @cached_property
@@ -46,7 +46,7 @@ class Successors:
         return sorted({min(each, key=len) for each in names if each})[:SUGGESTED_MAX]
 
 
-def reassign(driver: Driver, gids: Sequence[object], old: str, new: str) -> list[tuple[str, str]]:
+def reassign(driver: PhaseTwoDriver, gids: Sequence[object], old: str, new: str) -> list[tuple[str, str]]:
     """Reassigns the branches that wait for the old owner and that the new one can finish. Returns the gid and the id of each."""
     if len(gids) > REASSIGNED_MAX:
         raise BadRequest(f"one request can reassign at most {REASSIGNED_MAX} transactions, got {len(gids)}")

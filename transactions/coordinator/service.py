@@ -25,7 +25,7 @@ from quorate.errors import BadRequest, Overloaded, Unavailable
 from quorate.protocols.shared import sessions
 from quorate.tasks import wait_until_set
 from quorate.transactions.coordinator.claims import ClaimTable
-from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
+from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, PhaseTwoDriver
 from quorate.transactions.coordinator.groups import GroupWorker, expire, finish_prepared, roll_back_unknown
 from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction, is_batch
 from quorate.transactions.coordinator.reassignment import reassign
@@ -75,7 +75,7 @@ class TransactionsService(Service):
         self.settings = settings
         if settings.services:  # The leader calls them with aiohttp, whose import must not block a serving node.
             import_module("quorate.transactions.coordinator.callbacks")
-        self.driver: Driver | None = None
+        self.driver: PhaseTwoDriver | None = None
         """The driver, which exists only while this node is the leader."""
         self.sagas: SagaLeader | None = None
         self._claims = ClaimTable({})
@@ -277,7 +277,7 @@ class TransactionsService(Service):
         assert self.sagas is not None, "it exists for as long as the driver does"
         return self.sagas
 
-    def _leading(self) -> Driver:
+    def _leading(self) -> PhaseTwoDriver:
         replica = self.node.replica(GROUP)
         if self.driver is None:
             if replica.is_leader:
@@ -293,7 +293,7 @@ class TransactionsService(Service):
             await finish_prepared(self.node, replica, machine, GROUP)
         if replica.group != GROUP or not isinstance(machine, CoordinatorMachine):
             return
-        driver = self.driver = Driver(machine, self.node.clock.now_ms())
+        driver = self.driver = PhaseTwoDriver(machine, self.node.clock.now_ms())
         self._claims = ClaimTable(driver.workers)
         decided = asyncio.Event()
 
@@ -330,7 +330,7 @@ class TransactionsService(Service):
                 self._on_settled(gid)
 
     @asynccontextmanager
-    async def _calling_services(self, driver: Driver) -> AsyncIterator[None]:
+    async def _calling_services(self, driver: PhaseTwoDriver) -> AsyncIterator[None]:
         """Makes this node confirm and cancel branches at the configured HTTP services until the `with` block exits."""
         if not self.settings.services:
             yield

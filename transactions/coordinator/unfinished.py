@@ -12,7 +12,7 @@ from operator import attrgetter
 
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import HostingNode, StatusLine
-from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS, Driver
+from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS, PhaseTwoDriver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.coordinator.reassignment import Successors
 from quorate.transactions.records import GROUP, Branch, BranchState, Mode, State, TransactionRecord, capability
@@ -57,7 +57,7 @@ def local_machine(node: HostingNode) -> CoordinatorMachine:
 
 
 def build_report(
-    machine: CoordinatorMachine, driver: Driver | None, *, gid: str = "", limit: int, now_ms: int, unix_ms: int
+    machine: CoordinatorMachine, driver: PhaseTwoDriver | None, *, gid: str = "", limit: int, now_ms: int, unix_ms: int
 ) -> StatusReport:
     """Returns a report on one transaction, or on the most urgent transactions if `gid` is empty.
 
@@ -97,7 +97,7 @@ def _urgency(transaction: TransactionRecord) -> tuple[bool, int]:
 
 
 def _unfinished(
-    transaction: TransactionRecord, driver: Driver | None, successors: Successors, now_ms: int, unix_ms: int
+    transaction: TransactionRecord, driver: PhaseTwoDriver | None, successors: Successors, now_ms: int, unix_ms: int
 ) -> UnfinishedTransaction:
     awaited = []
     if transaction.state != State.ACTIVE:
@@ -108,7 +108,9 @@ def _unfinished(
     return UnfinishedTransaction(transaction._replace(branches=bare), tuple(awaited))
 
 
-def _pending_branch(gid: str, branch: Branch, driver: Driver | None, successors: Successors, now_ms: int, unix_ms: int) -> PendingBranch:
+def _pending_branch(
+    gid: str, branch: Branch, driver: PhaseTwoDriver | None, successors: Successors, now_ms: int, unix_ms: int
+) -> PendingBranch:
     if branch.state == BranchState.HEURISTIC:
         cause = branch.note or ("it has no cancel handler" if branch.mode == Mode.ACTION else "")
         return PendingBranch(branch.id, participant(branch), True, 0, 0, 0, cause)
@@ -123,7 +125,7 @@ def _pending_branch(gid: str, branch: Branch, driver: Driver | None, successors:
     return PendingBranch(branch.id, participant(branch), False, worker_count, attempts.count, unix_ms + wait_ms, attempts.error)
 
 
-def _ownerless(driver: Driver | None, unix_ms: int) -> list[Branch]:
+def _ownerless(driver: PhaseTwoDriver | None, unix_ms: int) -> list[Branch]:
     """Returns the branches that no connected process has been able to finish for a while. A follower knows of none."""
     if driver is None:
         return []
@@ -138,7 +140,7 @@ def _ownerless(driver: Driver | None, unix_ms: int) -> list[Branch]:
     return list(chain.from_iterable(needed.values()))
 
 
-def samples(machine: CoordinatorMachine, driver: Driver | None, unix_ms: int) -> Iterator[Sample]:
+def samples(machine: CoordinatorMachine, driver: PhaseTwoDriver | None, unix_ms: int) -> Iterator[Sample]:
     """Yields the metrics. Branches are counted only in the oldest EXAMINED_MAX decided transactions."""
     unfinished = machine.unfinished.values()
     by_state = Counter(map(_state_of, unfinished))
@@ -158,7 +160,7 @@ def samples(machine: CoordinatorMachine, driver: Driver | None, unix_ms: int) ->
         yield Sample(DECISIONS, "counter", DECISIONS_HELP, {"decision": LABELS[state]}, count)
 
 
-def status_line(machine: CoordinatorMachine, driver: Driver | None, unix_ms: int) -> StatusLine:
+def status_line(machine: CoordinatorMachine, driver: PhaseTwoDriver | None, unix_ms: int) -> StatusLine:
     """Returns the transactions line of the dashboard. The line is flagged as alarming if a decided transaction has been unfinished for too
     long.
     """

@@ -44,7 +44,7 @@ from quorate.transactions.outbox.tables import (
 )
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Dialect, ReadOnlyServer
-from quorate.transactions.sql.open_transaction import Stage
+from quorate.transactions.sql.open_transaction import SessionStage
 
 TRANSACTION_TIMEOUT_S = 5.0
 """The timeout of a relay's transaction, which normally takes milliseconds. If a relay is paused for longer, the database ends its
@@ -299,7 +299,7 @@ class OutboxStore:
             if isinstance(error, Exception):
                 raise self._connections.explained(error) from None
             raise
-        transaction.stage = Stage.ENDED
+        transaction.stage = SessionStage.ENDED
         await transaction.release()
 
 

@@ -12,7 +12,7 @@ from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId, BranchResult, Work
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure
-from quorate.transactions.sql.open_transaction import OpenTransaction, Stage, discard
+from quorate.transactions.sql.open_transaction import OpenTransaction, SessionStage, discard
 from quorate.transactions.sql.tables import Mark, Tables, is_tombstone
 
 CONNECTION_HOLD_S = 5.0
@@ -108,11 +108,11 @@ class SqlWork(_BranchWork):
             if is_tombstone(error, self._branch):
                 raise own_refusal(f"branch {self._branch} was rolled back before it was prepared") from None
             raise database.connections.explained(error) from None
-        transaction.stage = Stage.PREPARED
+        transaction.stage = SessionStage.PREPARED
         self._hold()
 
     def _hold(self) -> None:
-        if self._branch in self._database.works and self._transaction.stage is Stage.PREPARED:
+        if self._branch in self._database.works and self._transaction.stage is SessionStage.PREPARED:
             self._held = asyncio.get_running_loop().call_later(CONNECTION_HOLD_S, lambda: self._database.spawn(self.leave()))
 
     async def _check_prepared(self) -> None:
@@ -136,7 +136,7 @@ class SqlWork(_BranchWork):
         await asyncio.shield(self._database.spawn(self._roll_back()))
 
     async def _roll_back(self) -> None:
-        if self._transaction.stage in (Stage.OPEN, Stage.GIVEN_UP):
+        if self._transaction.stage in (SessionStage.OPEN, SessionStage.GIVEN_UP):
             await self._transaction.rollback()
             if self._database.works.pop(self._branch, None) is self:
                 self._database.abandoned(self._branch)
@@ -157,7 +157,7 @@ class SqlWork(_BranchWork):
         if self._held is not None:
             self._held.cancel()
         transaction, dialect = self._transaction, self._database.dialect
-        if transaction.stage is not Stage.PREPARED:
+        if transaction.stage is not SessionStage.PREPARED:
             await transaction.revoke()
             return False
         try:
@@ -167,7 +167,7 @@ class SqlWork(_BranchWork):
             if not isinstance(error, Exception):
                 raise
             return False
-        transaction.stage = Stage.ENDED
+        transaction.stage = SessionStage.ENDED
         if dialect.is_release_local:
             await transaction.release()
         else:
@@ -180,7 +180,7 @@ class SqlWork(_BranchWork):
             return
         if self._held is not None:
             self._held.cancel()
-        if self._transaction.stage is not Stage.PREPARED:
+        if self._transaction.stage is not SessionStage.PREPARED:
             await self._transaction.rollback()
         elif self._database.dialect.is_prepared_bound:
             await discard(self._transaction.connection)

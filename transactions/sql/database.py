@@ -24,7 +24,7 @@ from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.evidence import Evidence
 from quorate.transactions.sql.migrations import guard_autogenerate
-from quorate.transactions.sql.open_transaction import OpenTransaction, Stage
+from quorate.transactions.sql.open_transaction import OpenTransaction, SessionStage
 from quorate.transactions.sql.results import Results
 from quorate.transactions.sql.session_writes import holding
 from quorate.transactions.sql.tables import REMOVED_MAX, Mark, Row, Tables, check_branch, row
@@ -351,7 +351,7 @@ class SqlDatabase(DecidingResource, LocalResource):
             if not await has_committed():
                 raise explained from None
         else:
-            transaction.stage = Stage.ENDED
+            transaction.stage = SessionStage.ENDED
             await transaction.release()
 
     async def _has_committed(self, branch: BranchId, operation: Operation) -> bool:

@@ -53,7 +53,7 @@ NOT_FLUSHED = (
 ALREADY_ENDED = "this transaction has already ended; start a new one"
 
 
-class Stage(Enum):
+class SessionStage(Enum):
     OPEN = "open"
     GIVEN_UP = "rolled back by the application; session.rollback() ends the whole transaction, so use begin_nested() for a partial rollback"
     REVOKED = "rolled back by the coordinator"
@@ -75,7 +75,7 @@ class OpenTransaction:
     ) -> None:
         assert connection.sync_connection is not None, "the connection has not been started"
         self._driver = connection.dialect.driver, connection.sync_connection.connection.driver_connection
-        self.stage = Stage.OPEN
+        self.stage = SessionStage.OPEN
         self.connection = connection
         self.send = dialect.sender(*self._driver)
         self.details: Mapping[str, str | int] = {}
@@ -140,9 +140,9 @@ class OpenTransaction:
         """Rolls the transaction back. This method never raises. If the rollback fails, the method closes the connection, which makes the
         database roll back.
         """
-        if self.stage in (Stage.ENDED, Stage.PREPARED):
+        if self.stage in (SessionStage.ENDED, SessionStage.PREPARED):
             return
-        was_open, self.stage = self.stage is Stage.OPEN, Stage.ENDED
+        was_open, self.stage = self.stage is SessionStage.OPEN, SessionStage.ENDED
         try:
             await self._user.wait(self._until)
             async with timeout_after(RESPONSE_TIMEOUT_S):
@@ -179,7 +179,7 @@ class OpenTransaction:
     async def lose(self) -> None:
         """Ends the transaction after its connection has been lost."""
         await notice_loss(self.connection)
-        self.stage = Stage.ENDED
+        self.stage = SessionStage.ENDED
         await discard(self.connection)
 
     async def revoke(self) -> None:
@@ -187,8 +187,8 @@ class OpenTransaction:
 
         It is called when the global transaction has been decided elsewhere.
         """
-        if self.stage is Stage.OPEN:
-            self.stage = Stage.REVOKED
+        if self.stage is SessionStage.OPEN:
+            self.stage = SessionStage.REVOKED
             await discard(self.connection)
 
     async def time_out(self) -> None:
@@ -196,27 +196,32 @@ class OpenTransaction:
 
         The session is not touched, because the thread may be using it. The owner still has to call `rollback`.
         """
-        if self.stage is Stage.OPEN:
-            self.stage, self._end_reason = Stage.GIVEN_UP, "the transaction timed out and was rolled back"
+        if self.stage is SessionStage.OPEN:
+            self.stage, self._end_reason = SessionStage.GIVEN_UP, "the transaction timed out and was rolled back"
             with suppress(Exception):
                 await self.connection.invalidate()
 
     def check(self) -> None:
         """Raises Refused if the transaction has ended. This check prevents the application from using an ended transaction."""
-        if self.stage is Stage.OPEN and self._has_begun and not self._end_reason and self._dialect.has_left_transaction(*self._driver):
+        if (
+            self.stage is SessionStage.OPEN
+            and self._has_begun
+            and not self._end_reason
+            and self._dialect.has_left_transaction(*self._driver)
+        ):
             self._end_reason = ENDED_UNSEEN
         if self._end_reason:
             raise own_refusal(self._end_reason)
-        if self.stage is Stage.ENDED:
+        if self.stage is SessionStage.ENDED:
             raise own_refusal(ALREADY_ENDED)
-        if self.stage is not Stage.OPEN:
+        if self.stage is not SessionStage.OPEN:
             raise own_refusal(f"cannot run more statements, because this transaction has been {self.stage.value}")
 
     async def flush_objects(self) -> None:
         """Sends the changes of the session's ORM objects. An ended transaction is left for `flush` to report."""
         await self._user.wait(self._until)
         own = self.session.sync_session
-        if self.stage is Stage.OPEN and not self._end_reason and (own.new or (own.identity_map and (own.dirty or own.deleted))):
+        if self.stage is SessionStage.OPEN and not self._end_reason and (own.new or (own.identity_map and (own.dirty or own.deleted))):
             if before_commit_listeners(own):
                 advise(False, NOT_FLUSHED, type(own))
             else:
@@ -238,21 +243,21 @@ class OpenTransaction:
     # SQLAlchemy connection events
 
     def on_commit(self) -> None:
-        if self.stage is Stage.OPEN:
+        if self.stage is SessionStage.OPEN:
             raise BadRequest(
                 "commit() is not allowed here, because this connection is committed by its global transaction; remove the call"
             )
 
     def on_rollback(self, connection: Connection) -> None:
-        if self.stage is Stage.OPEN:
-            self.stage = Stage.GIVEN_UP
+        if self.stage is SessionStage.OPEN:
+            self.stage = SessionStage.GIVEN_UP
             if not connection.invalidated:
                 self._now(connection, self._roll_back)
 
     def on_options(self, connection: Connection, options: dict[str, object]) -> None:
         """Restarts the transaction if the session sets an isolation level."""
         level = options.get("isolation_level")
-        if level is None or self.stage is not Stage.OPEN:
+        if level is None or self.stage is not SessionStage.OPEN:
             return
         if str(level).upper() == "AUTOCOMMIT":
             raise BadRequest("the session of a transaction cannot use the isolation level AUTOCOMMIT; use the database's engine instead")
@@ -292,7 +297,7 @@ class OpenTransaction:
 
     def on_error(self, connection: Connection, error: BaseException) -> None:
         """Checks whether the server has rolled back the whole transaction or only the failed statement."""
-        if self.stage is not Stage.OPEN or self._end_reason or self._dialect.failure(error) is Failure.LOST:
+        if self.stage is not SessionStage.OPEN or self._end_reason or self._dialect.failure(error) is Failure.LOST:
             return
         try:
             self._now(connection, self._dialect.refresh_status)

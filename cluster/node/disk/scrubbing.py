@@ -23,7 +23,7 @@ from quorate.cluster.storage.background import DiskQueue
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import REPLACE_ADVICE, StorageError
 from quorate.cluster.storage.files import Stamp
-from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.journal import WriteAheadLog
 from quorate.cluster.storage.verification import SHORTAGES, LogReplaced, Steps
 from quorate.errors import QuorateError
 from quorate.logs import logger
@@ -60,7 +60,7 @@ class NeededFile:
 class Scrubber:
     """Finds and repairs the damaged files of one node."""
 
-    def __init__(self, node: HostingNode, alarms: Alarms, directory: DataDirectory, journal: Journal, disk: DiskQueue) -> None:
+    def __init__(self, node: HostingNode, alarms: Alarms, directory: DataDirectory, journal: WriteAheadLog, disk: DiskQueue) -> None:
         self._node = node
         self._alarms = alarms
         self._directory = directory

@@ -22,7 +22,7 @@ from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.storage.background import DiskQueue
 from quorate.cluster.storage.directory import DataDirectory
-from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.journal import WriteAheadLog
 from quorate.protocols.core import NodeId
 
 CHECKS_PER_TIMEOUT = 4
@@ -45,7 +45,7 @@ class StallDetector:
     """Measures how long the disk takes to make a write durable, and acts on the result."""
 
     def __init__(
-        self, node: HostingNode, config: NodeConfig, alarms: Alarms, directory: DataDirectory, journal: Journal, network: PeerNetwork
+        self, node: HostingNode, config: NodeConfig, alarms: Alarms, directory: DataDirectory, journal: WriteAheadLog, network: PeerNetwork
     ) -> None:
         self.problem = ""
         """The reason why the node fails its readiness probe, or an empty string."""

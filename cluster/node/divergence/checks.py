@@ -16,7 +16,7 @@ from quorate.cluster.alarms import AlarmKind, Alarms
 from quorate.cluster.config.settings import UNSAFE, NodeConfig
 from quorate.cluster.node.divergence.calls import ChunkRequest, HashRequest, PadRequest, PeerCalls, Request, SnapshotRequest, Verdict
 from quorate.cluster.node.divergence.comparison import NOT_CANONICAL, Comparison
-from quorate.cluster.node.divergence.quarantine import Quarantine, Stage, take_snapshot
+from quorate.cluster.node.divergence.quarantine import Quarantine, QuarantineStage, take_snapshot
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -152,7 +152,7 @@ class ReplicaChecks:
         if isinstance(request, PadRequest):  # A replica that is rejoining can be elected, and then serves its own request.
             _pad(replica, PAD_COUNT)
             return b""
-        if quarantine.stage is not Stage.SERVING:
+        if quarantine.stage is not QuarantineStage.SERVING:
             raise Unavailable(DIVERGED)
         replica.check_running()
         match request:
@@ -189,7 +189,7 @@ class ReplicaChecks:
 
     async def _on_verdict(self, quarantine: Quarantine, verdict: Verdict) -> bytes:
         replica = quarantine.replica
-        if verdict.index <= quarantine.suspect_index or quarantine.stage is not Stage.SERVING:
+        if verdict.index <= quarantine.suspect_index or quarantine.stage is not QuarantineStage.SERVING:
             return b""
         if replica.node in verdict.outvoted:
             self._raise_stopped(replica, verdict.difference)
@@ -223,7 +223,7 @@ class ReplicaChecks:
         if replica.state.is_final:
             replica.check_running()
         try:
-            if quarantine.stage is Stage.SERVING:
+            if quarantine.stage is QuarantineStage.SERVING:
                 # A source that cannot help must not cost the group a replica.
                 await self.calls.call(group, source, SnapshotRequest(self.calls.new_id(), replica.applier.index))
                 self._raise_stopped(replica, "according to an operator")

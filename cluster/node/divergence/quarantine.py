@@ -39,7 +39,7 @@ SNAPSHOT_POLLS_MAX = 600
 """How long a replica waits to apply an index and for a running snapshot to finish."""
 
 
-class Stage(Enum):
+class QuarantineStage(Enum):
     """The stages of a replica, in order. A rebuild ends in SERVING, or in ISOLATED if it fails."""
 
     SERVING = auto()
@@ -60,22 +60,22 @@ class Quarantine:
         self._marked = marked
         self._marker = os.path.join(store.directory, MARKER)
         self._lock = asyncio.Lock()
-        self.stage = Stage.SERVING
+        self.stage = QuarantineStage.SERVING
         self.suspect_index = 0
         """The index up to which this replica's snapshots, and verdicts about it, can refer to the diverged state."""
         self._offered: dict[NodeId, str] = {}
         """The ID of the snapshot that was last offered to each peer since the quarantine began."""
         if store.files.exists(self._marker):
-            self._suspend(Stage.ISOLATED)
+            self._suspend(QuarantineStage.ISOLATED)
 
-    def _suspend(self, stage: Stage) -> None:
+    def _suspend(self, stage: QuarantineStage) -> None:
         replica = self.replica
         self.stage, self.suspect_index, self._offered = stage, replica.applier.index, {}
         self._transport.allows = self._allows
         replica.suspend(f"its state of group {replica.group} has diverged; run `quorate replicas rebuild {replica.node}`")
 
     def _allows(self, to: NodeId, message: Message) -> bool:
-        if self.stage is Stage.ISOLATED:
+        if self.stage is QuarantineStage.ISOLATED:
             return False
         if isinstance(message, Offer):
             if message.snapshot.index <= self.suspect_index:
@@ -85,10 +85,10 @@ class Quarantine:
 
     async def enter(self, successor: NodeId | None) -> None:
         """Takes the replica out of service. A leader hands over to `successor`."""
-        if self.stage is not Stage.SERVING:
+        if self.stage is not QuarantineStage.SERVING:
             return
         replica, was_leader = self.replica, self.replica.is_leader
-        self._suspend(Stage.LEAVING)
+        self._suspend(QuarantineStage.LEAVING)
         async with self._lock:
             if was_leader and successor is not None:
                 replica.transfer_own(successor)
@@ -100,7 +100,7 @@ class Quarantine:
                 if replica.core.leader not in (None, replica.node):
                     break
                 await asyncio.sleep(POLL_S)
-            self.stage = Stage.ISOLATED
+            self.stage = QuarantineStage.ISOLATED
 
     async def _write_marker(self) -> None:
         await asyncio.to_thread(replace_file, self.store.files, self._marker, f"{self.replica.suspension}\n".encode())
@@ -108,20 +108,20 @@ class Quarantine:
     async def rebuild(self, calls: PeerCalls, source: NodeId) -> None:
         """Replaces the state with that of `source`, and returns the replica to service. A concurrent call waits for the first one."""
         async with self._lock:
-            if self.stage is Stage.SERVING:
+            if self.stage is QuarantineStage.SERVING:
                 return
             try:
                 await self._rebuild(calls, source)
             except BaseException:
-                self._suspend(Stage.ISOLATED)
+                self._suspend(QuarantineStage.ISOLATED)
                 raise
-            self.stage = Stage.SERVING
+            self.stage = QuarantineStage.SERVING
 
     async def _rebuild(self, calls: PeerCalls, source: NodeId) -> None:
         replica, applier = self.replica, self.replica.applier
         snapshot = await self._download(calls, source)
         await applier.replace(snapshot, await asyncio.to_thread(self.store.read, snapshot), replica.scheduler)
-        self.stage, self.suspect_index = Stage.REJOINING, snapshot.index
+        self.stage, self.suspect_index = QuarantineStage.REJOINING, snapshot.index
         await self._pad_until(calls, lambda: applier.queued_index > snapshot.index, "catch up with a leader")
         replica.resume()
 

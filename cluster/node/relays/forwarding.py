@@ -18,7 +18,7 @@ from quorate.cluster.peers.tunnel import Tunnel
 from quorate.cluster.security.access.control import ConnectedCaller
 from quorate.cluster.wire.draining import STOPPING, wait_while
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR
-from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection, unexpected_failure
+from quorate.cluster.wire.rpc import Method, ServerConnection, StreamFlusher, unexpected_failure
 from quorate.cluster.wire.splice import Splice
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.tasks import timeout_after
@@ -34,7 +34,7 @@ CHECK_S = 1.0
 class Relay:
     """Relays client connections to other members. `refusal` applies the limits of the client port to a file descriptor."""
 
-    def __init__(self, node: HostingNode, relayed: RelayedClients, refusal: Callable[[int], str], outbox: Outbox) -> None:
+    def __init__(self, node: HostingNode, relayed: RelayedClients, refusal: Callable[[int], str], outbox: StreamFlusher) -> None:
         self._node = node
         self._relayed = relayed
         self._refusal = refusal

@@ -19,7 +19,7 @@ from contextlib import AbstractAsyncContextManager
 from time import perf_counter
 from typing import Protocol
 
-from closed_loop import Driver
+from closed_loop import LoadDriver
 from quantiles import quantile
 
 KEY_COUNT = 10_000
@@ -44,7 +44,7 @@ def respond(**fields: object) -> None:
     print(json.dumps(fields), flush=True)
 
 
-class Cell(Driver):
+class Cell(LoadDriver):
     """A load driver for one measurement. It prints @start and @end to notify the harness when the measured period begins and ends."""
 
     def begin_measuring(self) -> None:

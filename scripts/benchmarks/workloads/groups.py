@@ -93,7 +93,7 @@ def puts(clients: list[Client], value: bytes) -> Iterator[Awaitable[object]]:
         yield rng.choice(clients).put(b"%0*d" % (KEY_BYTES, rng.randrange(KEY_COUNT)), value)
 
 
-def report(what: str, driver: closed_loop.Driver, value: bytes, before: Totals, after: Totals) -> None:
+def report(what: str, driver: closed_loop.LoadDriver, value: bytes, before: Totals, after: Totals) -> None:
     latencies = driver.latencies_ms()
     if after.revisions - before.revisions != len(latencies):
         raise BenchError(f"{len(latencies)} writes were acknowledged, but the revisions advanced by {after.revisions - before.revisions}")

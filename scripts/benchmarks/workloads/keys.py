@@ -130,7 +130,7 @@ class Load:
     @asynccontextmanager
     async def during(self, what: str) -> AsyncIterator[None]:
         """Keeps the load running for the duration of the `async with` block, and then prints the results. A failed put ends the run."""
-        driver = closed_loop.Driver()
+        driver = closed_loop.LoadDriver()
         async with driver.running(driver.repeat(self._puts(lane)) for lane in range(IN_FLIGHT)):
             driver.begin_measuring()
             yield

@@ -286,7 +286,7 @@ async def dbos_cell(dbos: LoadGenerator, system: str, in_flight: int, warm_s: fl
 
 async def failover(load: Load, cluster: Quorate, client: Client) -> Row:
     """Kills the coordinator's leader with SIGKILL under load, and measures the longest interval without a completed transaction."""
-    driver = closed_loop.Driver(QuorateError)
+    driver = closed_loop.LoadDriver(QuorateError)
     async with driver.running(driver.repeat(iter(load.works["quorate"], None)) for _ in range(FAILOVER_IN_FLIGHT)):
         await asyncio.sleep(KILL_AFTER_S)
         leader = int((await client.group(GROUP).status()).node.removeprefix("n")) - 1

@@ -18,7 +18,7 @@ from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads.meter import OperationMeter
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Verdict
-from quorate.testkit.closed_loop import Driver
+from quorate.testkit.closed_loop import LoadDriver
 
 
 class Clock(Protocol):
@@ -153,7 +153,7 @@ class ClientTasks(Workload, RenamedMembers):
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)
-        self._driver = Driver()
+        self._driver = LoadDriver()
 
     @abstractmethod
     def _work(self) -> Iterator[Coroutine[object, object, None]]:

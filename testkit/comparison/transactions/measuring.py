@@ -7,7 +7,7 @@ from random import Random
 import uvloop
 
 from quorate.quantiles import quantile
-from quorate.testkit.closed_loop import Driver, Requests
+from quorate.testkit.closed_loop import LoadDriver, Requests
 from quorate.testkit.comparison.live import Plan, ShowProgress
 from quorate.testkit.comparison.load import WARM_S
 from quorate.testkit.comparison.measurements import of
@@ -91,7 +91,7 @@ class Run:
         def moves(accounts: range) -> Requests:
             return iter(lambda: transfers.move(self._rng.choice(accounts), 1), None)
 
-        driver = Driver()
+        driver = LoadDriver()
         loops = (driver.repeat(moves(range(first, ACCOUNTS, in_flight))) for first in range(in_flight))
         await driver.measure(loops, self._plan.seconds, warm_s=WARM_S, drain=True)
         self._add(f"transfer.rate.{in_flight}", transfers.name, driver.rate())

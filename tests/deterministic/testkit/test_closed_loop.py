@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from quorate.errors import Overloaded, QuorateError
-from quorate.testkit.closed_loop import Driver, measure
+from quorate.testkit.closed_loop import LoadDriver, measure
 
 
 async def test_a_load_keeps_a_fixed_number_of_requests_in_flight_and_counts_failures() -> None:
@@ -23,7 +23,7 @@ async def test_a_load_keeps_a_fixed_number_of_requests_in_flight_and_counts_fail
         if failing:
             raise Overloaded
 
-    driver, requests = Driver(QuorateError, error_pause_s=0), (operation() for _ in range(20))
+    driver, requests = LoadDriver(QuorateError, error_pause_s=0), (operation() for _ in range(20))
     await driver.measure((driver.repeat(requests) for _ in range(5)), None)
 
     assert (20, 5) == (calls, peak)
@@ -44,7 +44,7 @@ async def test_an_error_that_is_not_tolerated_stops_all_loops_and_propagates() -
 
 
 async def test_a_block_that_raises_cancels_the_requests_in_flight() -> None:
-    driver, unanswered = Driver(), asyncio.get_running_loop().create_future()
+    driver, unanswered = LoadDriver(), asyncio.get_running_loop().create_future()
 
     with pytest.raises(KeyError):
         async with driver.running([driver.repeat([unanswered])]):

@@ -12,7 +12,7 @@ from quorate.protocols.core import Entry, Kind
 from quorate.steps import Steps
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions import commands
-from quorate.transactions.coordinator.driver import COUNTED_PER_STEP, Driver
+from quorate.transactions.coordinator.driver import COUNTED_PER_STEP, PhaseTwoDriver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.encoding import STEP_ITEMS, ResultTag, stamped
 from quorate.transactions.records import GROUP, KEYS_MAX, Branch, BranchState, Mode, registration
@@ -151,7 +151,7 @@ def test_requests_for_many_transactions_take_steps_or_pages() -> None:
     assert 1 == largest_change(machine.start_command(entry(batch)), machine.unfinished.__len__)
     assert 0 < len(unpackb(machine.query(packb(commands.ListUnfinished("", 1_000).row)))[1]) < len(gids)
     assert 1 == largest_change(machine.start_command(entry(expire.row)), lambda: sum(machine.counts.values()))
-    assert [None] * 2 == list(Driver(machine, 0).retry(0))
+    assert [None] * 2 == list(PhaseTwoDriver(machine, 0).retry(0))
     assert 1 == largest_change(machine.start_command(entry(finish.row)), machine.unfinished.__len__)
 
 

@@ -21,7 +21,7 @@ from quorate.testkit.node_simulator.host import Host
 from quorate.transactions import Coordinator, Outcome
 from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
 from quorate.transactions.client.registrar import Registrar
-from quorate.transactions.coordinator.driver import Driver
+from quorate.transactions.coordinator.driver import PhaseTwoDriver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import GROUP
@@ -336,7 +336,7 @@ def a_database_is_down_for_several_attempts_at_phase_two(bank: Bank) -> None:
 
 def no_time_to_reconnect(patch: pytest.MonkeyPatch) -> None:
     """A new leader treats every caller that has not reconnected yet as dead."""
-    patch.setattr(Driver, "_had_time", lambda *_: True)
+    patch.setattr(PhaseTwoDriver, "_had_time", lambda *_: True)
 
 
 def guess_the_decision(patch: pytest.MonkeyPatch, guess: Outcome) -> None:
@@ -363,18 +363,18 @@ def caller_presumes_commit(patch: pytest.MonkeyPatch) -> None:
 
 def no_recovery(patch: pytest.MonkeyPatch) -> None:
     """The leader gives nobody the branches that the caller has left open."""
-    patch.setattr(Driver, "_carry_out", lambda *_, **__: None)
+    patch.setattr(PhaseTwoDriver, "_carry_out", lambda *_, **__: None)
 
 
 def no_retry(patch: pytest.MonkeyPatch) -> None:
     """The leader makes one attempt at each branch."""
-    carry_out = Driver._carry_out
+    carry_out = PhaseTwoDriver._carry_out
 
-    def carry_out_once(driver: Driver, transaction, *arguments: object, **options: object) -> None:
+    def carry_out_once(driver: PhaseTwoDriver, transaction, *arguments: object, **options: object) -> None:
         if transaction.gid not in driver._attempts:
             carry_out(driver, transaction, *arguments, **options)
 
-    patch.setattr(Driver, "_carry_out", carry_out_once)
+    patch.setattr(PhaseTwoDriver, "_carry_out", carry_out_once)
 
 
 def decides_twice(patch: pytest.MonkeyPatch) -> None:

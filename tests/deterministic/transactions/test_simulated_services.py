@@ -18,7 +18,7 @@ from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.recovery import Recovery
 from quorate.transactions.coordinator import retention
 from quorate.transactions.coordinator.decisions import Decisions
-from quorate.transactions.coordinator.driver import Driver
+from quorate.transactions.coordinator.driver import PhaseTwoDriver
 from quorate.transactions.coordinator.http_api import HttpApi
 from quorate.transactions.coordinator.log_clock import LogClock
 from quorate.transactions.coordinator.outcomes import Outcomes
@@ -592,7 +592,7 @@ def deduplication_by_the_wall_clock(patch: Patch) -> None:
 
 
 def deadlines_by_the_wall_clock(patch: Patch) -> None:
-    patch.setattr(Driver, "_deadline_ms", lambda driver, transaction, now_ms, unix_ms: now_ms + transaction.deadline_ms - unix_ms)
+    patch.setattr(PhaseTwoDriver, "_deadline_ms", lambda driver, transaction, now_ms, unix_ms: now_ms + transaction.deadline_ms - unix_ms)
 
 
 def the_driver_accepts_negative_ages(patch: Patch) -> None:

@@ -4,19 +4,20 @@ import subprocess
 import sys
 from pathlib import Path
 
-from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.journal import WriteAheadLog
 from tests.support.cluster.storage.world import ManualLoop
 
 WRITER = """
 import asyncio, sys
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 from quorate.cluster.storage.files import RealFiles
-from quorate.cluster.storage.journal import Journal, JournalOptions
+from quorate.cluster.storage.journal import JournalOptions, WriteAheadLog
 from quorate.protocols.core import Effects, Entry
 
 async def main():
     files = FaultyFiles(RealFiles(), sync_below=False)
-    journal = Journal.open(sys.argv[1], asyncio.get_running_loop(), fresh=True, files=files, options=JournalOptions(segment_bytes=1 << 16))
+    options = JournalOptions(segment_bytes=1 << 16)
+    journal = WriteAheadLog.open(sys.argv[1], asyncio.get_running_loop(), fresh=True, files=files, options=options)
     files.faults.skip_sync = sys.argv[2] == "lying"
     group = journal.group("g")
     serial = 0
@@ -40,7 +41,7 @@ def killed_writer(directory: Path, disk: str) -> tuple[int, int]:
         acknowledged = [int(process.stdout.readline()) for _ in range(300)]
         process.kill()
         acknowledged += [int(line) for line in process.stdout.read().split("\n")[:-1]]
-    journal = Journal.open(str(directory), ManualLoop(), fresh=False)
+    journal = WriteAheadLog.open(str(directory), ManualLoop(), fresh=False)
     entries = journal.group("g").load().entries
     journal.close()
     assert list(range(1, len(entries) + 1)) == [entry.index for entry in entries]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.tasks import wait_until_set
-from quorate.transactions.coordinator.driver import Driver
+from quorate.transactions.coordinator.driver import PhaseTwoDriver
 from quorate.transactions.coordinator.groups import CALL_TIMEOUT_S
 from quorate.transactions.coordinator.log_clock import TICK_INTERVAL_MS
 from quorate.transactions.coordinator.sagas.scheduler import Scheduler
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 class SagaLeader:
     """The leader's work for durable sagas during one term."""
 
-    def __init__(self, node: HostingNode, log: "Replica", driver: Driver) -> None:
+    def __init__(self, node: HostingNode, log: "Replica", driver: PhaseTwoDriver) -> None:
         self._node = node
         self._log = log
         self._driver = driver

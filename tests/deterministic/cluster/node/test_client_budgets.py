@@ -13,7 +13,7 @@ from quorate.cluster.replica.reading import Read
 from quorate.cluster.scheduler import READS_MAX, Scheduler
 from quorate.cluster.wire.budgets import MIB, PROGRESS_S, Budgets
 from quorate.cluster.wire.paced import CHUNK_BYTES, FLUSHES_MAX, READ_AHEAD_BYTES
-from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection, pack
+from quorate.cluster.wire.rpc import Method, ServerConnection, StreamFlusher, pack
 from quorate.protocols.core import Configuration
 from quorate.protocols.core.machine import ExtendedMachine, MachineHooks
 from quorate.protocols.shared.sessions import Sessions
@@ -77,7 +77,7 @@ class Node(ExtendedMachine):
     def __init__(self, step_count: int = 0) -> None:
         self.work_count = self.view_count = 0
         self.step_count = step_count
-        self.outbox = Outbox()
+        self.outbox = StreamFlusher()
         self.budgets = Budgets(Scheduler(lambda: self.work_count / 10_000), 0)
         self.budgets.unsent.bytes_max, self.budgets.unsent.room_bytes = 8 * MIB, 2 * MIB
         self.applier = Applier(Sessions(self), Configuration(), bool, bool, print, self.budgets.scheduler)

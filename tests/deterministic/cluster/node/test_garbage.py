@@ -17,7 +17,7 @@ from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.coordinator.callbacks import ServiceFinisher
-from quorate.transactions.coordinator.driver import Driver
+from quorate.transactions.coordinator.driver import PhaseTwoDriver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.records import GROUP
 from tests.support.cycles import no_reference_cycles
@@ -126,7 +126,7 @@ def test_a_deposed_coordinator_leaves_no_reference_cycles() -> None:
 
 
 def test_the_worker_for_http_services_is_freed_with_the_workers_of_its_driver() -> None:
-    driver = Driver(CoordinatorMachine(), 0)
+    driver = PhaseTwoDriver(CoordinatorMachine(), 0)
     reference = weakref.ref(ServiceFinisher(["payments"], None, driver, None))
     assert reference() is not None
 

@@ -10,7 +10,7 @@ from quorate.cli.cluster.every_group import replace_everywhere
 from quorate.cluster.alarms import AlarmKind
 from quorate.cluster.node.repair import MemberRepair
 from quorate.cluster.node.suspension import BLOCKED
-from quorate.cluster.peers import witness
+from quorate.cluster.peers import clone_detection
 from quorate.cluster.peers.inbound import PeerInbound
 from quorate.cluster.storage import directory, recovery
 from quorate.cluster.storage.memory_files import MemoryFiles
@@ -133,7 +133,7 @@ def cloned(cluster):
 SAFEGUARDS = {
     shortened: (recovery, "_is_cut_off", lambda *_, **__: False),
     zeroed: (directory, "includes", lambda *_: True),
-    rolled_back: (witness, "includes", lambda *_: True),
+    rolled_back: (clone_detection, "includes", lambda *_: True),
     cloned: (PeerInbound, "is_rival_of", lambda *_: False),
 }
 STORIES = [
@@ -235,7 +235,7 @@ def test_a_clone_exits_permanently_and_the_original_stays(is_damaged):
 
 
 def test_the_alarm_about_a_clone_expires(monkeypatch):
-    monkeypatch.setattr(witness, "CLONE_ALARM_S", 3.0)
+    monkeypatch.setattr(clone_detection, "CLONE_ALARM_S", 3.0)
     with running() as cluster:
         n1, n2, n3 = cluster.hosts.values()
         clone(cluster, n2, n2.disk.image()).start()

@@ -12,7 +12,7 @@ from quorate.cluster.storage import journal
 from quorate.cluster.storage.commit import MERGE_BYTES_MAX
 from quorate.cluster.storage.errors import LogFailed
 from quorate.cluster.storage.files import RealFiles
-from quorate.cluster.storage.journal import Journal, JournalOptions
+from quorate.cluster.storage.journal import JournalOptions, WriteAheadLog
 from quorate.cluster.storage.recovery import read_bodies
 from quorate.cluster.storage.retention import GroupRetention
 from quorate.cluster.storage.segments import Segments
@@ -354,7 +354,7 @@ def test_a_stalled_sync_delays_the_answer_and_nothing_else(tmp_path: Path) -> No
 async def test_with_threads_every_write_is_acknowledged_and_recovered(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     options = JournalOptions(segment_bytes=64 << 10, segments_max=3)
-    journal = Journal.open(str(tmp_path / "wal"), loop, fresh=True, options=options)
+    journal = WriteAheadLog.open(str(tmp_path / "wal"), loop, fresh=True, options=options)
     finished = asyncio.Event()
     groups, last = ("a", "b", "c"), 400
     acknowledged = dict.fromkeys(groups, 0)
@@ -373,7 +373,7 @@ async def test_with_threads_every_write_is_acknowledged_and_recovered(tmp_path: 
     await finished.wait()
     position = journal.close()
     counters = journal.counters
-    again = Journal.open(str(tmp_path / "wal"), loop, fresh=False, clean=position, options=options)
+    again = WriteAheadLog.open(str(tmp_path / "wal"), loop, fresh=False, clean=position, options=options)
     back = {group: indexes(again.group(group).load()) for group in groups}
     again.close()
 
@@ -386,7 +386,7 @@ async def test_with_threads_every_write_is_acknowledged_and_recovered(tmp_path: 
 async def test_with_threads_a_write_is_acknowledged_in_the_context_that_opened_the_log(tmp_path: Path) -> None:
     node, seen = ContextVar("node", default=""), asyncio.get_running_loop().create_future()
     node.set("n1")
-    journal = Journal.open(str(tmp_path / "wal"), asyncio.get_running_loop(), fresh=True)
+    journal = WriteAheadLog.open(str(tmp_path / "wal"), asyncio.get_running_loop(), fresh=True)
     journal.group("g").write(batch(1, entry(1, 1, bytes(1 << 20))), lambda _: seen.set_result(node.get()))
 
     assert "n1" == await seen
@@ -395,7 +395,7 @@ async def test_with_threads_a_write_is_acknowledged_in_the_context_that_opened_t
 
 async def test_with_threads_a_failure_is_reported_on_the_event_loop(tmp_path: Path) -> None:
     files = FaultyFiles(RealFiles())
-    journal = Journal.open(str(tmp_path / "wal"), asyncio.get_running_loop(), fresh=True, files=files)
+    journal = WriteAheadLog.open(str(tmp_path / "wal"), asyncio.get_running_loop(), fresh=True, files=files)
     failed: asyncio.Future[LogFailed] = asyncio.get_running_loop().create_future()
     journal.on_failed = failed.set_result
     files.faults.fail_sync = EIO

@@ -7,7 +7,7 @@ import pytest
 
 from quorate.cluster.storage.errors import DamagedLog, NewerFormat
 from quorate.cluster.storage.files import RealFiles
-from quorate.cluster.storage.journal import Journal, JournalOptions
+from quorate.cluster.storage.journal import JournalOptions, WriteAheadLog
 from quorate.cluster.storage.segments import HEADER_BYTES, SegmentHeader
 from quorate.cluster.storage.wal import MARKER, LogPosition
 from quorate.protocols.core import Entry
@@ -32,8 +32,8 @@ def segment(world: JournalWorld, number: int) -> str:
     return f"{world.directory}/segment-{number:010d}.wal"
 
 
-def reopened(world: JournalWorld, clean: LogPosition | None = None) -> tuple[Journal, list[Entry]]:
-    journal = Journal.open(world.directory, ManualLoop(), fresh=False, clean=clean, files=world.files, options=world.options)
+def reopened(world: JournalWorld, clean: LogPosition | None = None) -> tuple[WriteAheadLog, list[Entry]]:
+    journal = WriteAheadLog.open(world.directory, ManualLoop(), fresh=False, clean=clean, files=world.files, options=world.options)
     return journal, journal.group("g").load().entries
 
 
@@ -146,7 +146,7 @@ def test_a_missing_segment_is_refused(tmp_path: Path, lost: int) -> None:
 
 def test_a_log_without_segments_is_refused_unless_it_is_new(tmp_path: Path) -> None:
     with pytest.raises(DamagedLog, match="the log has no segments"):
-        Journal.open(str(tmp_path / "wal"), ManualLoop(), fresh=False, options=KEEP_ALL)
+        WriteAheadLog.open(str(tmp_path / "wal"), ManualLoop(), fresh=False, options=KEEP_ALL)
 
 
 def test_segments_of_another_log_are_refused(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """A failure of one connection does not affect the others that are flushed with it."""
 
-from quorate.cluster.wire.rpc import Outbox, ServerConnection
+from quorate.cluster.wire.rpc import ServerConnection, StreamFlusher
 from tests.deterministic.cluster.kv.serving import Wire
 
 
@@ -12,7 +12,7 @@ async def test_a_silently_closed_connection_does_not_block_others() -> None:
         def write(self, data: bytes | bytearray | memoryview) -> None:
             raise RuntimeError("the handler is closed")
 
-    outbox = Outbox()
+    outbox = StreamFlusher()
     wires = [ClosedWire(), Wire()]
     connections = [ServerConnection({}, outbox=outbox) for _ in wires]
     for connection, wire in zip(connections, wires, strict=True):

@@ -2,12 +2,12 @@
 
 import pytest
 
-from quorate.testkit.closed_loop import Driver, longest_gap_ms
+from quorate.testkit.closed_loop import LoadDriver, longest_gap_ms
 from quorate.testkit.comparison.live import figures
 
 
 def test_throughput_covers_the_measured_interval_and_costs_are_averaged_over_all_operations() -> None:
-    load = Driver()
+    load = LoadDriver()
     load.measured_from, load.measured_until = 10.0, 12.0
     load.recorded.append([(5.0, 9.0), (9.75, 10.0), (10.0, 10.5), (10.5, 11.5), (11.5, 16.0)])
 

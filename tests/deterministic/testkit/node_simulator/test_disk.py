@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from quorate.cluster.storage.files import read_file, replace_file
-from quorate.cluster.storage.journal import GroupLog, Journal, JournalOptions
+from quorate.cluster.storage.journal import GroupLog, JournalOptions, WriteAheadLog
 from quorate.cluster.storage.memory_files import MemoryFiles
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, Schedule
 from quorate.testkit.node_faults.faulty_files import Crash
@@ -30,7 +30,7 @@ class DiskWorld:
     def start(self) -> None:
         self.steps = JournalSteps(self.loop, lambda: MILLISECOND)
         options = JournalOptions(segment_bytes=4096, segments_max=3, threads=False, on_put=self.steps.put)
-        self.journal = Journal.open("/data/wal", self.loop, fresh=self.is_fresh, files=self.disk, options=options, rng=Random(2))
+        self.journal = WriteAheadLog.open("/data/wal", self.loop, fresh=self.is_fresh, files=self.disk, options=options, rng=Random(2))
         self.is_fresh = False
 
     def storage(self, group: str) -> GroupLog:

@@ -4,7 +4,7 @@ from msgpack import packb
 
 from quorate.protocols.core import Entry, Kind
 from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver, DriverWork
+from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, DriverWork, PhaseTwoDriver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.encoding import stamped
 from quorate.transactions.records import Mode
@@ -23,7 +23,7 @@ class World:
     def __init__(self, *branches: tuple[object, ...], workers: tuple[str, ...] = ("caller",)) -> None:
         self.machine = CoordinatorMachine()
         self.write(0, Command.BEGIN, GID, "caller", 60_000, 2, list(branches))
-        self.driver = Driver(self.machine, 0)
+        self.driver = PhaseTwoDriver(self.machine, 0)
         for worker in workers:
             self.connect(worker, 0)
 

@@ -13,7 +13,7 @@ from quorate.transactions.coordinator.driver import (
     SCAN_INTERVAL_MS,
     SCAN_INTERVAL_MS_MIN,
     SCANNED_MAX,
-    Driver,
+    PhaseTwoDriver,
 )
 from quorate.transactions.records import BranchState, Mode
 from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch
@@ -159,8 +159,8 @@ def test_a_decision_or_a_new_worker_between_scans_does_not_visit_the_other_trans
 
 def test_a_scan_lists_the_capable_workers_once_for_all_its_branches(monkeypatch: pytest.MonkeyPatch) -> None:
     world, _ = committed_backlog(10)
-    listed, capable_workers = [], Driver.capable_workers
-    monkeypatch.setattr(Driver, "capable_workers", lambda driver, branch: listed.append(branch) or capable_workers(driver, branch))
+    listed, capable_workers = [], PhaseTwoDriver.capable_workers
+    monkeypatch.setattr(PhaseTwoDriver, "capable_workers", lambda driver, branch: listed.append(branch) or capable_workers(driver, branch))
 
     assert (10, 1) == (len(world.orders(RETRY_MS)), len(listed))
 

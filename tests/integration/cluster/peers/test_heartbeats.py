@@ -12,7 +12,7 @@ from quorate.cluster.peers.heartbeats import ROWS_MAX, HeartbeatBatch, pack_mess
 from quorate.cluster.peers.peers import GroupTransport
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.wire.codec import decode
-from quorate.cluster.wire.rpc import Outbox
+from quorate.cluster.wire.rpc import StreamFlusher
 from quorate.protocols.core import Configuration, Effects, Entry, Member, Message, NodeId, Storage
 from quorate.protocols.raft import RaftOptions, raft
 from quorate.protocols.raft.engine import Raft
@@ -77,7 +77,7 @@ async def test_replies_use_their_own_frame_and_appends_are_never_delayed_for_bat
 
 async def test_a_single_heartbeat_is_sent_as_an_ordinary_message() -> None:
     frames: list[bytes] = []
-    batch = HeartbeatBatch(Outbox(), frames.append)
+    batch = HeartbeatBatch(StreamFlusher(), frames.append)
     batch.add("orders", Heartbeat(1, 2, 3))
     batch.flush()
 
@@ -146,7 +146,7 @@ class Wire:
 
     def __init__(self, leaders: int) -> None:
         self.clock = VirtualClock()
-        self.outbox = Outbox()
+        self.outbox = StreamFlusher()
         self.scheduler = turn_scheduler(self.clock, self.outbox.flush)
         self.frames: list[bytes] = []
         self.alone: list[tuple[str, Message]] = []

@@ -11,7 +11,7 @@ from quorate.cluster.backup.taking import take
 from quorate.errors import Refused
 from quorate.transactions import Coordinator, Outcome
 from quorate.transactions.administration import Administration
-from quorate.transactions.coordinator.driver import Driver
+from quorate.transactions.coordinator.driver import PhaseTwoDriver
 from quorate.transactions.coordinator.unfinished import samples
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.transactions.services import reason_of, until_ended
@@ -53,7 +53,7 @@ async def test_a_transaction_that_ended_after_the_backup_waits_for_an_operator(t
         coordinator, log = travel(client, calls)[0], Administration(client)
         async with coordinator:
             machine, far_future_ms = n1.node.replica("_transactions").machine, 1 << 50
-            assert not Driver(machine, 0).scan(far_future_ms, far_future_ms).expired
+            assert not PhaseTwoDriver(machine, 0).scan(far_future_ms, far_future_ms).expired
             assert 1 == next(each.value for each in samples(machine, None, 0) if each.name.endswith("heuristic_branches"))
             assert "undecided in the backup" in await reason_of(client, tx.gid)
             assert Outcome.UNDECIDED == await coordinator.outcome(tx.gid)

@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Callable
 
 from quorate.cluster.storage.files import Files, RealFiles
-from quorate.cluster.storage.journal import GroupLog, Journal, JournalOptions
+from quorate.cluster.storage.journal import GroupLog, JournalOptions, WriteAheadLog
 from quorate.testkit.node_faults.faulty_files import FaultyFiles
 
 OPTIONS = JournalOptions(segment_bytes=4096, segments_max=3, threads=False)
@@ -42,7 +42,7 @@ class JournalWorld:
 
     def start(self) -> None:
         self.loop = ManualLoop()
-        self.journal = Journal.open(self.directory, self.loop, fresh=self.fresh, files=self.files, options=self.options)
+        self.journal = WriteAheadLog.open(self.directory, self.loop, fresh=self.fresh, files=self.files, options=self.options)
         self.fresh = False
 
     def storage(self, group: str) -> GroupLog:

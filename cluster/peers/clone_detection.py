@@ -1,4 +1,4 @@
-"""Each node is a witness of its peers' logs. It admits a process only if that process has everything that the node has seen of its log.
+"""Each node watches the logs of its peers. It admits a process only if that process has everything that the node has seen of its log.
 
 A link's `Hello` carries the history of the sender's log (storage/high_water.py), and each message carries the log's durable position. A
 node therefore knows the position before it counts an acknowledgement or a vote. Followers exchange no messages, so a node also announces
@@ -19,7 +19,7 @@ from quorate.cluster.peers.hello import Hello
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import ClonedDirectory, OutdatedDirectory, StorageError
 from quorate.cluster.storage.high_water import Mark, decode_marks, encode_marks, has_forked, includes
-from quorate.cluster.storage.journal import Journal
+from quorate.cluster.storage.journal import WriteAheadLog
 from quorate.errors import BadRequest
 from quorate.logs import logger
 
@@ -32,10 +32,12 @@ CLONE_ALARM_S = 900.0
 NOTICED_LATE = "The copy had already been in use when this was noticed, so the cluster may have lost acknowledged writes"
 
 
-class Witness:
+class CloneDetector:
     """Keeps the high-water marks of this node and of its peers."""
 
-    def __init__(self, node: str, directory: DataDirectory, journal: Journal, alarms: Alarms, is_in_quorum: Callable[[], bool]) -> None:
+    def __init__(
+        self, node: str, directory: DataDirectory, journal: WriteAheadLog, alarms: Alarms, is_in_quorum: Callable[[], bool]
+    ) -> None:
         self._node = node
         self._directory = directory
         self._file = directory.high_water
