@@ -311,8 +311,11 @@ class Watches:
         wants_heartbeats = (True,) if connection.protocol >= HEARTBEAT_PROTOCOL_VERSION else ()
         try:
             first = await self._requests.send(connection, "watch", (self._requests.group, id, request, *wants_heartbeats), deadline_ms)
-        except BaseException:
+        except BaseException as error:
+            was_moved = watch.connection is not connection
             self.unsubscribe(watch)
+            if was_moved and isinstance(error, BadRequest):  # The node reports this client's own cancellation.
+                raise Unavailable(f"the watch could not start, because its node is not ready: {error.message}") from None
             raise
         if type(first) is not int:
             self.unsubscribe(watch)

@@ -279,3 +279,20 @@ def test_a_watch_sends_no_requests_until_its_node_fails(running, engine, fault):
         world.isolate(node) if fault == "isolated" else world.cluster.hosts[node].pause()
         revision = world.do(world.client.put("key", "")).revision
         assert revision == world.do(anext(watch)).revision
+
+
+def test_a_watch_that_is_moved_while_it_starts_goes_on_elsewhere(running):
+    """A watch without a start revision waits for a read barrier, during which its client can give the node up."""
+    with running() as world:
+        watch = world.client.watch("k")
+
+        async def start_and_move():
+            starting = asyncio.create_task(watch.__aenter__())
+            await asyncio.sleep(0)
+            world.client._watches._resume_elsewhere(watch.connection)
+            await starting
+            await world.client.put("k", "v")
+            return (await anext(watch)).current.text
+
+        assert "v" == world.do(start_and_move())
+        assert 2 == world.requests["watch"]
