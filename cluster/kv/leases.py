@@ -179,6 +179,7 @@ class _Checkpoint(NamedTuple):
     number: int = -1
     command: bytes = b""
     expiries: Mapping[int, int] = {}
+    clock_ms: int = 0
 
 
 class Deadlines:
@@ -237,12 +238,17 @@ class Deadlines:
         return Renewal.RENEWED
 
     def recorded_ms(self, id: int, now_ms: int) -> int:
-        """Returns the time that every later leader would still give a lease whose renewal is PENDING, or 0 if that is unknown."""
+        """Returns the time that every later leader would still give a lease whose renewal is PENDING, or 0 if that is unknown.
+
+        The time does not run down while a checkpoint is on its way, because the next one removes the lease's record as it moves the clock.
+        """
         if (lease := self._leases.get(id)) is None or lease.timer is None or lease.timer.is_expiry_proposed:
             return 0
         proposed = self._checkpoint.expiries if self._is_checkpointing else {}
         expiry_ms = min((each[id] for each in (self._leases.expiries, proposed) if id in each), default=None)
-        return 0 if expiry_ms is None else max(0, min(lease.ttl_ms, expiry_ms - self._offset_ms - now_ms))
+        is_in_next = self._is_checkpointing and id in self._outdated and len(self._outdated) <= CHECKPOINT_LEASES_MAX
+        clock_ms = self._checkpoint.clock_ms if is_in_next else now_ms + self._offset_ms
+        return 0 if expiry_ms is None else max(0, min(lease.ttl_ms, expiry_ms - clock_ms))
 
     def remaining_ms(self, id: int, now_ms: int, term: int) -> int:
         """Returns the remaining lifetime of a lease on the leader of `term`, or 0 if the lease does not exist."""
@@ -297,8 +303,8 @@ class Deadlines:
             if not (renewed or recorded or (self._leases.expiries and waited_ms >= interval_ms)):
                 return []
             number = self._leases.checkpoint_count
-            command = encode(lease_checkpoint(term, number, now_ms + self._offset_ms, renewed, recorded))
-            self._checkpoint = _Checkpoint(number, command, dict(zip(recorded[::3], recorded[2::3], strict=True)))
+            command = encode(lease_checkpoint(term, number, clock_ms := now_ms + self._offset_ms, renewed, recorded))
+            self._checkpoint = _Checkpoint(number, command, dict(zip(recorded[::3], recorded[2::3], strict=True)), clock_ms)
         self._checkpointed_ms = now_ms
         return [self._checkpoint.command]
 

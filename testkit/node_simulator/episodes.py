@@ -6,6 +6,7 @@ cannot check these rules, because its faults pile up until nothing is owed:
 - Every request succeeds, and every watch and every connected replica receives the writes, before the faults are healed.
 - The leader keeps its term, unless a fault disables it or interrupts its connections.
 - No lease or lock is lost. A fault that must first be detected may cost a short lease, and only a blackout may cost a long one.
+  So may a new leader that has to send its inherited entries over a thin link first, because no renewal can be confirmed until then.
 """
 
 import asyncio
@@ -37,6 +38,8 @@ RECOVERY_NS_MAX = 60 * SECOND
 CALM_NS = 2 * SECOND
 """How long the leader is still watched after the recovery, and how long a new one must have led before an episode."""
 POLL_NS = 100 * MILLISECOND
+INHERITING_POLLS_MAX = 20
+"""For this many polls, a long lease must survive the transfer of a new leader's inherited entries."""
 CONDITION_SHARES = {"thin links": 0.6, "regions": 0.4, "cut client": 0.35, "idle firewall": 0.03}
 """The probability of each fault that can be combined with any other."""
 EVENT_WEIGHTS = {"": 8, "kill": 2, "isolate": 1, "forget connections": 2, "blackout": 1, "wrong mtu": 2}
@@ -73,6 +76,8 @@ class Episode:
     held: list[tuple[str, float, asyncio.Event]] = field(default_factory=list)
     """The description, TTL and `lost` event of each lease and lock."""
     faults: list[str] = field(default_factory=list)
+    inheriting: set[int] = field(default_factory=set)
+    """The polls at which entries were in transit while no leader was serving."""
 
 
 class Episodes:
@@ -196,11 +201,17 @@ class Episodes:
             faults = "; ".join(self._episode.faults) or "none"
             raise LivenessViolation(f"{broken} at {self._cluster.loop.now_ns / SECOND:.1f} s. Faults: {faults}")
 
+    def _is_inheriting(self) -> bool:
+        replicas = list(self._cluster.replicas())
+        return not any(each.serving for each in replicas) and any(each.is_in_transit(peer.node) for each in replicas for peer in replicas)
+
     def _broken_rule(self) -> str:
         episode = self._episode
         if episode.leader is not None and (leader := self._leader()) != episode.leader:
             return f"deposed: the leader and term changed from {episode.leader} to {leader}"
-        for description, ttl_s, lost in episode.held:
+        if episode.leader is None and self._is_inheriting():
+            episode.inheriting.add(self._cluster.loop.now_ns // POLL_NS)
+        for description, ttl_s, lost in episode.held if len(episode.inheriting) <= INHERITING_POLLS_MAX else ():
             if ttl_s >= episode.ttl_s_min and lost.is_set():
                 return f"lease lost: the {description}, with a TTL of {ttl_s:g} s, was lost"
         return f"request: {self._workload.errors[0]}" if self._workload.errors else ""

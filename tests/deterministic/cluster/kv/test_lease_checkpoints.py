@@ -81,6 +81,25 @@ def test_a_new_leader_continues_from_the_last_checkpoint_and_ignores_the_time_wi
     assert 0 <= world.left_ms(1) - HOUR_MS // 2 <= CHECKPOINT_MS_MAX
 
 
+@pytest.mark.parametrize(("count", "expected_ms"), [(1, 10_000), (CHECKPOINT_LEASES_MAX + 1, 2_000)])
+def test_the_recorded_time_stands_still_if_the_next_checkpoint_must_remove_the_record(count: int, expected_ms: int) -> None:
+    world = World()
+    for id in range(1, count + 1):
+        world.grant(id, 10_000)
+    world.elect()
+    while len(world.machine.leases.expiries) < count:
+        for command in world.due():
+            world.commit(command)
+    assert Renewal.PENDING is world.renew(1)
+    assert world.due(), "a checkpoint is on its way"
+
+    world.true_ms += 8_000
+    for id in range(1, count + 1):
+        world.renew(id)
+
+    assert expected_ms == world.machine.deadlines.recorded_ms(count, world.now_ms)
+
+
 def expires_early(seed: int) -> bool:
     """Delays, reorders, repeats and loses proposals, and compares each lease with what its holder has been promised."""
     rng, world, in_flight, promised = Random(seed), World(), [], {}
