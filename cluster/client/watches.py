@@ -269,6 +269,7 @@ class Watches:
                 attempt_ms = min(attempt_ms, deadline_ms)
             try:
                 connection = await (self._requests.leader.wait(attempt_ms) if watch.from_leader else self._pick(avoid, attempt_ms))
+                avoid = connection  # If this node fails too, the one that the watch has left may be the only other.
                 return await self._begin(watch, connection, request, attempt_ms)
             except RETRYABLE as error:
                 self._turn = None
