@@ -91,8 +91,8 @@ def take_from_disk(
         groups: list[GroupHeader] = []
         left_out: dict[str, int] = {}
         for group in backup_order(journal.names, with_users):
-            recovered, snapshots = journal.group(group).load(), SnapshotStore(directory.snapshots_path(group), files=files)
-            parts = snapshots.read(recovered.snapshot) if recovered.snapshot else ()
+            recovered = journal.group(group).load()
+            parts = SnapshotStore(directory.snapshots_path(group), files=files).read(recovered.snapshot) if recovered.snapshot else ()
             groups.append(backup.add(group, recovered.snapshot, parts, recovered.entries))
             if left := sum(entry.index > groups[-1].index for entry in recovered.entries):
                 left_out[group] = left

@@ -26,7 +26,7 @@ from tests.deterministic.cluster.safeguards.file_campaigns import logs_count_up_
 from tests.support.cluster.safeguards.campaign import Ablation
 
 _begin, _pairs, _frame, _checksum = BackupService._begin, FrozenView.pairs, BackupReader._frame, backups._checksum
-_rebuild = disk._rebuild
+_apply_log = disk._apply_log
 
 
 class WithoutBarrier:
@@ -72,9 +72,8 @@ def readable_file(**name):
     return descriptor, path
 
 
-def rebuild_across_gaps(machine, directory, group, recovered):
-    entries = [replace(entry, index=index) for index, entry in enumerate(recovered.entries, 1)]
-    return _rebuild(machine, directory, group, replace(recovered, entries=entries))
+def apply_across_gaps(machine, snapshot, entries):
+    return _apply_log(machine, snapshot, [replace(entry, index=index) for index, entry in enumerate(entries, 1)])
 
 
 ABLATIONS = {
@@ -98,7 +97,7 @@ ABLATIONS = {
         "ReadableBackup": Ablation([files], "tempfile", SimpleNamespace(mkstemp=readable_file), 0, "backup readable by others"),
     },
     logs_count_up_to_their_first_gap: {
-        "AppliesAcrossGaps": Ablation([disk], "_rebuild", rebuild_across_gaps, 0, "applied after a gap"),
+        "AppliesAcrossGaps": Ablation([disk], "_apply_log", apply_across_gaps, 0, "applied after a gap"),
     },
     two_clusters_are_not_merged: {
         "MergesAnyClusters": Ablation([merging], "_check_related", lambda *_: None, 0, "two clusters merged"),
