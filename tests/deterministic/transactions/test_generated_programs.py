@@ -15,7 +15,8 @@ from tests.support.transactions.programs.simulated.processes import open_consume
 from tests.support.transactions.programs.simulated.runner import simulated_campaign
 from tests.support.transactions.programs.syntax import Api, Kind, Place, is_valid
 
-GATE_SEEDS = range(100)
+GATE_SEEDS = (*range(100), 108, 141, 195)
+"""The last three have the rare kinds of statement."""
 REGRESSION_SEEDS = (117970,)
 SEARCHED_SEEDS = range(5000)
 

@@ -296,3 +296,22 @@ def test_a_watch_that_is_moved_while_it_starts_goes_on_elsewhere(running):
 
         assert "v" == world.do(start_and_move())
         assert 2 == world.requests["watch"]
+
+
+def test_a_watch_returns_to_the_node_that_it_left_if_the_others_refuse_it(running, monkeypatch):
+    with running() as world:
+        watch, watches = world.do(world.client.watch("k").__aenter__()), world.client._watches
+        left, begin = watch.connection, watches._begin
+
+        async def refuse_elsewhere(watch, connection, *arguments):
+            if connection is not left:
+                raise NotLeader()
+            return await begin(watch, connection, *arguments)
+
+        async def move():
+            watches._resume_elsewhere(left)
+            await world.client.put("k", "v")
+            return (await anext(watch)).current.text
+
+        monkeypatch.setattr(watches, "_begin", refuse_elsewhere)
+        assert "v" == world.do(move())
