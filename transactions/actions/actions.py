@@ -19,7 +19,7 @@ from contextvars import ContextVar
 from typing import Generic, ParamSpec, TypeVar
 
 from quorate.cluster.wire.request_limits import check_size
-from quorate.errors import BadRequest, QuorateError, Unavailable, add_note, recreated
+from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, add_note, recreated
 from quorate.inputs.arguments import advise, require
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
@@ -28,7 +28,7 @@ from quorate.transactions.actions.failures import Failure, failure_of
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy, durable_policy
 from quorate.transactions.actions.values import check_fits, pack_arguments, pack_value, unpack_value
-from quorate.transactions.actions.writes import StepWrites, running_step
+from quorate.transactions.actions.writes import StepWrites, note_inner_refusal, running_step
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.current import detached
 from quorate.transactions.client.host import ActionHost, HostedAction
@@ -245,7 +245,11 @@ class CompensableAction(Action[P, T], HostedAction):
         """Runs the confirm or the cancel handler, and interrupts it after `HANDLER_TIMEOUT_S`. See also `UNREPORTED_RESULT`."""
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        result: T = await self._current().call(self, args, kwargs)
+        try:
+            result: T = await self._current().call(self, args, kwargs)
+        except Refused as refusal:
+            note_inner_refusal(refusal)
+            raise
         return result
 
     async def register(self, branches: Branches, args: tuple[object, ...], kwargs: Mapping[str, object]) -> BranchId:
@@ -342,7 +346,7 @@ class SagaStep(CompensableAction[P, T]):
             except BaseException as error:
                 # The caller can continue after a refusal, unless it is the transaction's own or an earlier attempt may have succeeded.
                 can_continue = attempt == 1 and not isinstance(error, Closed | NotJoined) and life.scopes.failure is not error
-                failure = failure_of(error, earlier_count, is_clean=can_continue and not writes.lasting_write())
+                failure = failure_of(error, earlier_count, is_clean=can_continue and writes.is_clean(error))
                 if can_continue and failure in (Failure.NO_EFFECT, Failure.DECLINED, Failure.REJECTED):
                     scope.end(has_failed=True)
                     await self._on_refused(branches, branch, failure)

@@ -6,6 +6,7 @@ Invariants:
   undoes the write. A step without a compensation cannot be rolled back at all, so a later failure is reported as a mixed outcome.
 - A refused write never reaches the database, and it fails the global transaction even if the application catches the error.
 - A step whose write may remain is compensated in a rollback, even if the step raises `Refused`. A refused step is never confirmed.
+- A refusal speaks only for the action that raised it, and not for a step that has called that action.
 """
 
 import inspect
@@ -42,6 +43,11 @@ class StepWrites:
         self.name = name
         self.is_running = True
         self.writes: dict[object, tuple[str, Callable[[], bool]]] = {}
+        self.inner_refusals: list[Refused] = []
+
+    def is_clean(self, error: BaseException) -> bool:
+        """Returns False if the attempt may have had an effect, even if the error that has ended it is a refusal."""
+        return not self.lasting_write() and all(each is not error for each in self.inner_refusals)
 
     def record(self, key: object, sql: str, remains: Callable[[], bool] = lambda: True) -> None:
         """Records a write. `remains` returns False once the database has rolled the write back."""
@@ -64,6 +70,8 @@ class _Rights(NamedTuple):
     allowed: tuple[object, ...] = ()
     """Database names, Django aliases and Django connections. None stands for every database."""
     step: StepWrites | None = None
+    caller: StepWrites | None = None
+    """The innermost running step, even if it belongs to another transaction."""
 
 
 _NO_RIGHTS = _Rights()
@@ -72,7 +80,7 @@ _rights: ContextVar[_Rights] = ContextVar("quorate_write_scope", default=_NO_RIG
 
 def _current_rights() -> _Rights:
     rights, transaction = _rights.get(), current.get()
-    return rights if rights.transaction is transaction else _Rights(transaction)
+    return rights if rights.transaction is transaction else _Rights(transaction, caller=rights.caller)
 
 
 class WritePermission:
@@ -140,7 +148,7 @@ def allow_writes(using: str | Callable[..., object] | None = None) -> object:
 def running_step(step: StepWrites) -> Iterator[None]:
     """Attributes the writes in the `with` block to a saga step."""
     outer, rights = _rights.get(), _current_rights()
-    _rights.set(rights._replace(step=step))
+    _rights.set(rights._replace(step=step, caller=step))
     try:
         yield
     except Refused as error:
@@ -155,6 +163,12 @@ def running_step(step: StepWrites) -> Iterator[None]:
     finally:
         step.is_running = False
         _rights.set(outer)
+
+
+def note_inner_refusal(refusal: Refused) -> None:
+    """Tells the calling step, if there is one, that an action has raised this refusal."""
+    if (caller := _rights.get().caller) is not None and caller.is_running:
+        caller.inner_refusals.append(refusal)
 
 
 def admit_inbox_record(message_id: str, name: str) -> None:

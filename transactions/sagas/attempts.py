@@ -157,7 +157,7 @@ class ExternalAttempt(ActionAttempt):
         return value
 
     def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure:
-        return failure_of(error, earlier_cancellation_count, is_clean=self._step.attempt_count == 0 and not self._writes.lasting_write())
+        return failure_of(error, earlier_cancellation_count, is_clean=self._step.attempt_count == 0 and self._writes.is_clean(error))
 
 
 class DatabaseAttempt(ActionAttempt):

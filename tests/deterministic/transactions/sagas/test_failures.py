@@ -6,7 +6,7 @@ import pytest
 
 from quorate.errors import BadRequest, Forbidden, Overloaded, from_wire, own_refusal, recreated, to_wire
 from quorate.primitives.errors import LOCAL_REJECTIONS, Busy
-from quorate.transactions import Closed, DuplicateTransaction, Refused, RolledBack, RollingBack
+from quorate.transactions import Closed, DuplicateTransaction, Refused, RolledBack, RollingBack, detached
 from quorate.transactions.actions.failures import Failure, failure_of
 from tests.deterministic.transactions.sagas.service import fail, in_turn, reached, shop, with_runner
 
@@ -105,6 +105,47 @@ async def test_a_step_without_a_compensation_is_rolled_back_only_by_the_refusal_
             await shop.ship()
 
     assert ("rolled back" if kind in (Refused, SeatTaken) else "mixed") == tx.outcome.value
+
+
+@pytest.mark.parametrize("is_restated", [False, True])
+@pytest.mark.parametrize("place", ["same transaction", "detached", "detached from a durable saga"])
+@with_runner
+async def test_the_refusal_of_an_inner_action_does_not_speak_for_the_step_that_called_it(shop, place, is_restated):
+    async def call_inner():
+        if place == "same transaction":
+            return await shop.hold("inner")
+        with detached():
+            async with shop.coordinator.begin():
+                await shop.hold("inner")
+
+    async def step(value):
+        try:
+            await (fail(SeatTaken("12A")) if value else call_inner())
+        except Refused as refusal:
+            raise Refused("nothing was done") if is_restated and not value else refusal from None
+
+    shop.step = step
+    with pytest.raises(Refused):
+        if "durable" in place:
+            await (await shop.start(lambda _: shop.book())).result(timeout=10)
+        else:
+            async with shop.coordinator.begin():
+                await shop.book()
+
+    assert ["book", "hold", *([] if is_restated else ["cancel None"])] == shop.calls
+
+
+@with_runner
+async def test_an_application_can_raise_the_same_refusal_again(shop):
+    refusal = SeatTaken("12A")
+    shop.step = lambda _: fail(refusal)
+
+    for _ in range(2):
+        with pytest.raises(SeatTaken):
+            async with shop.coordinator.begin():
+                await shop.book()
+
+    assert ["book", "book"] == shop.calls
 
 
 async def await_a_cancelled_task():
