@@ -31,7 +31,7 @@ def exceeds(value: object, bytes_max: int, parts_of: Callable[[object], Collecti
                 left -= len(each)
             elif isinstance(each, dict):
                 left -= len(each)
-                waiting += each, each.values()
+                waiting += each, dict.values(each)  # The `values` of a multi-value dict omits all but one value of each key.
             elif parts_of is not None:
                 left -= len(parts := parts_of(each))
                 waiting.append(parts)

@@ -91,9 +91,17 @@ def pack_arguments(action: str, args: Sequence[object], kwargs: Mapping[str, obj
         with suppress(*UNENCODABLE, BadRequest):
             packed: bytes = packb(arguments)
             unpack_value(packed)
-            _warn_once(action, error.message)
-            return packed
+            if not _has_repeated_keys(arguments):
+                _warn_once(action, error.message)
+                return packed
         raise BadRequest(f"the arguments of {action} are stored in the log, but {error.message}") from None
+
+
+def _has_repeated_keys(value: Any) -> bool:
+    """Returns True if the value contains a multi-value dict that would lose values as a plain dict."""
+    if isinstance(value, dict) and hasattr(value, "getlist") and any(len(value.getlist(key)) > 1 for key in value):
+        return True
+    return isinstance(value, dict | list | tuple) and any(map(_has_repeated_keys, value.values() if isinstance(value, dict) else value))
 
 
 @lru_cache(CACHED_COUNT_MAX)
@@ -158,6 +166,8 @@ def _attributes(value: Any) -> Sequence[Mapping[str, object] | None]:
 def _parts(value: object) -> Collection[object]:
     if isinstance(value, Enum) or hasattr(value, "__mapper__"):
         return ()
+    if isinstance(value, Decimal) or _is_url(type(value)):
+        return (str(value),)
     with suppress(AttributeError):  # `_encode` explains the error.
         return value if isinstance(value, set | frozenset) else _attributes(value)
     return ()

@@ -140,6 +140,14 @@ def test_a_multi_value_dict_keeps_all_of_its_values() -> None:
         assert (form, type(form), form["a"], [1, 2]) == (restored, type(restored), restored["a"], restored.getlist("a"))
 
 
+@pytest.mark.parametrize(("value", "count"), [("x" * 100, 900), (1000, 30_000)])
+def test_a_multi_value_dict_is_refused_if_only_one_value_of_each_key_would_fit(value: object, count: int) -> None:
+    form = MultiDict([("a", value)] * count)
+    for each in form, MultiValueDict({"a": [value] * count}), CombinedMultiDict([form]):
+        with pytest.raises(BadRequest, match="at most"):
+            pack_arguments("book", [{"forms": [each]}], {})
+
+
 def test_arguments_that_fit_the_log_only_without_their_types_are_still_accepted() -> None:
     pairs = [(1, 2)] * 10_000
 
