@@ -59,7 +59,14 @@ def claim(rows: Any, token: int, on: Any, column: str) -> None:
     if not fenced.column_type.upper().startswith(("BIGINT", "INTEGER") if fenced.is_sqlite else "BIGINT"):
         raise BadRequest(f"tokens need 64 bits, so the column {column} must be a BIGINT, got {fenced.column_type}")
     # The tokens are compared under the row locks. A condition in an UPDATE may end up in a subquery, which is evaluated before the wait.
+    fenced.prepare()
     tokens = fenced.lock()
+    # A query in PostgreSQL misses the rows that the awaited holder has inserted, so it is repeated until it finds a row that we hold.
+    locked: set[Any] = set()
+    while fenced.is_postgresql and locked.isdisjoint(tokens):
+        locked.update(tokens)
+        if not (tokens := fenced.lock()):
+            break
     if not tokens:
         raise BadRequest("claim_token found no row, so nothing is protected; insert the row first")
     if (newest := max(each or 0 for each in tokens.values())) > token:
@@ -96,16 +103,20 @@ class _DjangoRows:
         self._connection = connections[self._rows.db]
         self.column_type: str = self._field.db_type(self._connection)
         self.is_sqlite: bool = self._connection.vendor == "sqlite"
+        self.is_postgresql: bool = self._connection.vendor == "postgresql"
 
-    def lock(self) -> dict[Any, int | None]:
-        """Locks the rows, and returns their tokens by primary key."""
+    def prepare(self) -> None:
         if self._connection.get_autocommit():
             raise BadRequest(f"{NO_TRANSACTION}; call it inside `transaction.atomic(using={self._rows.db!r})`")
         if self.is_sqlite:  # It ignores FOR UPDATE, but any UPDATE locks the database.
             self._table.filter(pk__isnull=True).update(**{self._field.name: 0})
+
+    def lock(self) -> dict[Any, int | None]:
+        """Locks the rows, and returns their tokens by primary key."""
         key = self._field.model._meta.pk.attname
+        rows = self._rows if self._rows.query.is_sliced else self._rows.order_by(key)
         with self._connection.execute_wrapper(self._wait_first) if self._connection.vendor == "mysql" else nullcontext():
-            return dict(self._rows.order_by(key).values_list(key, self._field.name))
+            return dict(rows.values_list(key, self._field.name))
 
     def _wait_first(self, execute: Callable[..., object], sql: str, parameters: object, many: bool, context: Any) -> object:
         def run(statement: str, values: object) -> Sequence[Any]:
@@ -148,9 +159,9 @@ class _SqlAlchemyRows:
         self._connection = on if isinstance(on, Connection) else on.connection(bind_arguments={"mapper": mapper, "clause": rows})
         self.column_type = self._fence.type.compile(self._connection.dialect)
         self.is_sqlite = self._connection.dialect.name == "sqlite"
+        self.is_postgresql = self._connection.dialect.name == "postgresql"
 
-    def lock(self) -> dict[Any, int | None]:
-        """Locks the rows, and returns their tokens by primary key."""
+    def prepare(self) -> None:
         from sqlalchemy import event, false
 
         if self.is_sqlite:  # It ignores FOR UPDATE, but any UPDATE locks the database.
@@ -161,6 +172,9 @@ class _SqlAlchemyRows:
             self._on.flush()
         if self._connection.dialect.name in ("mariadb", "mysql"):
             event.listen(self._connection, "before_cursor_execute", _wait_first)  # Only there does the SQL include the ORM's criteria.
+
+    def lock(self) -> dict[Any, int | None]:
+        """Locks the rows, and returns their tokens by primary key."""
         return {tuple(key): token for token, *key in self._on.execute(self._rows, execution_options={_CLAIM: True})}
 
     def store(self, keys: Sequence[Any], token: int) -> set[int]:

@@ -66,6 +66,7 @@ def with_django(url, token):
     with transaction.atomic():
         parents = Model.objects.filter(cents__gte=0).values("parent")
         quorate.sync.claim_token(Model.objects.filter(parent__cents__gte=0, pk__in=parents), token=token)
+        quorate.sync.claim_token(Model.objects.order_by("pk")[:1], token=token)
         account = Model.objects.get(pk=1)
         input("read\n")
         account.cents += 10

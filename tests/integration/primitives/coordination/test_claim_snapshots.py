@@ -95,6 +95,32 @@ async def test_no_form_of_query_loses_the_update_of_a_paused_holder(request, kin
     assert {} == lost
 
 
+@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize("kind", ["postgresql", *(pytest.param(each, marks=pytest.mark.full) for each in ("mariadb", "mysql"))])
+async def test_a_claim_includes_the_rows_that_the_awaited_holder_has_inserted(request, kind, is_replaced):
+    engine = await new_engine(request.getfixturevalue(kind), isolation_level="READ COMMITTED")
+
+    async def scalars(statement):
+        async with engine.connect() as db:
+            return list(await db.scalars(statement))
+
+    async def claim_next():
+        async with engine.begin() as db:
+            await claim_token(ALL, token=TOKEN + 1, on=db)
+
+    async with engine.begin() as db:
+        await claim_token(ALL, token=TOKEN, on=db)
+        second = asyncio.create_task(claim_next())
+        await until(lambda: scalars(sa.text(WAITING[engine.name])), "the second claim waits")
+        await db.execute(sa.insert(Account).values(id=2, cents=0, fence=TOKEN))
+        await db.execute(sa.delete(Account).where(Account.id == int(is_replaced)))
+    await second
+    fences = await scalars(sa.select(Account.fence))
+    await engine.dispose()
+
+    assert [TOKEN + 1] * (1 if is_replaced else 2) == fences
+
+
 @pytest.mark.parametrize("kind", ["mariadb", pytest.param("mysql", marks=pytest.mark.full)])
 async def test_a_stored_function_is_refused_only_if_it_can_read_a_table(request, kind):
     engine = await new_engine(request.getfixturevalue(kind))
