@@ -9,6 +9,7 @@ than the horizon that the coordinator reports. This process's clock plays no par
 
 import asyncio
 import re
+import shlex
 from contextlib import suppress
 
 from quorate.errors import QuorateError, Unavailable
@@ -31,8 +32,9 @@ STOP_WAIT_S = 5.0
 EXAMINED_MAX = 100
 """The number of the oldest unfinished transactions that are checked for a database that has moved."""
 MOVED = (
-    "This process's databases have other identities. If one has been moved or renamed, and `reassign` is not offered, run the application "
-    "once with the database at its old place, or finish each branch by hand and record that with `quorate transactions resolve`"
+    "This process's databases have other identities. If one has been moved or renamed, run the application once with the database at its "
+    "old place. Or finish each branch that `quorate transactions` lists by hand, and record that with a command like this one. For an "
+    "embedded coordinator, stop the program and add `--data` with its directory"
 )
 _IDENTITY = re.compile(r":[0-9a-f]{12}\b")
 
@@ -137,7 +139,9 @@ class Recovery(BackgroundService):
                 for each in report.shown:
                     for pending in each.awaited:
                         if pending.worker_count == 0 and pending.participant in names and _IDENTITY.search(pending.error):
-                            warn_once(f"{pending.participant} has waiting branches: {pending.reason}. {MOVED}", gid=each.transaction.gid)
+                            gid, outcome = each.transaction.gid, "committed" if each.transaction.state == COMMITTED else "rolled-back"
+                            command = shlex.join(("quorate", "transactions", "resolve", gid, pending.branch, outcome, "--reason", "moved"))
+                            warn_once(f"{pending.participant} has waiting branches: {pending.reason}. {MOVED}", gid=gid, command=command)
 
     async def _keep_cleaning(self, database: DatabaseResource) -> None:
         while True:

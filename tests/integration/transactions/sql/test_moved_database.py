@@ -1,5 +1,6 @@
 """A process whose database has moved says why a rollback waits, and its advice works."""
 
+import shlex
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -54,6 +55,8 @@ async def test_a_moved_database_is_reported(cluster: Client, tmp_path: Path, kin
         await log.decide(gid, commit=False, timeout=PATIENCE_S)
         await until(lambda: "has waiting branches" in caplog.text)
     assert ("quorate transactions reassign --from" in caplog.text) == (kind == "step")
+    [[waiting]] = [each.awaited for each in (await log.unfinished_report("", 10, PATIENCE_S)).shown]
+    assert shlex.join(["quorate", "transactions", "resolve", gid, waiting.branch, "rolled-back", "--reason"]) in caplog.text
 
     new.rename(old)
     async with only_connected(cluster, application(old)[0]):
