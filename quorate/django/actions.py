@@ -17,7 +17,6 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from quorate.django.configuration import InvalidSetting, configuration_or_problem
 from quorate.django.durability import acknowledged, exists_durably, flushing, write_proof
 from quorate.django.engines import adopt, engine_for, is_in_memory
-from quorate.django.guard import raising_unread_errors
 from quorate.django.interruptions import discard, discarding_if_interrupted, skipping_rollback_if_interrupted
 from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
 from quorate.django.results import check_table, read_result, store_result
@@ -180,7 +179,6 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
         try:
             with (
                 discarding_if_interrupted(connection),
-                raising_unread_errors(connection),
                 flushing(connection),
                 acknowledged(connection),
                 transaction.atomic(phase.alias),

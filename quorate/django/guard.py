@@ -1,7 +1,6 @@
 """Applies the rules of transactions/actions/writes.py to Django's connections. Every alias in DATABASES counts as a declared database."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -28,21 +27,6 @@ DRIVER_METHODS = {
 """The cursor methods that bypass Django's execute wrappers, with a template that turns the first argument into the statement."""
 FIRST_PARAMETERS = ("query", "statement", "sql", "procname")
 """The names that the drivers give to the first parameter of these methods."""
-
-_in_phase: set[BaseDatabaseWrapper] = set()
-
-
-@contextmanager
-def raising_unread_errors(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Makes the cursors of the block raise an error in their unread results, which Django ignores at the end of `with cursor`.
-
-    MariaDB and MySQL report the failure of a later statement or of a procedure in such a result.
-    """
-    _in_phase.add(connection)
-    try:
-        yield
-    finally:
-        _in_phase.discard(connection)
 
 
 def install_guard(connection: BaseDatabaseWrapper, **_: object) -> None:
@@ -86,8 +70,9 @@ def _guarded_cursor(wrap: Callable[[Any], CursorWrapper], cursor: Any) -> Cursor
     for name, template in DRIVER_METHODS.get(guarded.db.vendor, {}).items():
         if hasattr(cursor, name):
             setattr(guarded, name, partial(call, name, template))
-    if guarded.db.vendor == "mysql" and guarded.db in _in_phase:
-        vars(guarded)["close"] = guarded.db.wrap_database_errors(cursor.close)  # Django ignores only the driver's own error classes.
+    if guarded.db.vendor == "mysql":
+        # A later statement or a procedure fails in a result that `close` reads. `with cursor` ignores only the driver's error classes.
+        vars(guarded)["close"] = guarded.db.wrap_database_errors(cursor.close)
     return guarded
 
 

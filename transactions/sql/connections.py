@@ -20,6 +20,7 @@ from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.location import Location, locate
+from quorate.transactions.sql.mysql_results import read_all_results
 from quorate.transactions.sql.open_transaction import CONTROL_OPTION, OpenTransaction, discard, install, is_autocommit, notice_loss
 from quorate.transactions.sql.pool_renewal import renewal_of
 from quorate.transactions.sql.sessions import Sessions, plain_session
@@ -84,6 +85,7 @@ class Connections:
         """Records that an engine leads to this database, and makes its pool follow a switchover."""
         self.known_engines.append(engine)
         renewal_of(engine, self.dialect)
+        read_all_results(engine)
 
     async def close(self) -> None:
         self._extra_lock = asyncio.Lock()  # The database can be opened again on another event loop.

@@ -20,7 +20,6 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from quorate.errors import BadRequest, own_refusal
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Durability, Failure, ReadOnlyServer, Send, root, scalar
-from quorate.transactions.sql.mysql_results import read_all_results
 from quorate.transactions.sql.statements import Routine, mysql_ending
 
 FAILURES = {
@@ -169,9 +168,6 @@ class MariaDB(Dialect):
             return rows
 
         return send
-
-    def install(self, engine: AsyncEngine) -> None:
-        read_all_results(engine.sync_engine)
 
     def has_left_transaction(self, driver: str, connection: object) -> bool:
         return not cast(_Connection, connection).get_transaction_status()

@@ -3,7 +3,8 @@
 Such errors come from stacked statements, from a procedure that has returned rows, and from the unread rows of a stream. The driver raises
 them when the cursor is closed, where SQLAlchemy only logs them.
 
-Invariant: an error in a transaction's statement is raised to the application, or prevents the commit.
+Invariant: an error on a declared database's engine is raised to the application, or prevents the commit. This includes ordinary
+connections, because saga steps and the outbox rely on them.
 """
 
 from collections.abc import Callable
@@ -12,7 +13,7 @@ from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy import event
-from sqlalchemy.engine import Dialect, Engine
+from sqlalchemy.engine import Connection, Dialect, Engine
 
 from quorate.transactions.sql.cursors import BufferedCursor
 from quorate.transactions.sql.open_transaction import transaction_of
@@ -44,21 +45,30 @@ class _CheckedCursor:
 def _execute(method: str, cursor: Any, sql: str, *arguments: Any) -> bool:
     """Replaces the dialect's `method` for a statement that can have several results. Returns False if SQLAlchemy is to run it."""
     *parameters, context = arguments
-    if context is None or (transaction := transaction_of(context.root_connection)) is None:
+    if context is None:
         return False
-    if ";" in sql.rstrip("; \t\r\n") and context.dialect in refusing_stacked:
+    transaction = transaction_of(context.root_connection)
+    if transaction is not None and ";" in sql.rstrip("; \t\r\n") and context.dialect in refusing_stacked:
         values = parameters[0][:1] if method == "do_executemany" else parameters
         context.root_connection.connection.dbapi_connection.run_async(partial(_require_single, sql, values))
-    if not cursor.server_side and (transaction.recorder is not None or is_ordinary(sql)):  # AT mode refuses the others.
+    is_stream = cursor.server_side if context.dialect.is_async else context.execution_options.get("stream_results")
+    if not is_stream and (is_ordinary(sql) or (transaction is not None and transaction.recorder is not None)):  # AT refuses the others.
         return False
-    if cursor.server_side or not context.is_text:
-        context.cursor = _CheckedCursor(context.cursor, transaction.on_unread_error)
+    if is_stream or not context.is_text:
+        on_error = partial(_prevent_commit, context.root_connection) if transaction is None else transaction.on_unread_error
+        context.cursor = _CheckedCursor(context.cursor, on_error)
         return False
     getattr(context.dialect, method)(cursor, sql, *arguments)
-    context.cursor = BufferedCursor(cursor.fetchall(), cursor.description)
+    context.cursor = BufferedCursor(cursor.fetchall() if cursor.description else (), cursor.description)
     context.cursor.rowcount, context.cursor.lastrowid = cursor.rowcount, cursor.lastrowid
     cursor.close()  # This reads the other results, so the statement itself raises their error.
     return True
+
+
+def _prevent_commit(connection: Connection, error: Exception) -> None:
+    if not connection.closed:
+        connection.invalidate(error)
+    raise error  # SQLAlchemy logs it.
 
 
 async def _require_single(sql: str, parameters: list[Any], driver: Any) -> None:
@@ -76,5 +86,6 @@ _LISTENERS = {name: partial(_execute, name) for name in ("do_execute", "do_execu
 
 def read_all_results(engine: Engine) -> None:
     """Installs the listeners that maintain the invariant. This function is idempotent."""
-    for name, listener in _LISTENERS.items():
-        event.listen(engine, name, listener)
+    if engine.dialect.name in ("mariadb", "mysql"):
+        for name, listener in _LISTENERS.items():
+            event.listen(engine, name, listener)

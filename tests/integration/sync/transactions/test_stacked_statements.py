@@ -3,7 +3,7 @@
 import pytest
 from pymysql.constants.CLIENT import MULTI_STATEMENTS
 from sqlalchemy import create_engine, text
-from sqlalchemy.exc import IntegrityError, ProgrammingError
+from sqlalchemy.exc import IntegrityError, PendingRollbackError, ProgrammingError
 
 from quorate import BadRequest
 from tests.support.sync.bank import OPENING, only_with_all
@@ -41,3 +41,19 @@ def test_the_driver_of_the_application_decides(coordinator, store, source):
         session.execute(text("EXECUTE IMMEDIATE 'DO \";\"'" if store.kind == "mariadb" else "PREPARE other FROM 'DO \";\"'"))
 
     assert (OPENING, ["';", "x;"]) == (store.balances(), store.notes())
+
+
+@pytest.mark.parametrize("store", ["mariadb-xa", *only_with_all("mysql-xa")], indirect=True)
+def test_a_later_error_is_not_lost_on_the_ordinary_connections_of_the_engine(coordinator, store):
+    engine = SOURCES["engine with the flag"][1](store.engine.url)
+    coordinator.database("bank", engine, mode=store.mode)
+
+    with coordinator:
+        for is_stream, error in (False, IntegrityError), (True, PendingRollbackError):
+            with pytest.raises(error), engine.begin() as connection:
+                connection.execute(text(EMPTY))
+                failing = text("SELECT 1; INSERT INTO account VALUES (0, 0)")
+                connection.execute(failing, execution_options={"stream_results": is_stream}).all()
+    engine.dispose()
+
+    assert OPENING == store.balances()

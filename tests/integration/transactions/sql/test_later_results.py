@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 from sqlalchemy import text
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import BadRequest, QuorateError
@@ -88,3 +88,19 @@ async def test_a_statement_returns_its_first_result_and_raises_a_later_error_its
         await application.commit(work)
 
     assert (90, 1) == (await ledger.balance(), await ledger.scalar("SELECT balance FROM account WHERE id = 2"))
+
+
+@on("mariadb:local", "mariadb-aiomysql:local mysql:local")
+@pytest.mark.filterwarnings("ignore:Previous unbuffered result")
+async def test_no_error_is_lost_on_an_ordinary_connection_which_steps_and_the_outbox_use(ledger: Ledger, way: str) -> None:
+    await ledger.execute(*ROUTINES)
+    committed = []
+    async with ledger.application(way) as application:
+        for name, use in (*USES.items(), ("no error", lambda session: read_all(session, "SELECT 1; SELECT 2"))):
+            with suppress(SQLAlchemyError):
+                async with AsyncSession(application.database.engine) as session, session.begin():
+                    await spend(session)
+                    await use(session)
+                committed.append(name)
+
+    assert (["no error"], 90) == (committed, await ledger.balance())

@@ -201,12 +201,16 @@ class Barrier(ActionCase):
 
 @skipUnless(connection.vendor == "mysql", "only MariaDB and MySQL report errors in later results")
 class LaterResults(ActionCase):
-    def test_the_error_of_a_statement_that_has_returned_rows_fails_the_phase(self):
-        def fail_late():
-            with connection.cursor() as cursor:
-                cursor.execute("BEGIN NOT ATOMIC SELECT 1; SIGNAL SQLSTATE '23000' SET MESSAGE_TEXT = 'too late'; END")
+    def fail_late(self):
+        with connection.cursor() as cursor:
+            cursor.execute("BEGIN NOT ATOMIC SELECT 1; SIGNAL SQLSTATE '23000' SET MESSAGE_TEXT = 'too late'; END")
 
-        with mock.patch.dict(hooks, debit=fail_late), self.assertRaisesMessage(DatabaseError, "too late"), coordinator.begin():
+    def test_an_ordinary_atomic_block_fails_too_because_steps_and_the_outbox_use_it(self):
+        with self.assertRaisesMessage(DatabaseError, "too late"), transaction.atomic():
+            self.fail_late()
+
+    def test_the_error_of_a_statement_that_has_returned_rows_fails_the_phase(self):
+        with mock.patch.dict(hooks, debit=self.fail_late), self.assertRaisesMessage(DatabaseError, "too late"), coordinator.begin():
             debit("a")
 
         assert [] == entries()
