@@ -15,7 +15,7 @@ from typing import Protocol, cast
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, own_refusal
 from quorate.transactions.resources import BranchId

@@ -116,7 +116,7 @@ async def test_the_refusal_of_an_inner_action_does_not_speak_for_the_step_that_c
             return await shop.hold("inner")
         with detached():
             async with shop.coordinator.begin():
-                await shop.hold("inner")
+                return await shop.hold("inner")
 
     async def step(value):
         try:
