@@ -183,8 +183,6 @@ class DirectoryCopy:
         try:
             with closing(source.files.open(source.path)) as file:
                 check_contents(file, snapshot := read_manifest(file))
-        except NewerFormat:
-            raise DamagedSnapshot(source.path, "the trailer is corrupt") from None
         except OSError as error:
             _raise_unless_damage(error)
             raise DamagedSnapshot(source.path, error.strerror or str(error)) from None

@@ -396,12 +396,12 @@ def read_manifest(file: File) -> Snapshot:
     length, checksum, version, magic = TRAILER.unpack(end)
     if magic != MAGIC:
         raise DamagedSnapshot(file.path, "the file does not end with a snapshot trailer")
-    if version > FORMAT:
-        raise NewerFormat(file.path, version, FORMAT)
     start = size - TRAILER.size - length
     manifest = file.read(start, length) if start >= 0 else b""
     if _manifest_checksum(manifest, version) != checksum:
         raise DamagedSnapshot(file.path, "the manifest has an invalid checksum")
+    if version > FORMAT:  # The checksum covers the version, so a damaged file is not taken for that of a newer release.
+        raise NewerFormat(file.path, version, FORMAT)
     try:
         snapshot = unpack_value(Snapshot, manifest)
     except ValueError as problem:

@@ -158,12 +158,23 @@ def test_a_flipped_bit_anywhere_is_refused_naming_the_file_and_the_remedy(tmp_pa
     path = path_of(snapshots, taken)
     for offset in range(0, Path(path).stat().st_size, 3):
         files.flip(path, offset, offset % 8)
-        with pytest.raises((DamagedSnapshot, NewerFormat), match=path) as caught:
+        with pytest.raises(DamagedSnapshot, match=path) as caught:
             next(snapshots.read(taken))
-        assert isinstance(caught.value, NewerFormat) or "quorate member replace" in str(caught.value)
+        assert "quorate member replace" in str(caught.value)
+        snapshots.prune()  # Every new snapshot, and therefore every repair, ends with this call.
         files.flip(path, offset, offset % 8)
 
     assert WHOLE == b"".join(snapshots.read(taken))
+
+
+def test_a_snapshot_of_a_newer_release_is_not_taken_for_a_damaged_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    snapshots = store(tmp_path, faulty(tmp_path))
+    with monkeypatch.context() as patch:
+        patch.setattr("quorate.cluster.storage.snapshots.FORMAT", 99)
+        taken = take(snapshots, 7)
+
+    with pytest.raises(NewerFormat, match="99"):
+        next(snapshots.read(taken))
 
 
 @pytest.mark.parametrize("size", [0, 10, 1000, 2400])
