@@ -211,8 +211,10 @@ class SimulatedCluster:
         return all(self._has_converged(group) for group in self.groups)
 
     def _has_converged(self, group: str) -> bool:
-        applied = [(replica.applier.index, replica.core.status.last) for replica in self.replicas(group)]
-        return len(applied) == len(self.hosts) and len({index for pair in applied for index in pair}) == 1
+        replicas = list(self.replicas(group))
+        # A Paxos acceptor keeps the votes of an old ballot beyond the end of the log, until new values replace them.
+        ends = {each.core.status.last for each in replicas if each.is_leader or "paxos" not in self.settings.engine}
+        return len(replicas) == len(self.hosts) and len(ends) == 1 and ends == {each.applier.index for each in replicas}
 
     def states(self) -> dict[NodeId, str]:
         """Returns a hash of each node's state, computed from the snapshots of all its groups."""
