@@ -27,7 +27,7 @@ from quorate.tasks import cancellation_count, timeout_after
 from quorate.transactions.actions.failures import Failure, failure_of
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy, durable_policy
-from quorate.transactions.actions.values import check_fits, pack_arguments, pack_value, unpack_value
+from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
 from quorate.transactions.actions.writes import StepWrites, note_inner_refusal, running_step
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.current import detached
@@ -289,7 +289,7 @@ class CompensableAction(Action[P, T], HostedAction):
         try:
             if self._result_takers and RESULT not in kwargs and result is not None:
                 try:
-                    check_fits(result, "it")
+                    # Even an oversized result is encoded, because this process keeps a copy for the compensation.
                     await branches.registrar.store_result(branch.branch, pack_value(result))
                 except QuorateError as error:
                     raise recreated(error, f"the result of {self.name} could not be stored for its handlers: {error.message}") from None
