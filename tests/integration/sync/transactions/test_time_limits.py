@@ -19,6 +19,7 @@ from quorate.sync.bridge.calls import Channel, call_in_thread, shared_channel
 from quorate.sync.transactions import Coordinator, Outcome
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.current import current
+from quorate.transactions.client.registrar import Registrar
 from tests.support.sync.bank import Store, add
 from tests.support.waiting import until, wait_until
 
@@ -261,7 +262,7 @@ def test_a_thread_keeps_its_channel_after_a_function_that_it_has_run_for_the_loo
 def test_a_limit_that_expires_during_a_row_lock_request_does_not_fail_later_transactions(
     coordinator: Coordinator, store: Store, monkeypatch: pytest.MonkeyPatch, is_granted: bool
 ) -> None:
-    bank, write_lock = coordinator.database("bank", store.url, mode="at"), transactions.Transaction.write_lock
+    bank, write_lock = coordinator.database("bank", store.url, mode="at"), Registrar.write_lock
 
     async def expire_before_the_response(*arguments) -> None:
         monkeypatch.undo()
@@ -270,7 +271,7 @@ def test_a_limit_that_expires_during_a_row_lock_request_does_not_fail_later_tran
         signal.pthread_kill(threading.main_thread().ident, signal.SIGVTALRM)
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(transactions.Transaction, "write_lock", expire_before_the_response)
+    monkeypatch.setattr(Registrar, "write_lock", expire_before_the_response)
     with pytest.raises(TimeoutError, match="the limit"), coordinator.begin() as tx, bank.session() as session:
         add(session, 1)
     with coordinator.begin(), bank.session() as session:

@@ -115,7 +115,7 @@ async def test_a_row_that_a_trigger_or_an_expression_index_skips_is_not_refused(
 @in_gate_on("sqlite")
 async def test_a_write_that_skips_nothing_does_not_query_the_locks(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     await shop.execute(*SETUP)
-    monkeypatch.setattr(row_locks, "check_free", None)
+    monkeypatch.setattr(row_locks, "check_free", lambda *_, **__: pytest.fail("the locks were queried"))
     async with shop.tx:
         for statement in ignoring(shop, "(4, 'x', 7)"), *skipping(shop)[2:]:
             await change(shop, statement)
