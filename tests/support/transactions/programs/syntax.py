@@ -139,8 +139,8 @@ class Place(NamedTuple):
                 return bool(self.session) and Kind.TCC not in self.inside
             case Kind.REFUSE | Kind.RATE_LIMITED:
                 return self.parent is Kind.ATTEMPT
-            case Kind.LOCKED_ROW:
-                return self.parent is Kind.ATTEMPT and self.allows(Node(0, Kind.DETACH))
+            case Kind.LOCKED_ROW:  # It would wait for an enclosing session of the simulated AT database, which has one writer.
+                return self.parent is Kind.ATTEMPT and self.held != "stock" and self.allows(Node(0, Kind.DETACH))
             case Kind.TIMEOUT:
                 return self.api is Api.ASYNCIO
             case Kind.TCC | Kind.DETACH:
