@@ -17,7 +17,7 @@ from tests.support.transactions.programs.syntax import Api, Kind, Place, is_vali
 
 GATE_SEEDS = (*range(100), 108, 141, 195)
 """The last three have the rare kinds of statement."""
-REGRESSION_SEEDS = (117970,)
+REGRESSION_SEEDS = (117970, 1799057351550, 1799058042058)
 SEARCHED_SEEDS = range(5000)
 
 

@@ -105,9 +105,9 @@ class History:
         return self.nearest(node, Kind.SESSION, Kind.TCC)
 
     def running_attempt(self, node: Node) -> Node | None:
-        """Returns the attempt of a step that was running, in the same service, when the node started."""
-        around = self.ancestors(node, until=(Kind.DETACH, Kind.CALL))
-        return next((each for each in around if each.kind is Kind.ATTEMPT and not self.precedes(each, node)), None)
+        """Returns the innermost attempt of a step around the node, in the same service, if it was still running when the node started."""
+        attempt = next((each for each in self.ancestors(node, until=(Kind.DETACH, Kind.CALL)) if each.kind is Kind.ATTEMPT), None)
+        return None if attempt is None or self.precedes(attempt, node) else attempt
 
     def has_short_deadline(self, node: Node) -> bool:
         return any(each.kind is Kind.BEGIN and each.seconds for each in (node, *self.ancestors(node)))
