@@ -18,7 +18,7 @@ from tests.support.transactions.programs.syntax import Api, Kind, Place, is_vali
 GATE_SEEDS = (*range(100), 108, 141, 195)
 """The last three have the rare kinds of statement."""
 REGRESSION_SEEDS = (117970, 1799057351550, 1799058042058)
-SEARCHED_SEEDS = range(5000)
+SEARCHED_SEEDS = range(20_000)
 
 
 def test_the_effects_of_each_program_agree_with_its_outcome() -> None:
@@ -126,7 +126,7 @@ def test_a_connection_that_is_not_returned_is_noticed(monkeypatch: pytest.Monkey
     kept = []
     monkeypatch.setattr(OpenTransaction, "release", lambda transaction: nothing(kept.append(transaction)))
     with simulated_campaign() as campaign:
-        [verdict] = campaign.run([next(seeds_with(Kind.TCC))])
+        verdict = next(each for seed in seeds_with(Kind.TCC) for each in campaign.run([seed]) if kept)  # Some never reach the action.
     assert {"a connection is checked out"} == {each.subject for each in verdict.violations}
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from quorate.errors import Refused
 from quorate.testkit.node_simulator.settings import CONSENSUS
+from quorate.transactions.actions.failures import failure_of
 from quorate.transactions.client.late_steps import LateSteps
 from quorate.transactions.coordinator.sagas import transitions
 from quorate.transactions.coordinator.sagas.decisions import SagaDecisions
@@ -103,7 +103,7 @@ def results_are_not_stored(patch: pytest.MonkeyPatch) -> None:
 
 
 def every_refusal_is_believed(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ExternalAttempt, "_is_refusal", lambda attempt, error: isinstance(error, Refused))
+    patch.setattr(ExternalAttempt, "_failure", lambda attempt, error, count: failure_of(error, count, is_clean=True))
 
 
 def a_cancellation_does_not_wait_for_the_runner(patch: pytest.MonkeyPatch) -> None:
