@@ -104,7 +104,7 @@ ABLATIONS = {
     "RevokesAnyLease": Ablation([permissions], "_lease_key_permissions", whatever_its_keys, 1, SERVED + "revoke"),
     "UsesAnySession": Ablation([log_permissions], "_owner_permission", lambda owner: Permission(None), 2, SERVED + "touch"),
     "ConnectionStaysOpen": Ablation([ConnectedCaller], "end", lambda *_: None, 0, SERVED),
-    "WatchOutlivesRight": Ablation([Principal], "update", never_a_loss, 0, SERVED + "event"),
+    "WatchOutlivesRight": Ablation([Principal], "update", never_a_loss, 1, SERVED + "event"),
     "RetiredTokenStays": Ablation([AccessControl], "_has_secret", any_former_secret, 13, SERVED),
     "ConfirmsAtOnce": Ablation([NodeSecurity], "_catch_up", confirm_at_once, 13, SERVED),
     "TrustsItsDisk": Ablation([NodeSecurity], "_load_users", trust_the_disk, 0, SERVED + "login"),

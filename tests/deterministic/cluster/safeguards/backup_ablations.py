@@ -79,7 +79,7 @@ def apply_across_gaps(machine, snapshot, entries):
 ABLATIONS = {
     backups_hold_all_writes: {
         "BacksUpAtOnce": Ablation([BackupService], "_begin", begin_at_once, 1, "backup lacks a write"),
-        "BacksUpNewestValues": Ablation([FrozenView], "pairs", newest_pairs, 4, "inconsistent backup"),
+        "BacksUpNewestValues": Ablation([FrozenView], "pairs", newest_pairs, 2, "inconsistent backup"),
     },
     damaged_backups_are_refused: {
         "NoEndMark": Ablation([BackupReader], "_frame", frame_or_end, 0, "truncated backup accepted"),

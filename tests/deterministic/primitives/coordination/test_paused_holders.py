@@ -96,7 +96,7 @@ def renewal_after_the_end(patch):
     """The client requests the renewal of an expired lease, and the leader confirms it."""
     keep_alive = Lease._keep_alive
     patch.setattr(Lease, "_watch_expiry", lambda lease: None)
-    patch.setattr(Lease, "_keep_alive", lambda lease, deadline_ms: keep_alive(lease, deadline_ms + 60_000))
+    patch.setattr(Lease, "_keep_alive", lambda lease, deadline_ms, **options: keep_alive(lease, deadline_ms + 60_000, **options))
     patch.setattr(KeepAlives, "_ttl_ms", lambda *_: TTL_S * 1000)
 
 
