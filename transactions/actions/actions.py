@@ -99,8 +99,15 @@ class Action(ABC, Generic[P, T]):
     def __repr__(self) -> str:
         return f"<Action {self.name}>"
 
+    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return await self._invoke(args, kwargs)
+        except Refused as refusal:
+            note_inner_refusal(refusal)
+            raise
+
     @abstractmethod
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    def _invoke(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Awaitable[T]: ...
 
     def _handler(self, kind: str, handler: Handler) -> Function[object]:
         return as_function(handler, role=f"the {kind} handler of {self.name}", takes_session=self._takes_session)
@@ -244,13 +251,8 @@ class CompensableAction(Action[P, T], HostedAction):
     ) -> BranchState:
         """Runs the confirm or the cancel handler, and interrupts it after `HANDLER_TIMEOUT_S`. See also `UNREPORTED_RESULT`."""
 
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        try:
-            result: T = await self._current().call(self, args, kwargs)
-        except Refused as refusal:
-            note_inner_refusal(refusal)
-            raise
-        return result
+    def _invoke(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Awaitable[T]:
+        return self._current().call(self, args, kwargs)
 
     async def register(self, branches: Branches, args: tuple[object, ...], kwargs: Mapping[str, object]) -> BranchId:
         """:meta private:"""

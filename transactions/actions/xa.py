@@ -41,7 +41,7 @@ class XaAction(Action[P, T]):
         self._check = self._handler("check", handler)
         return handler
 
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _invoke(self, args: tuple[object, ...], kwargs: dict[str, object]) -> T:
         branches = self._current().join()
         if branches.registrar.phases == 2:
             async with Child(branches.life.scopes):
