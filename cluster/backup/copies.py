@@ -116,7 +116,7 @@ class DirectoryCopy:
             self._note(error)
         try:
             self._end = self._read_intact_log()
-        except (DamagedLog, DamagedDirectory, NewerFormat) as error:  # identity.json has a known format, so a newer segment is corrupt.
+        except (DamagedLog, DamagedDirectory, NewerFormat) as error:  # identity.json has a known format, so a newer file is corrupt.
             self._note(error)
         self._read_marked_snapshots()
         if self.problems:

@@ -60,10 +60,10 @@ class SegmentHeader(NamedTuple):
         if len(data) < HEADER_BYTES:
             raise DamagedLog(path, 0, f"the file has only {len(data)} bytes, which is too short for a segment header")
         magic, version, size, salt, number, first, seed = HEADER.unpack_from(data)
-        if magic == MAGIC and version > FORMAT:
-            raise NewerFormat(path, version, FORMAT)
         if magic != MAGIC or CHECKSUM.unpack_from(data, HEADER.size)[0] != crc32(data[: HEADER.size]):
             raise DamagedLog(path, 0, "the segment header is corrupt")
+        if version > FORMAT:
+            raise NewerFormat(path, version, FORMAT)
         return SegmentHeader(salt, number, first, seed, size)
 
 

@@ -124,8 +124,6 @@ def test_a_flipped_bit_anywhere_is_harmless_or_refused_or_costs_the_last_batch_o
             except DamagedLog as damage:
                 outcomes["refused"] += 1
                 assert damage.path in (path, segment(world, number + 1))
-            except NewerFormat:
-                assert 8 <= offset < 12
             files.flip(path, offset, offset % 8)
 
     assert outcomes["refused"] > 400
@@ -169,9 +167,13 @@ def test_swapped_segments_are_refused(tmp_path: Path) -> None:
         reopened(world)
 
 
-def test_a_segment_of_a_newer_format_is_refused_naming_both_formats(tmp_path: Path) -> None:
-    world, files = filled(tmp_path)
-    files.flip(segment(world, 2), 8, 1)
+def test_a_segment_of_a_newer_format_is_refused_naming_both_formats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    world, _ = filled(tmp_path)
+    path = Path(segment(world, 2))
+    header = SegmentHeader.decode(data := path.read_bytes(), "")
+    with monkeypatch.context() as patch:
+        patch.setattr("quorate.cluster.storage.segments.FORMAT", 3)
+        path.write_bytes(header.encode() + data[HEADER_BYTES:])
 
     with pytest.raises(NewerFormat, match=r"format version 3 is not supported; the latest supported version is 1"):
         reopened(world)
@@ -247,3 +249,11 @@ def test_a_header_round_trips() -> None:
     header = SegmentHeader(Random(1).getrandbits(64), 3, 1 << 40, 0xFFFFFFFF)
 
     assert header == SegmentHeader.decode(header.encode(), "here")
+
+
+def test_a_damaged_version_field_is_not_taken_for_a_newer_format(tmp_path: Path) -> None:
+    world, files = filled(tmp_path)
+    files.flip(segment(world, 2), 8, 1)
+
+    with pytest.raises(DamagedLog, match="the segment header is corrupt"):
+        reopened(world)
