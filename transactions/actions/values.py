@@ -164,7 +164,7 @@ def _attributes(value: Any) -> Sequence[Mapping[str, object] | None]:
 
 
 def _parts(value: object) -> Collection[object]:
-    if isinstance(value, Enum) or hasattr(value, "__mapper__"):
+    if type(value) in SCALARS or isinstance(value, Enum) or hasattr(value, "__mapper__"):
         return ()
     if isinstance(value, Decimal) or _is_url(type(value)):
         return (str(value),)
