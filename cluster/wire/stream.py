@@ -68,7 +68,7 @@ class StreamFlusher:
 class Stream(asyncio.Protocol):
     """Either side of a framed connection. A subclass handles frames in `_on_frame` and the disconnect in `_on_closed`.
 
-    Streams that share an StreamFlusher are flushed together when the work of a loop iteration is done.
+    Streams that share a StreamFlusher are flushed together when the work of a loop iteration is done.
     """
 
     def __init__(self, *, frame_size_max: int, outbox: StreamFlusher | None = None) -> None:

@@ -58,8 +58,8 @@ def claim(rows: Any, token: int, on: Any, column: str) -> None:
     fenced = _DjangoRows(rows, column) if hasattr(rows, "select_for_update") else _SqlAlchemyRows(rows, column, on)
     if not fenced.column_type.upper().startswith(("BIGINT", "INTEGER") if fenced.is_sqlite else "BIGINT"):
         raise BadRequest(f"tokens need 64 bits, so the column {column} must be a BIGINT, got {fenced.column_type}")
-    # The tokens are compared under the row locks. A condition in an UPDATE may end up in a subquery, which is evaluated before the wait.
     fenced.prepare()
+    # The tokens are compared under the row locks. A condition in an UPDATE may end up in a subquery, which is evaluated before the wait.
     tokens = fenced.lock()
     # A query in PostgreSQL misses the rows that the awaited holder has inserted, so it is repeated until it finds a row that we hold.
     locked: set[Any] = set()

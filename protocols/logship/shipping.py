@@ -110,7 +110,7 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
         """Handles a replica whose log begins above the probed index, by probing at the start of the replica's log.
 
         If the primary's log ends before that point, the replica has entries from an older generation that the primary lacks. The primary
-        adds only entries of the current generation, so the logs can never match, and the replica is told to start over.
+        adds only entries of the current generation, so the logs can never match, and the replica must start over.
         """
         state = self.state
         base = message.index - 1

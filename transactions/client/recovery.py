@@ -33,8 +33,8 @@ EXAMINED_MAX = 100
 """The number of the oldest unfinished transactions that are checked for a database that has moved."""
 MOVED = (
     "This process's databases have other identities. If one has been moved or renamed, run the application once with the database at its "
-    "old place. Or finish each branch that `quorate transactions` lists by hand, and record that with a command like this one. For an "
-    "embedded coordinator, stop the program and add `--data` with its directory"
+    "old place. Or list the branches with `quorate transactions`, finish each by hand, and record that with a command like this one. For "
+    "an embedded coordinator, stop the program and add `--data` with its directory"
 )
 _IDENTITY = re.compile(r":[0-9a-f]{12}\b")
 
