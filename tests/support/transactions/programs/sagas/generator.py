@@ -49,11 +49,11 @@ def generate(seed: int) -> Scenario:
     programs = tuple(_Generator(rng).program(f"saga{index}") for index in range(PROGRAM_COUNT))
     point_count = POINTS_PER_OPERATION * sum(len(list(walk(each.body))) for each in programs)
     points = sorted(rng.sample(range(point_count), rng.randint(2, 7)))
-    faults = tuple(Fault(_pick(rng, FAULTS), point, _pick(rng, FAULT_DELAYS_S), rng.random() < 0.3) for point in points)
+    faults = tuple(Fault(pick(rng, FAULTS), point, pick(rng, FAULT_DELAYS_S), rng.random() < 0.3) for point in points)
     return Scenario(seed, CONSENSUS[seed % len(CONSENSUS)], programs, faults, rng.choice((1, 2, 2, 3)), rng.choice((2, 32, 32, 32)))
 
 
-def _pick(rng: Random, weights: dict):
+def pick(rng: Random, weights: dict):
     return rng.choices(list(weights), list(weights.values()))[0]
 
 
@@ -73,7 +73,7 @@ class _Generator:
             body += self._block((Kind.REFUSE,), 1)
         operations = list(walk(body))
         longest_sleep_s = max((each.seconds for each in operations if each.kind is Kind.SLEEP), default=0)
-        timeout_s = longest_sleep_s + _pick(rng, {1: 1, 4: 1, 12: 1, 3600: 12})
+        timeout_s = longest_sleep_s + pick(rng, {1: 1, 4: 1, 12: 1, 3600: 12})
         return Program(name, body, tuple(self._requests(operations)), timeout_s, rng.choice(list(Starter)))
 
     def _block(self, kinds: tuple[Kind, ...], length_max: int) -> tuple[Operation, ...]:
@@ -85,9 +85,9 @@ class _Generator:
         if kind is Kind.TRY:
             return Operation(id, kind, body=self._block(kinds, 2), cleanup=self._block(kinds, 1))
         if kind in CALLS:
-            seconds = _pick(rng, STEP_SECONDS) if kind in EXTERNAL else rng.choice((0, 0, 0.3))
-            return Operation(id, kind, seconds, _pick(rng, ENDINGS), is_caught)
-        return Operation(id, kind, _pick(rng, TIMER_SECONDS), (), is_caught) if kind in (Kind.SLEEP, Kind.WAIT) else Operation(id, kind)
+            seconds = pick(rng, STEP_SECONDS) if kind in EXTERNAL else rng.choice((0, 0, 0.3))
+            return Operation(id, kind, seconds, pick(rng, ENDINGS), is_caught)
+        return Operation(id, kind, pick(rng, TIMER_SECONDS), (), is_caught) if kind in (Kind.SLEEP, Kind.WAIT) else Operation(id, kind)
 
     def _requests(self, operations: list[Operation]) -> Iterator[Request]:
         rng = self._rng

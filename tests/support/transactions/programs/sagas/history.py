@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tests.support.transactions.programs.sagas.syntax import FaultKind
 
-REFUSED, TIMED_OUT = "refused", "timed out"
+REFUSED, TIMED_OUT, FAILED = "refused", "timed out", "failed"
 """The values of operations that have raised an error in the function."""
 SLACK_S = 1.5
 """The time that a step of the protocol may take without faults. It includes one poll."""
@@ -22,6 +22,8 @@ class What(StrEnum):
     CALLED = auto()
     EFFECT = auto()
     ENDED = auto()
+    KILLED = auto()
+    """The run has killed its worker."""
     CONFIRMED = auto()
     COMPENSATING = auto()
     COMPENSATED = auto()

@@ -4,9 +4,15 @@ from collections.abc import Iterator
 from enum import StrEnum, auto
 from typing import NamedTuple
 
+from quorate.errors import Refused
+
 ATTEMPTS = 2
 """The limit of a `Kind.LIMITED` step."""
 SHUTDOWN_TIMEOUT_S = 2.0
+
+
+class SoldOut(Refused):
+    """The refusal of the generated actions. The function must see its class and its details."""
 
 
 class Kind(StrEnum):
