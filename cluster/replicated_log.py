@@ -52,7 +52,7 @@ A release that adds commands or groups, or changes the effect of a command, must
 - Version 4 changed the effect of the commands of distributed transactions, and added lease checkpoints, merged entries and the eviction
   of stored results.
 - Version 5 added long batches and durable sagas, and lets idle groups sleep.
-- Version 6 has the same commands as version 5. Its peer protocol is new.
+- Version 6 added restarts, repeated signals, handled failures and concurrency limits to durable sagas.
 """
 
 COMMANDS_VERSION = max(FORMATS)

@@ -50,6 +50,20 @@ def is_requested(cancellation: asyncio.CancelledError, earlier_count: int) -> bo
     return cancellation.__traceback__ is None or cancellation_count() > earlier_count
 
 
+def is_meant_for_program(error: BaseException) -> bool:
+    """Returns True if an exception that is not an `Exception` may have come from a signal or from the end of the interpreter.
+
+    Otherwise, the function has raised it, as a library that calls `sys.exit` does. Call this under `InterruptionWatch(SHUTDOWN_SIGNALS)`.
+    """
+    may_be_ctrl_c = isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    return isinstance(error, GeneratorExit) or is_interruption(error) or (may_be_ctrl_c and _is_main_thread())
+
+
+def as_interruption(error: BaseException) -> BaseException:
+    vars(error)[_MARK] = True
+    return error
+
+
 def _is_main_thread() -> bool:
     """Returns True in the main thread and in its greenlets, which gevent presents as separate threads."""
     main = threading.main_thread()
@@ -85,7 +99,7 @@ class InterruptionWatch:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         try:
             if isinstance(error, Exception | SystemExit) and self._has_caused(error):
-                vars(error)[_MARK] = True
+                as_interruption(error)
         finally:
             self._release()
 
@@ -121,7 +135,7 @@ class _WatchedHandler:
         try:
             self._handler(number, frame)
         except BaseException as error:
-            vars(error)[_MARK] = True
+            as_interruption(error)
             self.raise_count += 1
             raise
 

@@ -22,6 +22,7 @@ from .errors import (
     Refused as Refused,
     RolledBack as RolledBack,
     RollingBack as RollingBack,
+    StepFailed as StepFailed,
     UnknownRun as UnknownRun,
 )
 from .outbox.jetstream import JetStream as JetStream

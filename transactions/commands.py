@@ -32,6 +32,9 @@ class Command(IntEnum):
     SIGNAL_RUN = 17
     INTERVENE_IN_RUN = 18
     FORGET_RUNS = 19
+    CLAIM_LIMITED_RUN = 20
+    SEND_SIGNAL = 21
+    REPORT_RESULT = 22
 
 
 BATCH_PREFIX = bytes((0x92, Command.BATCH))

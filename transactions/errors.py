@@ -102,6 +102,18 @@ class Mixed(QuorateError):
     """False, because part of the transaction may have taken effect."""
 
 
+class StepFailed(QuorateError):
+    """An action that a durable saga called with `saga.attempt` has failed for good. Its cancel handler, if it has one, has run."""
+
+    definite = False
+    """False, because an action without a cancel handler may have taken effect."""
+
+    @property
+    def action(self) -> str:
+        """The name of the action."""
+        return str(self.details.get("action", ""))
+
+
 def error_text(error: BaseException) -> str:
     """Returns the message of an exception, or its class name if it has none. UTF-8 can encode the result, so it can be logged."""
     try:

@@ -53,6 +53,7 @@ from quorate.transactions.records import (
     GROUP,
     LABEL_LENGTH_MAX,
     OUTCOMES,
+    ROW_RETENTION_MS,
     TIMEOUT_MS_MIN,
     Branch,
     BranchState,
@@ -113,6 +114,8 @@ class CoordinatorLog:
         """The offset of the coordinator's clock from the clock of this process's event loop."""
         self._recorded_count: int | None = None
         """The count for `Start` from the last heartbeat, or None if the cluster does not accept that command yet."""
+        self.version = 0
+        """The version of the coordinator's commands at the last heartbeat, or 0 if the leader's release does not report it."""
         self._stale_at = 0.0
         self.own_outcomes: OrderedDict[str, Outcome | Callable[[], Awaitable[Outcome]]] = OrderedDict()
         """The outcomes of this process's recent transactions. For one that is in doubt, the value is a function that settles it."""
@@ -311,8 +314,9 @@ class CoordinatorLog:
         """Sends a heartbeat to the leader, and learns its time. Returns False if this process must subscribe again."""
         loop = asyncio.get_running_loop()
         match await self.call_if_supported("transactions_heartbeat", self.worker, urgent=True):
-            case [is_registered, int(now_ms), int() | None as recorded_count, *_]:
+            case [is_registered, int(now_ms), int() | None as recorded_count, *later]:
                 self._ahead_ms, self._recorded_count = now_ms - int(loop.time() * 1000), recorded_count
+                self.version = later[0] if later and isinstance(later[0], int) else 0
             case _:
                 self._recorded_count = None
                 is_registered = await self._client.call(
@@ -333,10 +337,16 @@ class CoordinatorLog:
         except (TypeError, ValueError) as error:
             raise BadRequest(f"invalid response from the coordinator: {error}") from None
 
-    async def cleanup_horizon_ms(self) -> int:
-        """Returns the time before which the records of transactions are no longer in use, or 0 if no such time is known yet."""
+    async def cleanup_horizon(self) -> tuple[int, frozenset[str]]:
+        """Returns the time before which the records of transactions are no longer in use, or 0 if no such time is known yet.
+
+        The second item has the exceptions: the gids of the runs of durable sagas whose rows would otherwise be old enough to be deleted.
+        """
+        match await self.call_if_supported("transactions_horizon_except_runs", ROW_RETENTION_MS):
+            case [int(time_ms), str(gids)]:
+                return time_ms, frozenset(gids.split())
         horizon_ms = await self.call_if_supported("transactions_horizon")
-        return horizon_ms if isinstance(horizon_ms, int) else 0
+        return horizon_ms if isinstance(horizon_ms, int) else 0, frozenset()
 
     async def call_if_supported(self, method: str, *params: object, timeout: float = CALL_TIMEOUT_S, urgent: bool = False) -> object:
         """Calls an idempotent method of the leader. Returns None if the leader runs an older release that lacks the method."""

@@ -8,7 +8,7 @@ Invariants:
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from enum import Enum
 from hashlib import blake2b
 from typing import Any, NamedTuple, TypeVar
@@ -189,8 +189,8 @@ class DatabaseResource(ResourceManager):
         """Repeats the second phase of an `unfinished` branch. Returns a description of any changes that could not be undone."""
 
     @abstractmethod
-    async def remove_old(self, horizon_ms: int) -> bool:
-        """Deletes some of the records that had expired by a Unix time. Returns True if more might remain."""
+    async def remove_old(self, horizon_ms: int, kept: Container[str] = ()) -> bool:
+        """Deletes some of the records that had expired by a Unix time, except those of the `kept` gids. Returns True if more may remain."""
 
 
 class DecidingResource(DatabaseResource):

@@ -104,6 +104,7 @@ def signal(
     run: RunArgument,
     name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The name of the signal.")],
     value: Annotated[str, typer.Argument(metavar="JSON", help="The value that the run's wait returns.")] = "null",
+    id: Annotated[str | None, typer.Option("--id", metavar="ID", help="Identifies the signal, so that its name can be repeated.")] = None,
 ) -> None:
     """Send a signal to a run. The signal is kept if the run is not waiting for it yet.
 
@@ -114,20 +115,13 @@ def signal(
     - `quorate sagas signal shop/checkout/order-7 approved`
     - `quorate sagas signal shop/checkout/order-7 paid '{"receipt": "r-1"}'`
     """
-    from quorate.transactions.sagas.values import encode, is_equal
-
-    def is_same(first: bytes, second: bytes) -> bool:
-        try:
-            return is_equal(first, second)
-        except (LookupError, QuorateError):  # The earlier value has a class of the application, so it is not JSON.
-            return False
+    from quorate.transactions.sagas.values import is_equal, signal_command
 
     try:
         parsed = json.loads(value)
     except (ValueError, RecursionError):
         raise UsageError(f"the value must be JSON, got {value!r:.100}; a string needs double quotes, as in '\"text\"'") from None
-    encoded = encode("the value of the signal", parsed)
-    _with_log(invocation, lambda log: log.signal(run, name, encoded, is_same), run)
+    _with_log(invocation, lambda log: log.signal(signal_command(run, name, parsed, id), is_equal), run)
     invocation.report({"run": run, "signal": name}, f"run {run} has received the signal {name!r}")
 
 
@@ -215,18 +209,21 @@ def resolve(
     invocation: Invocation,
     run: RunArgument,
     reason: Annotated[str, typer.Option("--reason", metavar="TEXT", show_default=False, help="What became of the remaining steps.")],
+    force: Annotated[bool, typer.Option("--force", help="End the run even if it is not stuck, or is compensating.")] = False,
 ) -> None:
     """End a run that is stuck after its commit, with the outcome `mixed`. Its remaining steps never run, and nothing is compensated.
 
-    The exit code is 1 if there is no such run, and 5 if it is not stuck or has not committed.
+    With `--force`, this ends any run that has committed or been cancelled, and drops its remaining confirm and cancel handlers. A step or
+    handler that is running may still take effect. The exit code is 1 if there is no such run, and 5 if its state does not allow this.
 
-    Example:
+    Examples:
 
     - `quorate sagas resolve shop/checkout/order-7 --reason "shipped by hand"`
+    - `quorate sagas resolve shop/receipt/order-7 --force --reason "the address does not exist"`
     """
     from quorate.transactions.sagas.commands import Intervention
 
-    _with_log(invocation, lambda log: log.intervene(run, Intervention.RESOLVE, reason), run)
+    _with_log(invocation, lambda log: log.intervene(run, Intervention.FORCE if force else Intervention.RESOLVE, reason), run)
     invocation.report({"run": run, "resolved": True}, f"run {run} is resolved, and its outcome is mixed")
 
 

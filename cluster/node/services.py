@@ -382,6 +382,10 @@ class Service:
         """
         return False
 
+    def _may_exceed_quota(self, command: bytes, exceeded_count: int) -> bool:
+        """Lets a service that bounds its own excess accept a command. `exceeded_count` tells one shortage from the next."""
+        return False
+
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
         """Returns the permissions required to request one of the service's routes. The default is `OPERATOR`.
 

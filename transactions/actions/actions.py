@@ -13,7 +13,7 @@ handlers can confirm or compensate it.
 import asyncio
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Generic, ParamSpec, TypeVar
@@ -336,6 +336,31 @@ class SagaStep(CompensableAction[P, T]):
             branches.life.mark_last_step(self.described(args, kwargs))
         return result
 
+    async def call_once(self, args: Sequence[object], kwargs: Mapping[str, object], on_overdue: Callable[[str], object] | None = None) -> T:
+        """Calls the function within its timeout. A thread cannot be interrupted, so `on_overdue` receives the message instead.
+
+        :meta private:
+        """
+        if (timeout_s := self._retries.timeout_s) is None:
+            return await self.function(*args, **kwargs)
+        message = f"{self.name} timed out after {timeout_s:g} s"
+
+        def report() -> None:
+            if self.function.runs_in_thread:
+                application_logger().warning("a step is overdue, but its thread cannot be interrupted", reason=message)
+                if on_overdue is not None:
+                    on_overdue(message)
+
+        timer = asyncio.get_running_loop().call_later(timeout_s, report)
+        try:
+            return await self.function.call(tuple(args), dict(kwargs), timeout_s=timeout_s)
+        except TimeoutError as error:
+            if error.args or asyncio.get_running_loop().time() < timer.when():
+                raise
+            raise TimeoutError(message) from error
+        finally:
+            timer.cancel()
+
     async def _call(self, branches: Branches, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
         """Calls the function, and retries it while its outcome is unknown. Each attempt is a scope."""
         life, attempt = branches.life, 1
@@ -344,7 +369,7 @@ class SagaStep(CompensableAction[P, T]):
             scope.compensated_action = "" if self._cancel is None else self.name
             try:
                 with life.work_span("action", self.name, "saga"), with_branch_key(branch), running_step(writes):
-                    return await self.function(*args, **kwargs)
+                    return await (self.function(*args, **kwargs) if self._retries.timeout_s is None else self.call_once(args, kwargs))
             except BaseException as error:
                 # The caller can continue after a refusal, unless it is the transaction's own or an earlier attempt may have succeeded.
                 can_continue = attempt == 1 and not isinstance(error, Closed | NotJoined) and life.scopes.failure is not error

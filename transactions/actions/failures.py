@@ -8,7 +8,7 @@ import asyncio
 from enum import Enum, auto
 
 from quorate.errors import BadRequest, Refused, is_application_refusal
-from quorate.interruptions import CAUSE_COUNT_MAX, is_interruption, is_requested
+from quorate.interruptions import CAUSE_COUNT_MAX, is_interruption, is_meant_for_program, is_requested
 
 VIOLATIONS = {
     *("23001", "23503", "23505", "23514", "23P01"),  # PostgreSQL
@@ -34,16 +34,19 @@ class Failure(Enum):
     """The exception must propagate at once, because it is a requested cancellation or is meant to end the program."""
 
 
-def failure_of(error: BaseException, earlier_cancellation_count: int, *, is_clean: bool, is_in_database: bool = False) -> Failure:
+def failure_of(
+    error: BaseException, earlier_cancellation_count: int, *, is_clean: bool, is_in_database: bool = False, is_in_worker: bool = False
+) -> Failure:
     """Returns the meaning of an attempt's exception. Call it in the task that made the attempt.
 
     `is_clean` is False if the action is known to have had an opportunity for an effect, as in an earlier attempt. In a TCC action
     (`is_in_database`), a violated constraint counts as the application's refusal, and only the barrier row can prove that nothing happened.
+    A step that a worker executes for someone else (`is_in_worker`) has no right to end the program.
     """
     if isinstance(error, asyncio.CancelledError):
         return Failure.STOPPED if is_requested(error, earlier_cancellation_count) else Failure.UNKNOWN
     if not isinstance(error, Exception):
-        return Failure.STOPPED
+        return Failure.UNKNOWN if is_in_worker and not is_meant_for_program(error) else Failure.STOPPED
     if is_interruption(error):
         return Failure.UNKNOWN
     if isinstance(error, BadRequest):

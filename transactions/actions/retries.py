@@ -19,12 +19,21 @@ class RetryOptions(TypedDict, total=False):
     backoff: float
     backoff_max: float
     retry_on: ExceptionTypes
+    timeout: float | None
 
 
 class RetryPolicy:
     """Decides whether and when a step whose outcome is unknown is called again. The constructor raises BadRequest for an invalid option."""
 
-    def __init__(self, *, attempts: int = 5, backoff: float = 0.2, backoff_max: float = 2.0, retry_on: ExceptionTypes = Exception) -> None:
+    def __init__(
+        self,
+        *,
+        attempts: int = 5,
+        backoff: float = 0.2,
+        backoff_max: float = 2.0,
+        retry_on: ExceptionTypes = Exception,
+        timeout: float | None = None,
+    ) -> None:
         if type(attempts) is not int or attempts < 1:
             raise BadRequest(f"attempts must be an integer of at least 1, got {attempts!r:.40}")
         for argument, seconds in ("backoff", backoff), ("backoff_max", backoff_max):
@@ -33,9 +42,11 @@ class RetryPolicy:
         kinds = retry_on if isinstance(retry_on, tuple) else (retry_on,)
         if not all(isinstance(kind, type) and issubclass(kind, Exception) for kind in kinds):
             raise BadRequest(f"retry_on must be an exception class or a tuple of such classes, got {retry_on!r:.80}")
-        self.attempts = attempts
+        if timeout is not None and not (type(timeout) in (int, float) and 0 < timeout < float("inf")):
+            raise BadRequest(f"timeout must be a positive number of seconds or None, got {timeout!r:.40}")
+        self.attempts, self.timeout_s = attempts, timeout
         self._backoff_s = Backoff(float(backoff), float(max(backoff, backoff_max)))
-        self._retry_on = kinds
+        self._retry_on = kinds if timeout is None else (*kinds, TimeoutError)
 
     def allows_retry(self, error: BaseException, attempt_count: int) -> bool:
         return attempt_count < self.attempts and (isinstance(error, self._retry_on) or Exception in self._retry_on)

@@ -42,7 +42,7 @@ from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog, check_tag
 from quorate.transactions.owners import check_service, scoped_key
 from quorate.transactions.records import GROUP
 from quorate.transactions.resources import check_name
-from quorate.transactions.sagas.api import DURATION_S_MAX, RETENTION_S, Saga, SagaContext
+from quorate.transactions.sagas.api import DEFAULT_DURATION_S, RETENTION_S, Saga, SagaContext
 from quorate.transactions.sagas.registry import SagaRegistry
 from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 from quorate.transactions.topics.client.branch import TopicsResource
@@ -123,7 +123,7 @@ class Coordinator:
         self._participants = Participants(check_service(os.environ.get(SERVICE_VARIABLE) or None if service is None else service))
         self._messages = TopicsResource()
         self._participants.add_resource(self._messages)
-        self._sagas = SagaRegistry(self._participants, self._opened)
+        self._sagas = self._participants.sagas = SagaRegistry(self._participants, self._opened)
         self._log: CoordinatorLog | None = None
         self._worker: Worker
         self._cluster: Client | None = None
@@ -241,7 +241,8 @@ class Coordinator:
             function: The function. A synchronous function runs in a worker thread. Omit it to get a decorator.
             **retries: The retry policy. `attempts` is the maximum number of calls (5). `backoff` is the first delay in seconds (0.2), which
                 doubles up to `backoff_max` (2). `retry_on` is the exception class, or a tuple of classes, that is retried (`Exception`).
-                In a durable saga, the attempts are unlimited by default, and `backoff_max` is 60.
+                In a durable saga, the attempts are unlimited by default, and `backoff_max` is 60. `timeout` limits each attempt, in
+                seconds, which is then retried. A thread cannot be interrupted, so only a durable saga can go on without it.
 
         Returns:
             The step. Await it inside a transaction, even if `function` is synchronous.
@@ -446,19 +447,26 @@ class Coordinator:
     # Durable sagas
 
     def saga(
-        self, name: str, *, version: int, timeout: float = DURATION_S_MAX, retention: float = RETENTION_S
+        self,
+        name: str,
+        *,
+        version: int,
+        timeout: float = DEFAULT_DURATION_S,
+        retention: float = RETENTION_S,
+        concurrency: int | None = None,
     ) -> Callable[[Callable[Concatenate[SagaContext, P], Awaitable[T]]], Saga[P, T]]:
         """Declares a durable saga: a function that continues in another process after a crash or a deployment. Use it as a decorator.
 
         The function receives a `SagaContext` and the arguments of `Saga.start`. To resume a run, the function is called again, and its
         completed operations return their recorded results. It must therefore make the same calls each time, and leave all effects to
-        actions. Raising `Refused` rolls the run back. Any other exception makes the run stuck until an operator retries it.
+        actions. Raising `Refused` rolls the run back. Any other exception makes the run stuck, unless another process can continue it.
 
         Args:
             name: The name of the saga. It has 1 to 40 letters, digits or underscores, and starts with a letter.
             version: A positive integer. To change the sequence of calls, declare a new version, and keep the old one until its runs end.
-            timeout: The time after which a run that has not committed is rolled back, in seconds. The default is the maximum of 30 days.
-            retention: How long an ended run keeps its id, result and signals, in seconds. It is between a minute and 30 days.
+            timeout: The time after which a run that has not committed is rolled back, in seconds. It is at most 366 days.
+            retention: How long an ended run keeps its id, result, steps and signals, in seconds. It is between a minute and 30 days.
+            concurrency: The maximum number of runs with this name that execute at once, in all processes. Waiting runs do not count.
 
         Returns:
             A decorator that turns the function into a `Saga`.
@@ -470,7 +478,7 @@ class Coordinator:
 
         def declare(function: Callable[Concatenate[SagaContext, P], Awaitable[T]]) -> Saga[P, T]:
             self._check_declaring(f"the saga {name!r}")
-            return Saga(self._sagas, function, name, version=version, timeout=timeout, retention=retention)
+            return Saga(self._sagas, function, name, version=version, timeout=timeout, retention=retention, concurrency=concurrency)
 
         return declare
 

@@ -49,6 +49,7 @@ class LateSteps:
         self._steps: dict[str, dict[str, Branch]] = {}
         self._repeats: dict[str, list[Repeat]] = {}
         """The unfinished repeats, by the gid of the original transaction."""
+        self._given_up: dict[tuple[str, str], Callable[[], Awaitable[bool]]] = {}
         self._tasks = BackgroundTasks()
 
     def __contains__(self, gid: str) -> bool:
@@ -60,6 +61,10 @@ class LateSteps:
             self._tasks.start(self._watch(log, gid, compensate))
         logged = {id for repeat in self._repeats.get(gid, ()) for id in repeat.pending}
         self._steps[gid].update((step.id, step) for step in steps if step.id not in logged)
+
+    def also_check(self, gid: str, branch: str, is_given_up: Callable[[], Awaitable[bool]]) -> None:
+        """Adds a test for a watched step. A durable saga can compensate a failed step without rolling back."""
+        self._given_up[gid, branch] = is_given_up
 
     def on_finished(self, gid: str, branch: str) -> None:
         if gid in self._steps:
@@ -75,6 +80,7 @@ class LateSteps:
                 self._tasks.start(self._attempt(log, gid, repeat, compensate))
             if not steps:
                 del self._steps[gid]
+                self._given_up = {key: check for key, check in self._given_up.items() if key[0] != gid}
                 return
 
     async def begin_repeat(self, log: CoordinatorLog, gid: str, steps: list[Branch]) -> Repeat | None:
@@ -108,6 +114,9 @@ class LateSteps:
                 states = {each.id: BranchState.ROLLED_BACK for each in steps if state == State.ROLLED_BACK and not resolution}
             case _ if watched:
                 self._give_up(gid, "the coordinator no longer has its outcome")
+        for step in steps:
+            if step.id not in states and (is_given_up := self._given_up.get((gid, step.id))) is not None and await is_given_up():
+                states[step.id] = BranchState.ROLLED_BACK
         finished_here = was_watched - watched.keys()
         due: list[Branch] = []
         for step in reversed(steps):

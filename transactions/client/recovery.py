@@ -147,8 +147,9 @@ class Recovery(BackgroundService):
         while True:
             # The next cleanup finds any records that cannot be deleted now. A cluster whose upgrade is unfinished has no horizon.
             with suppress(QuorateError):
-                if self._participants.is_open(database) and (horizon_ms := await self._log.cleanup_horizon_ms()):
-                    while await database.remove_old(horizon_ms) and not self._stopping.is_set():
+                if self._participants.is_open(database):
+                    horizon_ms, kept = await self._log.cleanup_horizon()
+                    while horizon_ms and await database.remove_old(horizon_ms, kept) and not self._stopping.is_set():
                         pass
             if not await self._pause(CLEANUP_INTERVAL_S):
                 return

@@ -33,7 +33,8 @@ from quorate.transactions.coordinator.decisions import BRANCHES_MAX, CLOCK_VERSI
 from quorate.transactions.coordinator.idempotency import KEY_BYTES, IdempotencyKeys
 from quorate.transactions.coordinator.outcomes import Outcomes, packed_slices
 from quorate.transactions.coordinator.row_locks import RowLocks
-from quorate.transactions.coordinator.sagas.decisions import SAGA_VERSION, SagaDecisions
+from quorate.transactions.coordinator.sagas.decisions import SagaDecisions
+from quorate.transactions.coordinator.sagas.space import Space
 from quorate.transactions.coordinator.sagas.table import RunTable
 from quorate.transactions.encoding import (
     MALFORMED,
@@ -50,8 +51,8 @@ from quorate.transactions.encoding import (
     slices,
 )
 from quorate.transactions.records import KEYS_MAX, TransactionRecord, pack, unscoped
-from quorate.transactions.sagas.commands import GetRun, ListRuns, RunCommand, RunQuery, Runs
-from quorate.transactions.sagas.records import Run
+from quorate.transactions.sagas.commands import GetRun, ListRuns, RunCommand, RunQuery, Runs, WorkflowCommand
+from quorate.transactions.sagas.records import SAGA_VERSION, WORKFLOW_VERSION, Run
 
 LIST_ITEMS_MAX, LIST_BYTES_MAX = 1_000, 2 << 20
 """The maximum number of items in one response, and the maximum memory size of the transactions in it."""
@@ -66,8 +67,9 @@ CHUNK_BYTES = 1 << 20
 
 If the transactions have large arguments, an unsplit slice could take most of a node's memory.
 """
-SNAPSHOT_VERSION = 4
-"""The latest snapshot format. Format 2 added row locks, format 3 the clock, labels and idempotency keys, and format 4 durable sagas.
+SNAPSHOT_VERSION = 5
+"""The latest snapshot format. Format 2 added row locks, format 3 the clock, labels and idempotency keys, format 4 durable sagas, and
+format 5 their steps and fields of `WORKFLOW_VERSION`.
 
 The oldest format that can hold the state is written, so that older releases can read the snapshot until an upgrade is finished.
 """
@@ -84,12 +86,14 @@ Larger commands are refused like any other new data. Otherwise a few hundred sag
 """
 
 _LIMITS = f"a branch can change at most {KEYS_MAX} rows, and a transaction can have at most {BRANCHES_MAX} branches"
-_VERSIONS: Mapping[int, int] = dict.fromkeys((Command.START, Command.STORE_RESULT), CLOCK_VERSION) | dict.fromkeys(
-    by_tag(RunCommand), SAGA_VERSION
-)
+_VERSIONS: Mapping[int, int] = {
+    **dict.fromkeys((Command.START, Command.STORE_RESULT), CLOCK_VERSION),
+    **dict.fromkeys(by_tag(RunCommand), SAGA_VERSION),
+    **dict.fromkeys(by_tag(WorkflowCommand), WORKFLOW_VERSION),
+}
 _COMMANDS: Mapping[int | None, Mapping[int, type[AnyCommand | RunCommand]]] = {
     version: {tag: kind for tag, kind in by_tag(AnyCommand | RunCommand).items() if version is None or _VERSIONS.get(tag, 0) <= version}
-    for version in (None, *range(SAGA_VERSION + 1))
+    for version in (None, *range(WORKFLOW_VERSION + 1))
 }
 """The commands that each version of the log accepts, by tag."""
 _FIRST_COMMANDS: Mapping[int, type[FirstCommand]] = by_tag(FirstCommand)
@@ -129,10 +133,10 @@ def _invalid(problem: Exception) -> tuple[object, ...]:
 
 
 def extends_transaction(command: bytes) -> bool:
-    """Returns whether the command adds branches, row locks, results or signals to a transaction that has begun."""
+    """Returns whether the command adds branches, row locks or results to an ordinary transaction that has begun."""
     with suppress(*MALFORMED):
         match unpackb(command[STAMP.size :]):
-            case [Command.REGISTER | Command.STORE_RESULT | Command.ADVANCE_RUN | Command.SIGNAL_RUN, *_] | [Command.LOCK, _, _, 0, *_]:
+            case [Command.REGISTER | Command.STORE_RESULT, *_] | [Command.LOCK, _, _, 0, *_]:
                 return True
     return False
 
@@ -141,8 +145,13 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
     """One replica of the coordinator."""
 
     state_hash_version = 1
-    newest_version = SAGA_VERSION
+    newest_version = WORKFLOW_VERSION
     earlier_versions: Mapping[int, int] = {3: BATCH_VERSION, 4: CLOCK_VERSION, 5: SAGA_VERSION}
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.space = Space()
+        """The leader's admission of runs while storage is full. It is not replicated."""
 
     # Commands
 
@@ -251,8 +260,12 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
             return len(command) > SMALL_COMMAND_BYTES
         try:
             row = unpackb(command[STAMP.size :])
-            return (row[-1] if row[0] == Command.START else row)[0] in (Command.BEGIN, Command.LOCK, Command.START_RUN)
-        except (*MALFORMED, LookupError):
+            return self.space.is_needed(self.runs, row) or (row[-1] if row[0] == Command.START else row)[0] in (
+                Command.BEGIN,
+                Command.LOCK,
+                Command.START_RUN,
+            )
+        except (*MALFORMED, LookupError, Refusal):
             return True
 
     def memory_use(self) -> MemoryUse:
@@ -274,7 +287,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
         return self._find_conflict(asked) if isinstance(asked, commands.FindLockConflict) else pack(self._answer(asked))
 
     def _list_runs(self, query: ListRuns) -> Steps[bytes]:
-        return pack(query.reply(Runs((yield from self.runs.select(query)))))
+        return pack(_runs_row((yield from self.runs.select(query))))
 
     def _find_conflict(self, query: commands.FindLockConflict) -> Steps[bytes]:
         """Needs no frozen view, because the caller has locked the rows in the database, so that no transaction can newly lock them here."""
@@ -293,7 +306,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
                 return query.reply(self.show(query.gid))
             case GetRun():
                 run = self.runs.find(query.run)
-                return query.reply(Runs([] if run is None else [run if query.with_values else run.without_values()]))
+                return _runs_row([] if run is None else [run if query.with_values else run.without_values()])
             case commands.ListUnfinished():
                 later = nsmallest(min(query.limit, LIST_ITEMS_MAX), (gid for gid in self.unfinished if gid > query.after))
                 return query.reply(ListResult(list(page_of((self.unfinished[gid] for gid in later), memory_bytes, LIST_BYTES_MAX))))
@@ -316,10 +329,11 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
     def freeze(self) -> Callable[[], Iterator[bytes]]:
         id, unfinished, outcomes, locks = self.id, list(self.unfinished.values()), self.outcomes.copy(), self.locks.copy()
         keys, runs = self.idempotency_keys.copy(), list(self.runs)
+        version = SNAPSHOT_VERSION if self.runs.has_workflows else SNAPSHOT_VERSION - 1
 
         def encode() -> Iterator[bytes]:
             counts = len(unfinished), outcomes.forgotten_ms, len(outcomes), len(locks.branches)
-            header = SnapshotHeader(SNAPSHOT_VERSION, id, *counts, outcomes.clock_row, len(outcomes.labels), len(keys), len(runs))
+            header = SnapshotHeader(version, id, *counts, outcomes.clock_row, len(outcomes.labels), len(keys), len(runs))
             yield packb(header.in_oldest_format())
             for start in range(0, len(unfinished), SLICE_ITEMS):
                 yield from _packed_in_chunks(unfinished[start : start + SLICE_ITEMS])
@@ -328,7 +342,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
             yield from packed_slices(outcomes.labels.items(), SLICE_ITEMS)
             yield from packed_slices(keys.rows(), SLICE_ITEMS)
             for start in range(0, len(runs), SLICE_RUNS):
-                yield from _packed_in_chunks(runs[start : start + SLICE_RUNS])
+                yield from _packed_in_chunks([run.in_oldest_format() for run in runs[start : start + SLICE_RUNS]])
 
         return encode
 
@@ -364,6 +378,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
             idempotency_keys.extend(next(stream))
             yield
         runs = RunTable()
+        runs.has_workflows = header.version >= SNAPSHOT_VERSION
         while len(runs) < header.run_count:
             for row in next(stream):
                 runs.put(Run.from_row(row))
@@ -372,7 +387,11 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
         self._unfinished_bytes, self.idempotency_keys, self._releases = unfinished_bytes, idempotency_keys, []
 
 
-def _packed_in_chunks(transactions: Sequence[TransactionRecord | Run]) -> Iterator[bytes]:
+def _runs_row(runs: Iterable[Run]) -> tuple[object, ...]:
+    return Runs.tag, [run.for_clients() for run in runs]
+
+
+def _packed_in_chunks(transactions: Sequence[tuple[object, ...]]) -> Iterator[bytes]:
     """Yields the bytes of `packb(transactions)` in chunks.
 
     The bytes must be exactly the same, because the digests of existing backups depend on them.

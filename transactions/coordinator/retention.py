@@ -12,7 +12,7 @@ from quorate.transactions.commands import Expire
 from quorate.transactions.coordinator.groups import CALL_TIMEOUT_S
 from quorate.transactions.coordinator.log_clock import TICK_INTERVAL_MS
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import stamped
+from quorate.transactions.encoding import slices, stamped
 from quorate.transactions.records import began_ms
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.broker.machine import TopicsMachine
@@ -20,8 +20,25 @@ from quorate.transactions.topics.broker.machine import TopicsMachine
 if TYPE_CHECKING:
     from quorate.cluster.replica.replica import Replica
 
+LISTED_MAX = 60_000
+"""The maximum number of gids in a horizon, which take 2 MB. Further old runs hold the horizon back."""
 
-async def cleanup_horizon_ms(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> int:
+
+async def horizon_except_runs(node: HostingNode, log: "Replica", machine: CoordinatorMachine, age_ms: int) -> tuple[int, str]:
+    """Returns a horizon that disregards the runs of durable sagas, and the gids of the runs that began more than `age_ms` before it.
+
+    A run can last for years, and would stop the cleanup of every database. Ended runs are listed too, because an attempt might be late.
+    """
+    horizon_ms = await cleanup_horizon_ms(node, log, machine, with_runs=False)
+    first_young, old = f"{horizon_ms - age_ms:012x}", list[str]()
+    for gids in slices([*machine.runs.unfinished, *machine.runs.ended]):
+        old += (gid for gid in gids if gid < first_young)
+        await asyncio.sleep(0)
+    old.sort()
+    return began_ms(old[LISTED_MAX]) + age_ms if len(old) > LISTED_MAX else horizon_ms, " ".join(old[:LISTED_MAX])
+
+
+async def cleanup_horizon_ms(node: HostingNode, log: "Replica", machine: CoordinatorMachine, *, with_runs: bool = True) -> int:
     """Returns a Unix time that has certainly passed, and before which no transaction began that is unfinished or has held messages."""
     if node.unix_ms() - machine.outcomes.clock.wall_ms >= TICK_INTERVAL_MS:  # Otherwise the clock of an idle log would not advance.
         await _tick(node, log)
@@ -29,7 +46,8 @@ async def cleanup_horizon_ms(node: HostingNode, log: "Replica", machine: Coordin
     await topics.barrier(timeout=CALL_TIMEOUT_S)
     await log.barrier(timeout=CALL_TIMEOUT_S)
     assert isinstance(topics.machine, TopicsMachine), topics.machine
-    oldest = [began_ms(min(gids)) for gids in (machine.unfinished, machine.runs.unfinished, topics.machine.held) if gids]
+    transactions = machine.unfinished.keys() - machine.runs.unfinished.keys()
+    oldest = [began_ms(min(gids)) for gids in (transactions, machine.runs.unfinished if with_runs else (), topics.machine.held) if gids]
     return min([machine.outcomes.clock.past_ms, *oldest])
 
 

@@ -29,7 +29,7 @@ from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker
 from quorate.transactions.coordinator.groups import GroupWorker, expire, finish_prepared, roll_back_unknown
 from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction, is_batch
 from quorate.transactions.coordinator.reassignment import reassign
-from quorate.transactions.coordinator.retention import cleanup_horizon_ms, expire_idempotency_keys
+from quorate.transactions.coordinator.retention import cleanup_horizon_ms, expire_idempotency_keys, horizon_except_runs
 from quorate.transactions.coordinator.sagas import summary
 from quorate.transactions.coordinator.sagas.service import SagaLeader
 from quorate.transactions.coordinator.settings import TransactionsSettings
@@ -86,6 +86,10 @@ class TransactionsService(Service):
 
     may_use_quota_reserve = staticmethod(extends_transaction)
 
+    def _may_exceed_quota(self, command: bytes, exceeded_count: int) -> bool:
+        machine = local_machine(self.node)
+        return machine.space.grants_overdraft(machine.runs, command, exceeded_count)
+
     @property
     def connections(self) -> "NodeClients":
         """Returns this node's clients for calling the coordinator's leader and the configured HTTP services."""
@@ -104,6 +108,7 @@ class TransactionsService(Service):
             "transactions_heartbeat": Method(self._heartbeat, (str,), PARTICIPANT),
             "transactions_claim": Method(self._claim, (str, bytes, bool), PARTICIPANT),
             "transactions_horizon": Method(self._horizon, (), PARTICIPANT),
+            "transactions_horizon_except_runs": Method(self._horizon_except_runs, (int,), PARTICIPANT),
             "transactions_failed": Method(self._failed, (str, str, str), PARTICIPANT),
             "transactions_unfinished": Method(self._unfinished, (str, int), READER),
             "transactions_retry": Method(self._retry, (str, str), PARTICIPANT),
@@ -201,13 +206,14 @@ class TransactionsService(Service):
         connection.reply(id, self._leading().on_heartbeat(worker_id, self.node.clock.now_ms()))
 
     def _heartbeat(self, connection: ServerConnection, id: int, worker_id: str) -> None:
-        """Responds with whether the process is registered, the time, and the count for `Start`, or None until that command is allowed."""
+        """Responds with whether the process is registered, the time, the count for `Start` if that is allowed, and the log's version."""
         driver = self._leading()
         is_registered = driver.on_heartbeat(worker_id, self.node.clock.now_ms())
 
         async def respond() -> list[object]:
             await _wait_for_version(self.node.replica(GROUP))
-            return [is_registered, self.node.unix_ms(), driver.machine.outcomes.recorded_count if driver.machine.has_clock else None]
+            machine = driver.machine
+            return [is_registered, self.node.unix_ms(), machine.outcomes.recorded_count if machine.has_clock else None, machine.version]
 
         self.node.answer(connection, id, respond())
 
@@ -217,6 +223,9 @@ class TransactionsService(Service):
 
     def _horizon(self, connection: ServerConnection, id: int) -> None:
         self.node.answer(connection, id, cleanup_horizon_ms(self.node, self.node.replica(GROUP), self._leading().machine))
+
+    def _horizon_except_runs(self, connection: ServerConnection, id: int, age_ms: int) -> None:
+        self.node.answer(connection, id, horizon_except_runs(self.node, self.node.replica(GROUP), self._leading().machine, age_ms))
 
     def _failed(self, connection: ServerConnection, id: int, gid: str, branch: str, error: str) -> None:
         self._leading().on_failed(gid, branch, error)

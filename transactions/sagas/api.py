@@ -1,34 +1,36 @@
 """The public classes of durable sagas: a declared saga, the handle of a run, and the object that a saga's function receives."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, overload
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, overload
 
 from quorate import tracing
 from quorate.inputs.arguments import check_number, require
 from quorate.tasks import timeout_after
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.errors import Mixed, RolledBack
-from quorate.transactions.log import check_tag
+from quorate.transactions.log import TEXT_LENGTH_MAX, check_tag
 from quorate.transactions.records import COMMITTED, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
 from quorate.transactions.resources import check_name
-from quorate.transactions.sagas.commands import Intervention, StartRun
+from quorate.transactions.sagas.commands import Intervention, SendSignal, SignalRun, StartRun
 from quorate.transactions.sagas.execution import Execution
-from quorate.transactions.sagas.records import RETENTION_MS_MIN, RunState, Step, StepKind
+from quorate.transactions.sagas.records import DURATION_MS_MAX, RETENTION_MS_MIN, SEPARATOR, RunState, Step, StepKind
 from quorate.transactions.sagas.registry import SagaRegistry
+from quorate.transactions.sagas.runner import Declaration
 from quorate.transactions.sagas.status import SagaStatus, status_of
-from quorate.transactions.sagas.values import decode, encode, is_equal
+from quorate.transactions.sagas.values import decode, encode, is_equal, signal_command
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-DURATION_S_MAX = TIMEOUT_MS_MAX / 1000
-"""The longest timeout, wait and retention, which is 30 days."""
+DEFAULT_DURATION_S = TIMEOUT_MS_MAX / 1000
+"""The default timeout of a run and of a wait, and the longest retention, which is 30 days."""
 RETENTION_S = 86_400.0
 
 
-def _seconds(argument: str, value: float, minimum: float = 0) -> float:
+def _seconds(argument: str, value: float, minimum: float = 0, maximum: float = DURATION_MS_MAX / 1000) -> float:
     check_number(value, argument)
-    require(minimum <= value <= DURATION_S_MAX, argument, f"between {minimum:g} s and 30 days", value)
+    require(minimum <= value <= maximum, argument, f"between {minimum:g} s and {maximum / 86_400:g} days", value)
     return float(value)
 
 
@@ -63,16 +65,16 @@ class SagaContext:
         """Suspends the run. It holds no task, thread or connection, and time passes even while nothing is running.
 
         Args:
-            seconds: The duration, which is at most 30 days. A negative one counts as 0. Only the first execution's value counts.
+            seconds: The duration, which is at most 366 days. A negative one counts as 0. Only the first execution's value counts.
         """
         await self._execution.operate(lambda: self._execution.suspend(StepKind.SLEEP, "", _delay_s("seconds", seconds)))
 
-    async def wait(self, name: str, *, timeout: float = DURATION_S_MAX) -> Any:
-        """Suspends the run until it has received a signal, which may have arrived earlier. A run can wait for each name once.
+    async def wait(self, name: str, *, timeout: float = DEFAULT_DURATION_S) -> Any:
+        """Suspends the run until it has received a signal, which may have arrived earlier. This closes the name; see `receive`.
 
         Args:
             name: The name of the signal, 1 to 100 characters.
-            timeout: How long to wait, in seconds. The default is the maximum of 30 days. Only the first execution's value counts.
+            timeout: How long to wait, in seconds, up to 366 days. Only the first execution's value counts.
 
         Returns:
             The value of the signal.
@@ -82,6 +84,56 @@ class SagaContext:
         """
         execution = self._execution
         return await execution.operate(lambda: execution.suspend(StepKind.WAIT, check_tag(name, "name"), _delay_s("timeout", timeout)))
+
+    async def receive(self, *names: str, timeout: float = DEFAULT_DURATION_S) -> tuple[str, Any]:
+        """Suspends the run until it has an unread signal with one of the names, and takes the oldest. The names stay open.
+
+        Args:
+            *names: The names of the signals.
+            timeout: How long to wait, in seconds, up to 366 days. Only the first execution's value counts.
+
+        Returns:
+            The name and the value of the signal.
+
+        Raises:
+            TimeoutError: If no signal arrived in time. A later one is kept for the next call.
+        """
+
+        def operation() -> Awaitable[Step]:
+            joined = SEPARATOR.join(sorted({check_tag(name, "the name of a signal") for name in names}))
+            require(0 < len(joined) <= TEXT_LENGTH_MAX, "names", f"at least one name, with {TEXT_LENGTH_MAX} characters at most", names)
+            return self._execution.suspend(StepKind.RECEIVE, joined, _delay_s("timeout", timeout))
+
+        received: tuple[str, Any] = await self._execution.operate(operation)
+        return received
+
+    async def attempt(self, action: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Calls an action, and lets the function handle a failure that would otherwise roll the run back or make it stuck.
+
+        A failed action may have had an effect, so its cancel handler runs before the exception is raised, even after the commit.
+
+        Args:
+            action: The action.
+            *args: Its arguments.
+            **kwargs: Its keyword arguments.
+
+        Returns:
+            A copy of the action's result.
+
+        Raises:
+            Refused: If the action has raised it, and has had no effect or has been compensated.
+            StepFailed: If the action has used up its attempts, has violated a constraint, or was refused but cannot be compensated.
+        """
+        with self._handling():
+            return await action(*args, **kwargs)
+
+    @contextmanager
+    def _handling(self) -> Iterator[None]:
+        before, self._execution.is_handling = self._execution.is_handling, True
+        try:
+            yield
+        finally:
+            self._execution.is_handling = before
 
     @overload
     async def record(self, name: str, function: Callable[[], Awaitable[T]]) -> T: ...
@@ -134,23 +186,28 @@ class SagaRun(Generic[T]):
         """The id that was passed to `start`."""
         return self._key.split("/", 2)[2]
 
-    async def signal(self, name: str, value: object = None) -> None:
-        """Sends a value to the run's `wait` with this name. The value is kept if the run is not waiting yet. Repeating the call is safe.
+    async def signal(self, name: str, value: object = None, *, id: str | None = None) -> None:
+        """Sends a value to the run's `wait` or `receive`. The value is kept if the run is not waiting yet. Repeating the call is safe.
 
         The run may still roll back afterwards.
 
         Args:
             name: The name of the signal, 1 to 100 characters.
             value: The value, which can take up to 64 KiB when encoded.
+            id: A text of 1 to 100 characters that identifies this signal, such as the ID of a webhook's event. A signal whose name and
+                `id` the run has already accepted does nothing. Without an `id`, a run accepts each name only once.
 
         Raises:
-            Closed: If the run will never see the value, because the wait has timed out, the name already has another value, or the run
-                has ended or been rolled back.
+            Closed: If the run will never see the value, because its `wait` for the name is over, the name already has another value, or
+                the run has ended or been rolled back.
+            Overloaded: If the run or the cluster has no room for the signal yet.
             BadRequest: If the value cannot be stored, or the call is inside a transaction.
             Uncertain: If the signal may have been accepted.
         """
-        log = await self._registry.outside_transaction("signal")
-        await log.signal(self._key, name, encode("the value of the signal", value), is_equal)
+        await (await self._registry.outside_transaction("signal")).signal(self._signal_command(name, value, id), is_equal)
+
+    def _signal_command(self, name: str, value: object, id: str | None) -> SignalRun | SendSignal:
+        return signal_command(self._key, name, value, id)
 
     async def cancel(self, reason: str = "it was cancelled") -> None:
         """Rolls the run back. A running step ends first, and `result` waits for the compensations. Repeating the call is safe.
@@ -170,7 +227,7 @@ class SagaRun(Generic[T]):
         return status_of(await self._registry.log.get(self._key))
 
     async def result(self, *, timeout: float | None = None) -> T:
-        """Waits until the run has ended, even while it is stuck. Giving up does not affect the run.
+        """Waits until the run has ended, even while it is stuck, and through its restarts. Giving up does not affect the run.
 
         Args:
             timeout: How long to wait, in seconds. By default, there is no limit.
@@ -187,9 +244,9 @@ class SagaRun(Generic[T]):
             check_number(timeout, "timeout")
         try:
             async with timeout_after(timeout and float(timeout)):
-                run = await self._registry.settled(self._gid or await self._registry.gid_of(self._key))
+                run = await self._registry.final(self._key, self._gid)
         except TimeoutError:
-            run = await self._registry.log.get(self._gid or self._key, with_values=True)
+            run = await self._registry.log.get(self._key, with_values=True)
             if not run.is_settled:
                 state = status_of(run).state + (f": {run.reason}" if run.reason else "")
                 advice = "; a process with this version of the saga must call `run_sagas`" if run.state == RunState.READY else ""
@@ -220,18 +277,21 @@ class Saga(Generic[P, T]):
         version: int,
         timeout: float,
         retention: float,
+        concurrency: int | None = None,
     ) -> None:
         self.name = check_name(name, "saga", 40)
         require(type(version) is int and 0 < version < 2**63, "version", "a positive integer", version)
         self.version = version
         self._timeout_ms = round(_seconds("timeout", timeout, TIMEOUT_MS_MIN / 1000) * 1000)
-        self._retention_ms = round(_seconds("retention", retention, RETENTION_MS_MIN / 1000) * 1000)
+        self._retention_ms = round(_seconds("retention", retention, RETENTION_MS_MIN / 1000, DEFAULT_DURATION_S) * 1000)
+        is_valid = concurrency is None or (type(concurrency) is int and 0 < concurrency < 2**31)
+        require(is_valid, "concurrency", "a positive integer or None", concurrency)
         self._function: Function[T] = as_function(function, role=f"the saga {name}")
         # The synchronous API passes a `Function` of its own.
         is_awaitable = isinstance(function, Function) or not self._function.runs_in_thread
         require(is_awaitable, f"the saga {name}", "an `async def` function, unless it is declared with quorate.sync", function)
         self._registry = registry
-        registry.declare(name, version, self._call)
+        registry.declare(name, version, Declaration(self._call, concurrency or 0))
 
     def __repr__(self) -> str:
         return f"<Saga {self.name} version {self.version}>"
@@ -257,12 +317,33 @@ class Saga(Generic[P, T]):
             Overloaded: If the cluster's storage quota is exceeded.
             Uncertain: If the run may have been started. Repeating the call is safe.
         """
+        command = self._start_command(id, args, kwargs)
+        log = await self._registry.outside_transaction("start")
+        with tracing.span(f"start {self.name}", {"quorate.saga.run": command.key}) as span:
+            command.gid, command.trace = log.log.new_gid(), span.carried
+            return SagaRun(self._registry, command.key, await self._registry.start(command))
+
+    async def restart(self, saga: SagaContext, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
+        """Commits the calling run, and starts it again as this version, with an empty journal. Other systems call this continue-as-new.
+
+        The new run has the same id, a new transaction and a new timeout. It inherits the unread signals, and the IDs of the last 200
+        that were read.
+
+        Args:
+            saga: The `SagaContext` of the calling run, which must belong to a version of this saga.
+            *args: The new arguments.
+            **kwargs: The new keyword arguments.
+        """
+        require(isinstance(saga, SagaContext), "saga", "the first argument of the saga's function", saga)
+        execution = saga._execution  # noqa: SLF001
+        await execution.operate(lambda: execution.restart(self._start_command(saga.id, args, kwargs)))
+        raise AssertionError("a restart unwinds the function")
+
+    def _start_command(self, id: str, args: Sequence[object], kwargs: Mapping[str, object]) -> StartRun:
+        """Returns the command without a gid and a trace context."""
         key, arguments = self._key(id), encode(f"the arguments of the saga {self.name}", [list(args), kwargs])
         self._function.check_binds(1 + len(args), kwargs)
-        log = await self._registry.outside_transaction("start")
-        with tracing.span(f"start {self.name}", {"quorate.saga.run": key}) as span:
-            command = StartRun(log.log.new_gid(), key, self.version, arguments, self._timeout_ms, self._retention_ms, span.carried, "")
-            return SagaRun(self._registry, key, await self._registry.start(command))
+        return StartRun("", key, self.version, arguments, self._timeout_ms, self._retention_ms, "", "")
 
     def get(self, id: str) -> SagaRun[T]:
         """Returns the handle of the run with this id, whatever its version. It does not contact the cluster.

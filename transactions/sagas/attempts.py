@@ -1,19 +1,20 @@
 """Makes one attempt at an action or a recorded value of a durable saga, and decides what follows from a failure.
 
-Invariant: an attempt is in the log before it begins, so crashes count, and a refusal is believed only if no attempt has preceded it.
+Invariant: an attempt is in the log before it begins, so crashes can count, and a refusal is believed only if no attempt has preceded it.
 """
 
+import asyncio
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 from quorate.backoff import Backoff
 from quorate.errors import is_application_refusal
 from quorate.logs import application_logger
-from quorate.tasks import cancellation_count
+from quorate.tasks import cancel_all, cancellation_count
 from quorate.transactions.actions.actions import CompensableAction, SagaStep, TccAction, with_branch_key
 from quorate.transactions.actions.failures import Failure, failure_of
 from quorate.transactions.actions.retries import DURABLE_BACKOFF_S_MAX, durable_policy
@@ -21,11 +22,12 @@ from quorate.transactions.actions.writes import StepWrites, running_step
 from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.scopes import Scope
 from quorate.transactions.errors import error_text
-from quorate.transactions.records import TIMEOUT_MS_MAX
+from quorate.transactions.records import TIMEOUT_MS_MAX, Branch
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sagas.commands import EventKind
-from quorate.transactions.sagas.journal import Journal, Suspended, describe
-from quorate.transactions.sagas.records import Step, StepState
+from quorate.transactions.sagas.failures import is_plain, pack_failure
+from quorate.transactions.sagas.journal import Journal, describe
+from quorate.transactions.sagas.records import ISOLATED_COUNT, Step, StepState
 from quorate.transactions.sagas.values import decode, encode
 
 DATABASE_BACKOFF_S = Backoff(0.2, DURABLE_BACKOFF_S_MAX, jitter=0.9)
@@ -66,42 +68,56 @@ class Attempt(ABC):
         return self._retries.delay_s(self._number) if self._retries.allows_retry(error, self._number) else None
 
     async def run(self) -> Step:
-        """Returns the completed or refused step. Raises Suspended after any other outcome."""
+        """Returns the step once it has an outcome for the function. Raises Suspended otherwise."""
         journal, step = self._journal, self._step
+        if self._number > 1 and 0 < journal.run.lost_count <= ISOLATED_COUNT and self._forgive():
+            self._number -= 1  # The lost runner was also executing other runs.
         if self._number > self._retries.attempts:
-            raise self._give_up("its last attempt was interrupted")
-        await journal.write(journal.event(step.kind, step.name, step.arguments))
-        earlier_count = cancellation_count()
-        try:
-            step = step._replace(state=StepState.DONE, value=await self._call())
-        except BaseException as error:
-            if (failure := self._failure(error, earlier_count)) is Failure.STOPPED:
-                raise
-            if failure is not Failure.NO_EFFECT or self._life.scopes.failure is not None:
-                raise self._on_failed(error, failure) from None
-            journal.queue(refusal := journal.event(EventKind.REFUSED, error_text(error)))
-            step = step._replace(state=StepState.REFUSED, error=refusal.text)
+            step = self._give_up(step.error if step.error and not journal.run.lost_count else "its last attempt was interrupted")
         else:
-            journal.queue(journal.event(EventKind.RETURNED, data=step.value))
-        if not self._is_result_stored:
+            await journal.write(journal.event(step.kind, step.name, step.arguments))
+            journal.attempted, earlier_count = step, cancellation_count()
+            try:
+                step = step._replace(state=StepState.DONE, value=await self._call())
+            except BaseException as error:
+                if (failure := self._failure(error, earlier_count)) is Failure.STOPPED:
+                    self._forgive()
+                    raise
+                step = self._on_failed(error, failure)
+            else:
+                journal.queue(journal.event(EventKind.RETURNED, data=step.value))
+        if not self._is_result_stored or step.state != StepState.DONE:
             await journal.write()
         return step
 
-    def _on_failed(self, error: BaseException, failure: Failure) -> Suspended:
+    def _forgive(self) -> bool:
+        """Discounts an interrupted attempt, unless the application relies on the step never being repeated."""
+        if is_forgiven := self._retries.attempts > 1 and self._journal.log.has_workflows:
+            self._journal.queue(self._journal.event(EventKind.FORGIVE))
+        return is_forgiven
+
+    def _on_failed(self, error: BaseException, failure: Failure) -> Step:
         journal, text = self._journal, _summary(error)
+        if failure is Failure.NO_EFFECT and self._life.scopes.failure is None:
+            details = b"" if is_plain(error) or not journal.log.has_workflows else pack_failure(error)
+            return self._end(EventKind.REFUSED, StepState.REFUSED, error_text(error), details)
         journal.queue(journal.event(EventKind.FAILED, text))
         delay_s = None if failure in (Failure.NO_EFFECT, Failure.DECLINED) else self._delay_s(error)
         if not is_application_refusal(error):
             trace = error if self._number == 1 else None
             application_logger().warning("a saga's step failed", run=journal.run.key, step=self._subject, reason=text, exc_info=trace)
         if misuse := error if failure is Failure.MISUSE else self._life.scopes.failure:  # A corrected release can continue.
-            return journal.stop(EventKind.HALT, f"{self._subject} failed: {error_text(misuse)}")
+            raise journal.stop(EventKind.HALT, f"{self._subject} failed: {error_text(misuse)}") from None
         if delay_s is None:
-            return self._give_up(text)
-        return journal.stop(EventKind.RELEASE, f"{self._subject} failed: {text}", delay_s=min(delay_s, TIMEOUT_MS_MAX / 1000))
+            return self._give_up(text, error if is_application_refusal(error) else None)
+        raise journal.stop(EventKind.RELEASE, f"{self._subject} failed: {text}", delay_s=min(delay_s, TIMEOUT_MS_MAX / 1000)) from None
 
-    def _give_up(self, reason: str) -> Suspended:
-        return self._journal.stop(EventKind.ROLL_BACK, f"{self._subject} failed: {reason}")
+    def _end(self, kind: EventKind, state: StepState, text: str, data: bytes) -> Step:
+        self._journal.queue(event := self._journal.event(kind, text, data))
+        return self._step._replace(state=state, error=event.text, value=data)
+
+    def _give_up(self, reason: str, refusal: BaseException | None = None) -> Step:
+        raise self._journal.stop(EventKind.ROLL_BACK, f"{self._subject} failed: {reason}") from None
 
 
 class RecordAttempt(Attempt):
@@ -114,19 +130,29 @@ class RecordAttempt(Attempt):
         return self._encode(await result if inspect.isawaitable(result) else result)
 
     def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure:
-        return failure_of(error, earlier_cancellation_count, is_clean=True)
+        return failure_of(error, earlier_cancellation_count, is_clean=True, is_in_worker=True)
+
+
+class Call(NamedTuple):
+    """The circumstances in which the function has called an action."""
+
+    action: CompensableAction[..., Any]
+    is_undecided: bool
+    """False after the run's commit, when no rollback can compensate the action."""
+    is_handled: bool
+    """True if the function wants to learn of a failure, as with `saga.attempt`."""
+    on_abandoned: Callable[[], object]
 
 
 class ActionAttempt(Attempt):
-    """`is_undecided` is False after the run's commit, when no handler of the action can run."""
-
-    def __init__(self, host: ActionHost, journal: Journal, step: Step, action: CompensableAction[..., Any], *, is_undecided: bool) -> None:
+    def __init__(self, host: ActionHost, journal: Journal, step: Step, call: Call, branch: Branch) -> None:
         super().__init__(host, journal, step)
-        self._action = action
+        self._action = call.action
+        self._circumstances = call
         self._finishing = host.participants.finishing
-        self._is_compensable = is_undecided and "cancel" in action.handlers
-        self._branch = step.as_branch(journal.index, host.life.log.worker, journal.run.trace)
-        self._id = BranchId(host.life.log.id, host.life.gid, self._branch.id)
+        self._is_compensable = (call.is_undecided or call.is_handled) and "cancel" in call.action.handlers
+        self._branch = branch
+        self._id = BranchId(host.life.log.id, host.life.gid, branch.id)
 
     async def run(self) -> Step:
         scope = Scope(self._life.scopes, f"an attempt of {self._action.name}")
@@ -138,9 +164,17 @@ class ActionAttempt(Attempt):
             self._finishing.discard(self._id)
             scope.end()
 
+    def _give_up(self, reason: str, refusal: BaseException | None = None) -> Step:
+        if not self._circumstances.is_handled:
+            return super()._give_up(reason)
+        # A refusal promises that nothing has happened, which only a compensation can make true after an earlier attempt.
+        details = pack_failure(refusal if self._is_compensable else None, needs_compensation=self._is_compensable)
+        return self._end(EventKind.GIVE_UP, StepState.FAILED, reason, details)
+
 
 class ExternalAttempt(ActionAttempt):
     _action: SagaStep[..., Any]
+    _abandoning: asyncio.Task[None] | None = None
 
     async def run(self) -> Step:
         self._retries, self._writes = self._action.durable_retries, StepWrites(self._action.name)
@@ -150,14 +184,50 @@ class ExternalAttempt(ActionAttempt):
         args, kwargs = decode(self._step.arguments)
         if self._is_compensable:
             self._journal.unreported = self._branch
-        with self._life.work_span("action", self._action.name, "saga"), with_branch_key(self._id), running_step(self._writes):
-            value = self._encode(await self._action.function(*args, **kwargs))
+        try:
+            with self._life.work_span("action", self._action.name, "saga"), with_branch_key(self._id), running_step(self._writes):
+                value = self._encode(await self._action.call_once(args, kwargs, self._on_overdue))
+        finally:
+            if self._abandoning is not None:
+                await cancel_all(self._abandoning)
         if self._is_compensable:
             self._journal.unreported = self._branch._replace(details=value)
         return value
 
+    def _on_overdue(self, message: str) -> None:
+        """Lets another thread continue the run. If no attempt is left, that thread finds out."""
+
+        async def abandon() -> None:
+            journal, text = self._journal, f"TimeoutError: {message}"
+            delay_s = self._retries.delay_s(self._number) if self._number < self._retries.attempts else 0
+            release = journal.event(EventKind.RELEASE, f"{self._subject} failed: {text}", delay_s=min(delay_s, TIMEOUT_MS_MAX / 1000))
+            await journal.abandon(journal.event(EventKind.FAILED, text), release)
+            self._circumstances.on_abandoned()
+
+        self._abandoning = asyncio.create_task(abandon())
+
     def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure:
-        return failure_of(error, earlier_cancellation_count, is_clean=self._step.attempt_count == 0 and self._writes.is_clean(error))
+        is_clean = self._step.attempt_count == 0 and self._writes.is_clean(error)
+        return failure_of(error, earlier_cancellation_count, is_clean=is_clean, is_in_worker=True)
+
+    def _give_up(self, reason: str, refusal: BaseException | None = None) -> Step:
+        if refusal is None or self._step.attempt_count or not self._journal.log.has_workflows:
+            return super()._give_up(reason, refusal)
+        # As in a plain saga, the function gets a first refusal that has left a write behind, and a commit must not confirm the step.
+        is_due = self._is_compensable and (self._circumstances.is_handled or "confirm" in self._action.handlers)
+        return self._end(EventKind.GIVE_UP, StepState.FAILED, reason, pack_failure(refusal, needs_compensation=is_due))
+
+
+class CompensationAttempt(ActionAttempt):
+    """Runs the cancel handler of a failed action. As in a rollback, it is retried until it succeeds."""
+
+    async def _call(self) -> bytes:
+        await self._action.finish(self._id, self._branch, commit=False)
+        return b""
+
+    def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure:
+        failure = failure_of(error, earlier_cancellation_count, is_clean=False, is_in_worker=True)
+        return failure if failure is Failure.STOPPED else Failure.UNKNOWN
 
 
 class DatabaseAttempt(ActionAttempt):
@@ -170,7 +240,7 @@ class DatabaseAttempt(ActionAttempt):
             return await action.resource.try_once(self._id, lambda session: action.function(session, *args, **kwargs), self._encode)
 
     def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure:
-        return failure_of(error, earlier_cancellation_count, is_clean=False, is_in_database=True)
+        return failure_of(error, earlier_cancellation_count, is_clean=False, is_in_database=True, is_in_worker=True)
 
     def _delay_s(self, error: BaseException) -> float:
         return DATABASE_BACKOFF_S.jittered(DATABASE_BACKOFF_S.delay(self._number - 1), Random(f"{self._id} {self._number}"))

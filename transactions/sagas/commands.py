@@ -13,7 +13,7 @@ CONCURRENCY_MAX, SAGAS_MAX = 1_000, 1_000
 
 
 class EventKind(IntEnum):
-    """What a runner reports. The first five begin a step and have the numbers of `StepKind`, and the next three end an attempt."""
+    """What a runner reports. The events that begin a step have the names and numbers of `StepKind`."""
 
     ACTION = 0
     RECORD = 1
@@ -30,6 +30,15 @@ class EventKind(IntEnum):
     """The run rolls back, or is stuck if it has committed."""
     HALT = 11
     """The run is stuck."""
+    RECEIVE = 12
+    """This and the following events need `WORKFLOW_VERSION`."""
+    COMPENSATE = 13
+    GIVE_UP = 14
+    """The pending action has failed for good, and the function continues."""
+    FORGIVE = 15
+    """The last attempt was interrupted through no fault of its own."""
+    RESTART = 16
+    """The run ends. The event's data is the `StartRun` of its successor."""
 
 
 ATTEMPT_ENDS = (EventKind.RETURNED, EventKind.REFUSED, EventKind.FAILED)
@@ -59,12 +68,15 @@ class Offer(NamedTuple):
     gid: str
     epoch: int
     sequence: int
+    limit: int = 0
+    """The saga's concurrency limit. It is omitted if there is none, because older runners expect three fields."""
 
 
 class PollResult(NamedTuple):
     """The leader's response to a runner's poll."""
 
-    offers: Sequence[Offer]
+    offers: Sequence[tuple[Any, ...]]
+    """The fields of each `Offer`."""
     revoked: Sequence[str]
     """The gids in the poll whose functions the runner may no longer continue."""
     has_backlog: bool
@@ -74,6 +86,8 @@ class Intervention(IntEnum):
     CANCEL = 0
     RETRY = 1
     RESOLVE = 2
+    FORCE = 3
+    """Resolves a decided run in any state. It needs `WORKFLOW_VERSION`."""
 
 
 # Results
@@ -101,6 +115,10 @@ class OtherValue(Record, tag=ResultTag.DUPLICATE):
     """The result of a signal whose name has been settled with other bytes, which might still encode an equal value."""
 
     value: bytes
+
+
+class Full(Record, tag=ResultTag.TAKEN):
+    """The result of a signal for which the run has no room until it has read others."""
 
 
 class Forgot(Record, tag=ResultTag.OK):
@@ -144,6 +162,25 @@ class ClaimRun(Request[Accepted | Denied], tag=Command.CLAIM_RUN):
     sequence: int
 
 
+class ClaimLimitedRun(Request[Accepted | Denied], tag=Command.CLAIM_LIMITED_RUN):
+    """A `ClaimRun` that is denied if `limit` other runs of the saga, in any version, are held."""
+
+    gid: str
+    runner: str
+    epoch: int
+    sequence: int
+    limit: int
+
+
+class ReportResult(Request[Done | Denied], tag=Command.REPORT_RESULT):
+    """Completes a pending step on behalf of a runner that no longer holds the run. `checksum` is `Step.checksum`."""
+
+    gid: str
+    step_index: int
+    checksum: int
+    value: bytes
+
+
 class AdvanceRun(Request[Accepted | Denied], tag=Command.ADVANCE_RUN):
     """Applies all of a runner's events or none of them. A command whose sequence number is not new is a duplicate."""
 
@@ -166,6 +203,15 @@ class SignalRun(Request[Done | Denied | OtherValue | Unknown], tag=Command.SIGNA
     value: bytes
 
 
+class SendSignal(Request[Done | Denied | Full | Unknown], tag=Command.SEND_SIGNAL):
+    """Adds a signal unless the run has accepted one with this name and ID."""
+
+    run: str
+    name: str
+    value: bytes
+    id: str
+
+
 class InterveneInRun(Request[Done | Denied | Unknown], tag=Command.INTERVENE_IN_RUN):
     run: str
     intervention: int
@@ -179,7 +225,9 @@ class ForgetRuns(Request[Forgot], tag=Command.FORGET_RUNS):
     age_ms: int
 
 
-RunCommand = StartRun | ClaimRun | AdvanceRun | WakeRuns | SignalRun | InterveneInRun | ForgetRuns
+WorkflowCommand = ClaimLimitedRun | SendSignal | ReportResult
+"""The commands that need `WORKFLOW_VERSION`."""
+RunCommand = StartRun | ClaimRun | AdvanceRun | WakeRuns | SignalRun | InterveneInRun | ForgetRuns | WorkflowCommand
 
 
 # Queries

@@ -2,18 +2,20 @@
 
 Invariants:
 
-- The function sees only what the journal holds: decoded values, refusals and timeouts. Everything else stops it.
+- The function sees only what the journal holds: decoded values, refusals, failures and timeouts. Everything else stops it.
 - Operations run one at a time, in the function's own task. No other work can join the run's transaction.
 - A mistake in the program makes the run stuck. It never causes a compensation.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
 from quorate import tracing
 from quorate.errors import BadRequest, Refused, Unavailable, is_application_refusal
+from quorate.interruptions import is_meant_for_program
 from quorate.logs import application_logger
 from quorate.tasks import cancellation_count
 from quorate.transactions.actions.actions import CompensableAction, TccAction
@@ -21,10 +23,12 @@ from quorate.transactions.client.current import current
 from quorate.transactions.client.host import ActionHost, HostedAction
 from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.participants import BranchFinisher, Participants
-from quorate.transactions.errors import error_text
+from quorate.transactions.errors import StepFailed, UnknownRun, error_text
 from quorate.transactions.owners import handlers_of, owner_of, plain_name
-from quorate.transactions.sagas.attempts import DatabaseAttempt, ExternalAttempt, RecordAttempt
-from quorate.transactions.sagas.commands import EventKind
+from quorate.transactions.records import TIMEOUT_MS_MAX, Branch, pack
+from quorate.transactions.sagas.attempts import Call, CompensationAttempt, DatabaseAttempt, ExternalAttempt, RecordAttempt
+from quorate.transactions.sagas.commands import EventKind, StartRun
+from quorate.transactions.sagas.failures import exception_of, unpack_failure
 from quorate.transactions.sagas.journal import Journal, Suspended
 from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sagas.records import Run, Step, StepKind, StepState
@@ -48,11 +52,14 @@ SagaFunction = Callable[["Execution", Sequence[object], Mapping[str, object]], A
 class Execution(ActionHost):
     """One epoch of a run in this process. It is the host of the function and of its steps."""
 
-    def __init__(self, log: SagaLog, participants: Participants, run: Run) -> None:
+    def __init__(self, log: SagaLog, participants: Participants, run: Run, on_abandoned: Callable[[], object]) -> None:
         super().__init__(LifeCycle(log.log, run.gid), participants)
         self.run = run
         self.is_leaving = False
         """True if the run must be given up before its next operation."""
+        self.is_handling = False
+        """True inside `saga.attempt`."""
+        self._on_abandoned = on_abandoned
         self._journal = Journal(log, run)
         self.life.scopes.gid, self.life.scopes.holder = run.gid, asyncio.current_task()
         self.life.become(Status.ACTIVE)
@@ -74,6 +81,13 @@ class Execution(ActionHost):
                 self.life.scopes.holder = None
                 if journal.unreported is not None:
                     self.participants.watch_steps(self.life.log, self.life.gid, [journal.unreported])
+                    self.participants.late_steps.also_check(run.gid, journal.unreported.id, partial(self._is_given_up, journal.index))
+
+    async def _is_given_up(self, step_index: int) -> bool:
+        with suppress(UnknownRun):
+            steps = (await self._journal.log.get(self.run.gid)).steps
+            return any(step.state in (StepState.FAILED, StepState.COMPENSATED) for step in steps[step_index : step_index + 1])
+        return False
 
     def forget_unreported(self) -> None:
         """Drops a step whose result the log lacks, because the next test's cluster does not know the run."""
@@ -86,13 +100,15 @@ class Execution(ActionHost):
             try:
                 result = await function(self, *decode(self.run.arguments))
                 await asyncio.sleep(0)  # An operation in a task that the function has just created must be noticed before the commit.
-            except Refused as refusal:
-                if not is_application_refusal(refusal):
+            except (Refused, StepFailed) as refusal:
+                if isinstance(refusal, Refused) and not is_application_refusal(refusal):
                     raise
                 self._end(EventKind.ROLL_BACK, error_text(refusal))
             else:
                 self._end(EventKind.FINISH, data=encode("the result of the saga", result))
-        except (Exception, BaseExceptionGroup, Suspended, asyncio.CancelledError) as error:
+        except BaseException as error:
+            if not isinstance(error, Exception) and is_meant_for_program(error):
+                raise
             journal.stop(EventKind.HALT, f"its function raised {type(error).__name__}: {error_text(error)}")
             self._was_cancelled |= isinstance(error, asyncio.CancelledError)
             return error if isinstance(error, Exception) else None
@@ -138,7 +154,8 @@ class Execution(ActionHost):
         try:
             self._check_intact()
             step = await operation()
-            value = decode(step.value)
+            exception = exception_of(step)
+            value = None if exception is not None else decode(step.value)
         except Exception as error:
             raise journal.stop(EventKind.HALT, error_text(error)) from None
         except asyncio.CancelledError:
@@ -147,11 +164,9 @@ class Execution(ActionHost):
             raise
         finally:
             self._is_in_operation = False
-        if step.state == StepState.REFUSED:
-            raise Refused(step.error)  # This replays the application's own refusal.
-        if step.state == StepState.TIMED_OUT:
-            raise TimeoutError(f"the signal {step.name!r} did not arrive in time")
-        return value
+        if exception is not None:
+            raise exception
+        return (step.arguments.decode(), value) if step.kind == StepKind.RECEIVE else value
 
     def join(self) -> NoReturn:
         self.life.fail(refusal := BadRequest(CANNOT_JOIN))
@@ -168,14 +183,31 @@ class Execution(ActionHost):
             raise journal.mismatch("the function now passes other arguments")
         if step is None or step.state == StepState.PENDING:
             self._check_reversible()
+            if self.is_handling:
+                journal.log.check_workflows("`saga.attempt`")
             action.check_call(self.life, args, kwargs, has_committed=self._has_committed)
             name = await self._qualified_name(action, step)
             attempt = DatabaseAttempt if isinstance(action, TccAction) else ExternalAttempt
             step = step or Step(StepKind.ACTION, name, 0, arguments)
-            step = await attempt(self, journal, step, action, is_undecided=not self._has_committed).run()
-        if step.state == StepState.DONE and "cancel" not in action.handlers:
-            self.life.last_step = action.name
+            step = await attempt(self, journal, step, *self._call_of(action, step, journal.index)).run()
+        if step.state == StepState.DONE:
+            if "cancel" not in action.handlers:
+                self.life.last_step = action.name
+        elif step.state != StepState.REFUSED and unpack_failure(step).needs_compensation:
+            await self._compensate(action, step)
         return step
+
+    def _call_of(self, action: CompensableAction[..., Any], step: Step, step_index: int) -> tuple[Call, Branch]:
+        call = Call(action, not self._has_committed, self.is_handling, self._on_abandoned)
+        return call, step.as_branch(step_index, self.life.log.worker, self.run.trace)
+
+    async def _compensate(self, action: CompensableAction[..., Any], failed: Step) -> None:
+        journal = self._journal
+        step = journal.next_step(StepKind.COMPENSATE, plain_name(failed.name)) or Step(StepKind.COMPENSATE, plain_name(failed.name), 0)
+        if step.state == StepState.PENDING:
+            if "cancel" not in action.handlers:
+                raise BadRequest(f"{action.name} has failed and must be compensated, but it has no cancel handler now; restore the handler")
+            await CompensationAttempt(self, journal, step, *self._call_of(action, failed, journal.index - 1)).run()
 
     async def _qualified_name(self, action: BranchFinisher, earlier: Step | None) -> str:
         """Returns the action's name for the log. Raises BadRequest if an earlier attempt may have had another kind of effect."""
@@ -199,9 +231,11 @@ class Execution(ActionHost):
 
     async def suspend(self, kind: StepKind, name: str, delay_s: float) -> Step:
         if (step := self._journal.next_step(kind, name)) is not None:
-            signal = self.run.signal(name)
+            signal = self.run.signal(name) if kind == StepKind.WAIT and not step.arguments else None
             return step._replace(value=signal.value) if signal is not None and signal.value else step
         self._check_reversible()
+        if kind == StepKind.RECEIVE or delay_s * 1000 > TIMEOUT_MS_MAX:
+            self._journal.log.check_workflows("`saga.receive`" if kind == StepKind.RECEIVE else "a wait of more than 30 days")
         if kind == StepKind.SLEEP and not self._has_committed and delay_s * 1000 >= self.run.timeout_ms:
             raise BadRequest(f"a sleep of {delay_s:g} s exceeds the saga's timeout of {self.run.timeout_ms / 1000:g} s; commit before it")
         raise self._journal.stop(EventKind(kind), name, delay_s=delay_s)
@@ -211,3 +245,14 @@ class Execution(ActionHost):
             await self._journal.write(self._journal.event(EventKind.COMMIT))
         self._has_committed = True
         return Step(StepKind.COMMIT, "", 0, state=StepState.DONE)
+
+    async def restart(self, start: StartRun) -> NoReturn:
+        self._journal.log.check_workflows("`restart`")
+        if start.key != self.run.key:
+            raise BadRequest(
+                f"run {self.run.key} can restart only as a version of its own saga, got {start.key}; start another run instead"
+            )
+        await self.commit()
+        self._journal.check_end()
+        start.gid = self.life.log.new_gid()
+        raise self._journal.stop(EventKind.RESTART, data=pack(start.row))

@@ -6,21 +6,28 @@ the function has unwound, so its cleanup code never overlaps with the next runne
 
 import asyncio
 from itertools import count
+from random import Random
 
 from quorate.backoff import Backoff
-from quorate.errors import BadRequest, QuorateError
+from quorate.errors import BadRequest, Overloaded, QuorateError
 from quorate.logs import application_logger
 from quorate.text import storable
+from quorate.transactions.encoding import Done, R, Request
 from quorate.transactions.errors import error_text
 from quorate.transactions.log import TEXT_LENGTH_MAX
 from quorate.transactions.owners import plain_name
 from quorate.transactions.records import Branch
-from quorate.transactions.sagas.commands import Accepted, AdvanceRun, Event, EventKind
+from quorate.transactions.sagas.commands import Accepted, AdvanceRun, Event, EventKind, ReportResult
 from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sagas.records import Run, Step, StepKind
 
 WRITE_BACKOFF_S = Backoff(0.1, 5.0)
-"""The backoff while the cluster is unavailable or its quota is full. A runner keeps its results until they can be logged."""
+"""The backoff while the cluster is unavailable. A runner keeps its results until they can be logged."""
+SPACE_BACKOFF_S = Backoff(1.0, 60.0, jitter=0.5)
+"""The backoff of a run that waits for storage space, which it does without a runner."""
+POSTPONABLE = EventKind.ACTION, EventKind.RECORD, EventKind.FINISH, EventKind.RESTART
+"""The events that a replay produces again, so that nothing is lost if they are refused."""
+ACTIONS = StepKind.ACTION, StepKind.COMPENSATE
 CHANGED = "restore the function and declare the change as a new version, or pass varying values through `saga.record`"
 
 
@@ -30,7 +37,7 @@ class Suspended(BaseException):
 
 class Journal:
     def __init__(self, log: SagaLog, run: Run) -> None:
-        self._log = log
+        self.log = log
         self.run = run
         self.index = -1
         """The position of the function's current or last operation."""
@@ -39,6 +46,8 @@ class Journal:
         """The event with which a stopped runner gives the run up, or None if it no longer holds the run."""
         self.unreported: Branch | None = None
         """The branch of an external step that has begun here, until the coordinator has accepted a later command."""
+        self.attempted: Step | None = None
+        """The step of the last attempt."""
         self._queued: list[Event] = []
         self._sequence = 0
 
@@ -48,7 +57,7 @@ class Journal:
         if self.index >= len(self.run.steps):
             return None
         step = self.run.steps[self.index]
-        if step.kind != kind or (plain_name(step.name) if kind == StepKind.ACTION else step.name) not in names:
+        if step.kind != kind or (plain_name(step.name) if kind in ACTIONS else step.name) not in names:
             raise self.mismatch(f"the function now reaches {describe(kind, names[0])}")
         return step
 
@@ -71,9 +80,23 @@ class Journal:
 
     async def write(self, *events: Event) -> None:
         """Logs the queued events and these. Raises Suspended unless the function may continue."""
-        if not await self._send(events, is_patient=True):
+        try:
+            is_held = await self._send(events, is_patient=True)
+        except Overloaded as error:
+            self.is_stopped, self.last_event = True, self._postponement(error)
+            raise Suspended from None
+        if not is_held:
             self.is_stopped, self.last_event = True, None
             raise Suspended
+
+    def _postponement(self, error: Overloaded) -> Event:
+        delay_s = SPACE_BACKOFF_S.jittered(SPACE_BACKOFF_S.delay(self.run.backoff_count), Random(f"{self.run.gid} {self.run.epoch}"))
+        return self.event(EventKind.RELEASE, error.message, delay_s=delay_s)
+
+    async def abandon(self, *events: Event) -> None:
+        """Gives the run up while its step is still running. The step's result is then late, like that of a runner presumed dead."""
+        self._sequence += 1
+        await self._write(AdvanceRun(self.run.gid, self.run.runner, self.run.epoch, self._sequence, events), is_patient=True)
 
     def stop(self, kind: EventKind, text: str = "", data: bytes = b"", delay_s: float = 0) -> Suspended:
         if not self.is_stopped:
@@ -85,30 +108,43 @@ class Journal:
         if self.last_event is not None:
             try:
                 await self._send((self.last_event,), is_patient=is_patient)
-            except BadRequest as error:
-                self.last_event = self.event(EventKind.HALT, error.message)
+            except (BadRequest, Overloaded) as error:
+                self.last_event = self._postponement(error) if isinstance(error, Overloaded) else self.event(EventKind.HALT, error.message)
                 await self._send((self.last_event,), is_patient=is_patient)
 
     async def _send(self, events: tuple[Event, ...], *, is_patient: bool) -> bool:
         """Returns True if this runner still holds the run. With `is_patient`, only a rejection or a cancellation ends the attempts."""
         self._sequence += 1
         command = AdvanceRun(self.run.gid, self.run.runner, self.run.epoch, self._sequence, (*self._queued, *events))
-        for retry_index in count():
-            try:
-                await self._log.log.group_commit.wait()
-                result = await self._log.write(command)
-                break
-            except QuorateError as error:
-                if isinstance(error, BadRequest) or not is_patient:
-                    raise
-                if retry_index == 0:
-                    application_logger().warning("a saga's progress cannot be logged yet", run=self.run.key, reason=error_text(error))
-                await asyncio.sleep(WRITE_BACKOFF_S.delay(retry_index))
+        result = await self._write(command, is_patient=is_patient, is_postponable=bool(events) and events[-1].kind in POSTPONABLE)
         if not isinstance(result, Accepted):
+            await self._report_result(is_patient=is_patient)
             return False
         self._queued, self.unreported = [], None
         return result.is_running
 
+    async def _report_result(self, *, is_patient: bool) -> None:
+        for event in self._queued:
+            if event.kind == EventKind.RETURNED and self.attempted is not None and self.log.has_workflows:
+                command = ReportResult(self.run.gid, event.step_index, self.attempted.checksum, event.data)
+                if isinstance(await self._write(command, is_patient=is_patient), Done):
+                    self.unreported = None
+
+    async def _write(self, command: Request[R], *, is_patient: bool, is_postponable: bool = False) -> R:
+        for retry_index in count():
+            try:
+                await self.log.log.group_commit.wait()
+                return await self.log.write(command)
+            except QuorateError as error:
+                if isinstance(error, BadRequest) or not is_patient or (is_postponable and isinstance(error, Overloaded)):
+                    raise
+                if retry_index == 0:
+                    application_logger().warning("a saga's progress cannot be logged yet", run=self.run.key, reason=error_text(error))
+                await asyncio.sleep(WRITE_BACKOFF_S.delay(retry_index))
+        raise AssertionError("the loop is endless")
+
 
 def describe(kind: int, name: str) -> str:
-    return f"the action {plain_name(name)}" if kind == StepKind.ACTION else f"saga.{StepKind(kind).name.lower()}({name and repr(name)})"
+    if kind in ACTIONS:
+        return f"the {'action' if kind == StepKind.ACTION else 'cancel handler of'} {plain_name(name)}"
+    return f"saga.{StepKind(kind).name.lower()}({', '.join(map(repr, name.splitlines()))})"

@@ -1,16 +1,17 @@
 """The client of the coordinator's durable sagas, for applications and tools. An argument named `run` is a run's gid or its key."""
 
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Any
 
-from quorate.errors import BadRequest
+from quorate.errors import BadRequest, Overloaded
 from quorate.text import storable
 from quorate.transactions.encoding import R, Request, Unknown
 from quorate.transactions.errors import Closed, UnknownRun
-from quorate.transactions.log import CALL_TIMEOUT_S, TEXT_LENGTH_MAX, CoordinatorLog, check_tag, unfinished_upgrade
+from quorate.transactions.log import CALL_TIMEOUT_S, TEXT_LENGTH_MAX, CoordinatorLog, unfinished_upgrade
 from quorate.transactions.sagas import commands
-from quorate.transactions.sagas.commands import Denied, Intervention, Offer, OtherValue, PollResult
-from quorate.transactions.sagas.records import Run
+from quorate.transactions.sagas.commands import Denied, Full, Intervention, OtherValue, PollResult, SendSignal, SignalRun
+from quorate.transactions.sagas.records import WORKFLOW_VERSION, Run
 from quorate.transactions.sagas.status import SagaSummary
 
 UNKNOWN_REQUESTS = ("not a command of the coordinator: KeyError", "not a query of the coordinator")
@@ -21,6 +22,15 @@ class SagaLog:
     def __init__(self, log: CoordinatorLog, timeout: float = CALL_TIMEOUT_S) -> None:
         self.log = log
         self._timeout = timeout
+
+    @property
+    def has_workflows(self) -> bool:
+        """True if the cluster has reached `WORKFLOW_VERSION`, as far as this process's heartbeats have shown."""
+        return self.log.version >= WORKFLOW_VERSION
+
+    def check_workflows(self, feature: str) -> None:
+        if not self.has_workflows:
+            raise unfinished_upgrade(feature)
 
     async def write(self, command: Request[R]) -> R:
         return await _if_supported(self.log.write(command, self._timeout))
@@ -47,23 +57,33 @@ class SagaLog:
         rows: Any = await self.log.call_if_supported("transactions_sagas", timeout=self._timeout)
         return list(map(SagaSummary._make, rows or ()))
 
-    async def signal(self, run: str, name: str, value: bytes, is_equal: Callable[[bytes, bytes], bool]) -> None:
-        """Settles a name. Raises Closed unless it has this value afterwards."""
-        result = await self.write(commands.SignalRun(run, check_tag(name, "the name of a signal"), value))
-        if isinstance(result, OtherValue) and not is_equal(result.value, value):
-            result = Denied("it has already received this signal with another value")
-        _check(result, run, f"send the signal {name!r} to")
+    async def signal(self, command: SignalRun | SendSignal, is_equal: Callable[[bytes, bytes], bool] = bytes.__eq__) -> None:
+        """Raises Closed unless the run has the signal afterwards."""
+        feature = "a signal with an ID" if isinstance(command, SendSignal) else "durable sagas"
+        result: object = await _if_supported(self.log.write(command, self._timeout), feature)
+        if isinstance(result, Full):
+            raise Overloaded(f"run {command.run} has no room for another signal; retry when it has read some, or has restarted")
+        if isinstance(result, OtherValue):
+            with suppress(BadRequest):  # The earlier value has a class that this process lacks, so it differs.
+                if is_equal(result.value, command.value):
+                    return
+            result = Denied("it has already received this signal with another value; to repeat a name, give each signal an `id`")
+        _check(result, command.run, f"send the signal {command.name!r} to")
 
     async def intervene(self, run: str, intervention: Intervention, reason: str = "") -> None:
         """Cancels, retries or resolves a run. Raises Closed if its state does not allow that. A needless retry does nothing."""
+        if intervention == Intervention.FORCE:
+            await self.log.alive()
+            self.check_workflows("--force")
         result = await self.write(commands.InterveneInRun(run, int(intervention), storable(reason, TEXT_LENGTH_MAX)))
-        _check(result, run, intervention.name.lower())
+        _check(result, run, "resolve" if intervention == Intervention.FORCE else intervention.name.lower())
 
     async def poll(self, runner: str, sagas: Iterable[str], free_count: int, executing: Iterable[str]) -> PollResult:
+        """Each of `sagas` is a `Run.saga`, followed by `=` and its limit if it has one."""
         parameters = runner, " ".join(sagas), free_count, " ".join(executing)
         match await self.log.call_if_supported("transactions_poll_runs", *parameters, urgent=True):
             case [list(offers), list(revoked), bool(has_backlog), *_]:
-                return PollResult(list(map(Offer._make, offers)), revoked, has_backlog)
+                return PollResult(offers, revoked, has_backlog)
         return PollResult([], [], False)
 
     async def watch(self, gid: str) -> bool:
@@ -71,12 +91,12 @@ class SagaLog:
         return bool(await self.log.call_if_supported("transactions_watch_run", self.log.worker, gid))
 
 
-async def _if_supported(request: Awaitable[R]) -> R:
+async def _if_supported(request: Awaitable[R], feature: str = "durable sagas") -> R:
     try:
         return await request
     except BadRequest as error:
         if error.message.startswith(UNKNOWN_REQUESTS):
-            raise unfinished_upgrade("durable sagas") from None
+            raise unfinished_upgrade(feature) from None
         raise
 
 

@@ -7,17 +7,42 @@ such functions, and each time that it claims a run, the run gets a new *epoch*.
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple
+from zlib import crc32
+
+from msgpack import unpackb
 
 from quorate.transactions.owners import handlers_of, plain_name
-from quorate.transactions.records import ACTIVE, COMMITTED, STATES_BY_NUMBER, UNREPORTED_RESULT, Branch, Mode, State, TransactionRecord
+from quorate.transactions.records import (
+    ACTIVE,
+    COMMITTED,
+    STATES_BY_NUMBER,
+    UNREPORTED_RESULT,
+    Branch,
+    Mode,
+    State,
+    TransactionRecord,
+    pack,
+)
 from quorate.transactions.resources import BRANCH_LENGTH_MAX
 
+SAGA_VERSION, WORKFLOW_VERSION = 3, 4
+"""The versions of the coordinator's commands that introduced durable sagas, and restarts, signal IDs, failed steps and late results."""
+DURATION_MS_MAX = 366 * 24 * 3_600_000
+"""The longest timeout and wait, which allows for a leap year. Before `WORKFLOW_VERSION`, it is that of any transaction."""
 STEPS_MAX, JOURNAL_BYTES_MAX = 1_000, 1 << 20
 """The maximum number of steps and signals of one run, and the maximum size of its values. Each resumption reads and replays all of them."""
 RETENTION_MS_MIN = 60_000
 """The shortest retention of an ended run. A retried request must still find the run."""
 FAILING_ATTEMPT_COUNT = 10
 """The number of attempts from which a step raises an alarm. With the default backoff, they take about two minutes."""
+SUSPECT_COUNT, ISOLATED_COUNT = 2, 3
+"""The values of `Run.lost_count` from which a run shares its runner with no other suspect, and with no other run at all."""
+RESTARTED = "it was restarted with a new journal"
+"""The `reason` of a committed run whose key has passed to its successor."""
+SEPARATOR = "\n"
+"""Separates a signal's name from its ID, and the names that a step receives. Names and IDs are printable, so they do not contain it."""
+HISTORY_ERROR_LENGTH_MAX = 200
+"""The length to which the errors of an ended run's steps are cut, because ended runs are numerous."""
 STEM_LENGTH_MAX = BRANCH_LENGTH_MAX - len(f".{STEPS_MAX}")
 
 
@@ -46,6 +71,15 @@ class StepKind(IntEnum):
     SLEEP = 2
     WAIT = 3
     COMMIT = 4
+    RECEIVE = 12
+    COMPENSATE = 13
+    """The cancel handler of the preceding step, which has failed."""
+
+
+ATTEMPTED = frozenset((StepKind.ACTION, StepKind.RECORD, StepKind.COMPENSATE))
+"""The kinds of steps that call a function of the application."""
+SIGNALLED = frozenset((StepKind.WAIT, StepKind.RECEIVE))
+TIMED = SIGNALLED | {StepKind.SLEEP}
 
 
 class StepState(IntEnum):
@@ -53,6 +87,9 @@ class StepState(IntEnum):
     DONE = 1
     REFUSED = 2
     TIMED_OUT = 3
+    FAILED = 4
+    """The action may have had an effect, and the function has been told of its failure."""
+    COMPENSATED = 5
 
 
 class Step(NamedTuple):
@@ -63,28 +100,44 @@ class Step(NamedTuple):
     """The qualified name of an action (owners.py), or the name of a recorded value or a signal."""
     began_ms: int
     arguments: bytes = b""
+    """The arguments of an action, or the name of the signal whose value the step holds."""
     state: int = StepState.PENDING
     value: bytes = b""
+    """The result, or a description of the refusal or failure (failures.py)."""
     error: str = ""
     """The message of a refusal, or the error of the last failed attempt."""
     attempt_count: int = 0
     forgiven_count: int = 0
-    """The number of attempts that preceded an operator's last retry, and no longer count towards the action's limit."""
+    """The number of attempts that do not count towards the action's limit, because of an operator's retry or an interruption."""
+
+    @property
+    def checksum(self) -> int:
+        """Identifies the call. After a restore, the same position of a journal can hold another one."""
+        return crc32(self.arguments, crc32(self.name.encode()))
 
     def as_branch(self, index: int, worker: str, trace: str) -> Branch:
         """Returns the branch of an action. Its id depends only on the journal, so every runner uses the same idempotency key."""
         id = f"{plain_name(self.name)[:STEM_LENGTH_MAX]}.{index + 1}"
-        result = UNREPORTED_RESULT if self.state == StepState.PENDING else self.value
+        result = self.value if self.state == StepState.DONE else UNREPORTED_RESULT
         return Branch(id, Mode.ACTION, "", self.name, self.arguments, result, worker, trace)
 
 
 class Signal(NamedTuple):
-    """A name that has been settled, by a value or by the timeout of a wait."""
+    """A signal that the run has accepted, or a name that the timeout of a wait has closed."""
 
-    name: str
+    key: str
+    """The name, followed by `SEPARATOR` and the ID if the signal has one."""
     value: bytes | None
-    """None after a timeout."""
+    """None after a timeout. The value of a signal with an ID moves to the step that reads it."""
     is_read: bool
+
+    @property
+    def name(self) -> str:
+        return self.key.partition(SEPARATOR)[0]
+
+    @property
+    def has_id(self) -> bool:
+        return SEPARATOR in self.key
 
 
 class Run(NamedTuple):
@@ -122,6 +175,11 @@ class Run(NamedTuple):
     result: bytes = b""
     steps: tuple[Step, ...] = ()
     signals: tuple[Signal, ...] = ()
+    history: bytes = b""
+    """The steps of an ended run, packed and without their values. This and the following fields stay in the nodes; see `for_clients`."""
+    is_declined: bool = False
+    """True if the run is stuck for a reason that might not apply in another runner."""
+    is_restarted: bool = False
 
     @property
     def saga(self) -> str:
@@ -162,12 +220,32 @@ class Run(NamedTuple):
             size += len(signal.value or b"")
         return size
 
-    def signal(self, name: str) -> Signal | None:
-        return next((each for each in self.signals if each.name == name), None)
+    def signal(self, key: str) -> Signal | None:
+        return next((each for each in self.signals if each.key == key), None)
+
+    def has_waited_for(self, name: str) -> bool:
+        """Returns True if a `wait` has closed the name."""
+        return any(step.name == name and step.kind == StepKind.WAIT and step.state != StepState.PENDING for step in self.steps)
+
+    def packed_history(self) -> bytes:
+        return pack(
+            [
+                (kind, name if kind else plain_name(name), began_ms, b"", state, b"", error[:HISTORY_ERROR_LENGTH_MAX], attempt_count)
+                for kind, name, began_ms, _, state, _, error, attempt_count, _ in self.steps
+            ]
+        )
+
+    def for_clients(self) -> tuple[object, ...]:
+        """Returns the fields that the clients of every release expect."""
+        return self[:SHARED_FIELD_COUNT]
+
+    def in_oldest_format(self) -> tuple[object, ...]:
+        return self if any(self[SHARED_FIELD_COUNT:]) else self.for_clients()
 
     def without_values(self) -> "Run":
         """Returns the run as operators see it. Its values may be large or secret."""
-        steps = tuple(step._replace(arguments=b"", value=b"") for step in self.steps)
+        journal = (Step(*row) for row in unpackb(self.history)) if self.history else self.steps
+        steps = tuple(step._replace(arguments=b"", value=b"") for step in journal)
         signals = tuple(each._replace(value=each.value and b"") for each in self.signals)
         return self._replace(arguments=b"", result=b"", steps=steps, signals=signals)
 
@@ -178,8 +256,8 @@ class Run(NamedTuple):
             step.as_branch(index, worker, self.trace)
             for index, step in enumerate(self.steps)
             if step.kind == StepKind.ACTION
-            and step.state != StepState.REFUSED
-            and (self.decision != COMMITTED or "confirm" in handlers_of(step.name))
+            and step.state not in _WITHOUT_EFFECT
+            and (self.decision != COMMITTED or ("confirm" in handlers_of(step.name) and step.state != StepState.FAILED))
         )
         decided_ms, reason = (0, "") if self.decision == ACTIVE else (self.since_ms, self.reason)
         return TransactionRecord(self.gid, "", self.began_ms, self.deadline_ms, 2, branches, self.transaction_state, decided_ms, reason)
@@ -190,5 +268,10 @@ class Run(NamedTuple):
 
     @classmethod
     def from_row(cls, row: Sequence[Any]) -> "Run":
-        *fields, steps, signals = row
-        return cls._make((*fields, tuple(map(Step._make, steps)), tuple(map(Signal._make, signals))))
+        *fields, steps, signals = row[:SHARED_FIELD_COUNT]
+        fields += tuple(map(Step._make, steps)), tuple(map(Signal._make, signals)), *row[SHARED_FIELD_COUNT:]
+        return cls(*fields)
+
+
+SHARED_FIELD_COUNT = Run._fields.index("history")
+_WITHOUT_EFFECT = StepState.REFUSED, StepState.COMPENSATED

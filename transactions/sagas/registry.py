@@ -3,23 +3,25 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 
 from msgpack import unpackb
 
 from quorate.cluster.client.requests import RETRYABLE
 from quorate.errors import BadRequest, Unavailable
 from quorate.inputs.arguments import check_number, require
+from quorate.interruptions import SHUTDOWN_SIGNALS, InterruptionWatch
 from quorate.isolation import track
 from quorate.loops import running_loop
 from quorate.transactions.client.current import decided_owner, owning_transaction
 from quorate.transactions.client.participants import Participants
+from quorate.transactions.errors import UnknownRun
 from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.records import COMMITTED
 from quorate.transactions.sagas.commands import CONCURRENCY_MAX, SAGAS_MAX, StartRun
-from quorate.transactions.sagas.execution import SagaFunction
 from quorate.transactions.sagas.log import SagaLog
-from quorate.transactions.sagas.records import Run
-from quorate.transactions.sagas.runner import Runner
+from quorate.transactions.sagas.records import RESTARTED, Run
+from quorate.transactions.sagas.runner import Declaration, Runner
 
 WATCH_INTERVAL_S, RETRY_DELAY_S = 30.0, 1.0
 """The interval at which a caller that waits for a result asks again, and the interval while the leader has not promised a notification."""
@@ -38,8 +40,11 @@ class SagaRegistry:
     def __init__(self, participants: Participants, opened: Callable[[], CoordinatorLog]) -> None:
         self._participants = participants
         self._opened = opened
-        self.functions: dict[str, SagaFunction] = {}
+        self.functions: dict[str, Declaration] = {}
         self.runner: Runner | None = None
+        self.companions: list[Callable[[], AbstractAsyncContextManager[None]]] = []
+        """The background work that lasts as long as the runner does."""
+        self._accompanying = AsyncExitStack()
         self._runner_count = 0
         self._shutdown_timeout_s = 0.0
         self._waiters: defaultdict[str, list[asyncio.Future[Run | None]]] = defaultdict(list)
@@ -53,7 +58,7 @@ class SagaRegistry:
     def log(self) -> SagaLog:
         return SagaLog(self._opened())
 
-    def declare(self, name: str, version: int, function: SagaFunction) -> None:
+    def declare(self, name: str, version: int, declaration: Declaration) -> None:
         if not self.service:
             raise BadRequest(
                 f'the durable saga {name!r} needs a named service; use Coordinator(service="..."), QUORATE_SERVICE or Django\'s '
@@ -61,7 +66,7 @@ class SagaRegistry:
             )
         if len(self.functions) >= SAGAS_MAX:
             raise BadRequest(f"a process can declare at most {SAGAS_MAX} versions of sagas; remove those that have no runs")
-        if self.functions.setdefault(f"{self.service}/{name}/{version}", function) is not function:
+        if self.functions.setdefault(f"{self.service}/{name}/{version}", declaration) is not declaration:
             raise BadRequest(f"version {version} of the saga {name!r} is already declared; give this function another name or version")
 
     async def outside_transaction(self, operation: str) -> SagaLog:
@@ -85,10 +90,15 @@ class SagaRegistry:
             raise BadRequest("no saga is declared; import the modules that use `@coordinator.saga` before the Coordinator is entered")
         if self.runner is not None:
             raise BadRequest(ALREADY_RUNNING)
+        if any(each.limit for each in self.functions.values()):
+            log.check_workflows("the `concurrency` of a saga")
         self._runner_count += 1
         self._shutdown_timeout_s = float(shutdown_timeout)
         runner = self.runner = Runner(f"{log.log.worker}.{self._runner_count}", log, self._participants, self.functions, concurrency)
         try:
+            self._accompanying.enter_context(InterruptionWatch(SHUTDOWN_SIGNALS))  # It tells a signal's SystemExit from a step's.
+            for companion in self.companions:
+                await self._accompanying.enter_async_context(companion())
             yield
         finally:
             if self.runner is runner and running_loop() is log.log.loop:
@@ -100,15 +110,28 @@ class SagaRegistry:
                 await self.runner.stop(self._shutdown_timeout_s)
             finally:
                 self.runner = None
+                await self._accompanying.aclose()
 
-    async def gid_of(self, key: str) -> str:
+    async def final(self, key: str, gid: str) -> Run:
+        """Waits for the result of a run, or of its last successor. Without a gid, it begins with the run that has the key."""
+        while True:
+            try:
+                run = await self._settled(gid or await self._gid_of(key))
+                if (run.reason, run.decision, run.is_mixed) != (RESTARTED, COMMITTED, False):
+                    return run
+            except UnknownRun:
+                if not gid:  # Otherwise, the run may have been restarted long ago.
+                    raise
+            gid = ""
+
+    async def _gid_of(self, key: str) -> str:
         """Returns the gid of the run with this key, through any outage of the cluster."""
         while True:
             with suppress(*RETRYABLE):
                 return (await self.log.get(key)).gid
             await asyncio.sleep(RETRY_DELAY_S)
 
-    async def settled(self, gid: str) -> Run:
+    async def _settled(self, gid: str) -> Run:
         """Waits until the run's result is known, through any outage of the cluster."""
         log = self.log
         while True:

@@ -4,7 +4,7 @@ from dataclasses import asdict
 from typing import Any
 
 from quorate.transactions.sagas.log import SagaLog
-from quorate.transactions.sagas.records import Run, RunState, StepKind
+from quorate.transactions.sagas.records import TIMED, Run, RunState, StepKind
 from quorate.transactions.sagas.status import STATE_NAMES, status_of
 
 UNFINISHED, FAILING = "unfinished", "failing"
@@ -42,8 +42,8 @@ def waits_for(run: Run) -> str:
             return "an operator" if run.is_mixed else "its confirm handlers"
         case RunState.ROLLING_BACK, _:
             return "an operator" if run.is_mixed else "its cancel handlers"
-        case RunState.WAITING, step if step is not None and step.kind in (StepKind.SLEEP, StepKind.WAIT):
-            return f"the signal {step.name!r}" if step.kind == StepKind.WAIT else "a timer"
+        case RunState.WAITING, step if step is not None and step.kind in TIMED:
+            return "a timer" if step.kind == StepKind.SLEEP else f"the signal {' or '.join(map(repr, step.name.splitlines()))}"
     return "a retry" if run.state == RunState.WAITING else "its runner"
 
 

@@ -9,6 +9,9 @@ from collections.abc import Coroutine, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
+from functools import partial
+from itertools import starmap
+from typing import NamedTuple
 
 from quorate.errors import QuorateError
 from quorate.logs import application_logger
@@ -16,7 +19,7 @@ from quorate.tasks import BackgroundTasks, cancel_all, timeout_after, wait_until
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.worker import HEARTBEAT_INTERVAL_S
 from quorate.transactions.errors import error_text
-from quorate.transactions.sagas.commands import Accepted, ClaimRun, Offer, StartRun
+from quorate.transactions.sagas.commands import Accepted, ClaimLimitedRun, ClaimRun, Offer, StartRun
 from quorate.transactions.sagas.execution import Execution, SagaFunction
 from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sagas.records import Run, RunState
@@ -31,7 +34,13 @@ REVOKED_TIMEOUT_S = 30.0
 """How long a step can continue after its run has been cancelled or taken over. Interrupting it leaves its outcome unknown."""
 
 
-@dataclass(slots=True)
+class Declaration(NamedTuple):
+    function: SagaFunction
+    limit: int
+    """The maximum number of the saga's runs that all runners execute at once, or 0 if there is none."""
+
+
+@dataclass(slots=True, eq=False)
 class Slot:
     """The place of a run that is being started, claimed or executed."""
 
@@ -41,16 +50,19 @@ class Slot:
 
 
 class Runner:
-    """`functions` holds the function of each `Run.saga` that this process offers."""
+    """`sagas` holds the declaration of each `Run.saga` that this process offers."""
 
-    def __init__(self, id: str, log: SagaLog, participants: Participants, functions: Mapping[str, SagaFunction], concurrency: int) -> None:
+    def __init__(self, id: str, log: SagaLog, participants: Participants, sagas: Mapping[str, Declaration], concurrency: int) -> None:
         self._id = id
         self._log = log
         self._participants = participants
-        self._functions = functions
+        self._sagas = sagas
+        self._offered = [f"{saga}={each.limit}" if each.limit else saga for saga, each in sagas.items()]
         self._concurrency = concurrency
         """The maximum number of slots, which is 0 once the runner is stopping."""
         self._slots: dict[str, Slot] = {}
+        self._abandoned: set[Slot] = set()
+        """The slots whose steps have timed out, but are still running in their threads."""
         self._has_backlog = True
         """True if runs may be waiting for a slot, which new runs must not overtake. It is also True until a poll has been answered."""
         self._context = copy_context()
@@ -60,22 +72,24 @@ class Runner:
 
     @property
     def _free_count(self) -> int:
-        return max(0, self._concurrency - len(self._slots))
+        # Hanging threads take slots only once there are as many of them, which bounds their number.
+        return max(0, self._concurrency - len(self._slots) - max(0, len(self._abandoned) - self._concurrency))
 
     async def start(self, start: StartRun) -> str:
         """Starts a run and returns its gid. If a slot is free, the same log entry assigns the run to this runner."""
-        if self._has_backlog or not self._free_count:
+        run = start.new_run(0)
+        if self._has_backlog or not self._free_count or self._sagas[run.saga].limit:
             return (await self._log.write(start)).gid
         start.runner = self._id
         self._slots[start.gid] = slot = Slot()
         try:
             gid = (await self._log.write(start)).gid
             if gid == start.gid and not self._polling.done():
-                self._spawn(gid, self._execute(start.new_run(0)._replace(runner=self._id, epoch=1)))
+                self._spawn(gid, self._execute(run._replace(runner=self._id, epoch=1)))
             return gid
         finally:
             if slot.task is None:
-                self._free(start.gid)
+                self._free(start.gid, slot)
 
     async def _keep_polling(self) -> None:
         while True:
@@ -87,29 +101,33 @@ class Runner:
     async def _poll(self) -> None:
         claimed = {gid: slot for gid, slot in self._slots.items() if slot.execution is not None}
         self._has_backlog = True  # This reserves the free slots for the offers.
-        result = await self._log.poll(self._id, self._functions, self._free_count, self._slots)
+        result = await self._log.poll(self._id, self._offered, self._free_count, self._slots)
         self._has_backlog = result.has_backlog
         for gid in result.revoked:
             if (slot := claimed.get(gid)) is not None and slot.task is not None and not slot.task.done() and slot.interruption is None:
                 slot.interruption = asyncio.get_running_loop().call_later(REVOKED_TIMEOUT_S, slot.task.cancel)
-        for offer in result.offers:
+        for offer in starmap(Offer, result.offers):
             if self._free_count and offer.gid not in self._slots:
                 self._slots[offer.gid] = Slot()
                 self._spawn(offer.gid, self._claim(offer))
 
     async def _claim(self, offer: Offer) -> None:
-        result = await self._log.write(ClaimRun(offer.gid, self._id, offer.epoch, offer.sequence))
+        claim = offer.gid, self._id, offer.epoch, offer.sequence
+        result = await self._log.write(ClaimLimitedRun(*claim, offer.limit) if offer.limit else ClaimRun(*claim))
         if isinstance(result, Accepted) and result.is_running:
             run = await self._log.get(offer.gid, with_values=True)
             if (run.runner, run.epoch, run.state) == (self._id, offer.epoch + 1, RunState.RUNNING):
                 await self._execute(run)
 
     async def _execute(self, run: Run) -> None:
-        execution = self._slots[run.gid].execution = Execution(self._log, self._participants, run)
+        slot = self._slots[run.gid]
+        execution = slot.execution = Execution(self._log, self._participants, run, partial(self._abandon, run.gid, slot))
         execution.is_leaving = not self._concurrency
-        await execution.execute(self._functions[run.saga])
+        await execution.execute(self._sagas[run.saga].function)
 
     def _spawn(self, gid: str, work: Coroutine[object, object, None]) -> None:
+        slot = self._slots[gid]
+
         async def occupy() -> None:
             self._log.log.group_commit.open_count += 1
             try:
@@ -118,14 +136,23 @@ class Runner:
                 application_logger().warning("a saga will be continued later", gid=gid, reason=error_text(error))
             finally:
                 self._log.log.group_commit.open_count -= 1
-                self._free(gid)
+                self._free(gid, slot)
 
         # A run must behave the same in the process that started it as in any other, so it does not inherit the caller's context.
-        self._slots[gid].task = self._context.run(self._tasks.start, occupy())
+        slot.task = self._context.run(self._tasks.start, occupy())
 
-    def _free(self, gid: str) -> None:
-        if (interruption := self._slots.pop(gid).interruption) is not None:
-            interruption.cancel()
+    def _abandon(self, gid: str, slot: Slot) -> None:
+        self._free(gid, slot)
+        self._abandoned.add(slot)
+        self.should_poll.set()
+
+    def _free(self, gid: str, slot: Slot) -> None:
+        if slot in self._abandoned:
+            self._abandoned.remove(slot)
+        else:
+            del self._slots[gid]
+        if slot.interruption is not None:
+            slot.interruption.cancel()
         if self._has_backlog:
             self.should_poll.set()
 
@@ -135,7 +162,7 @@ class Runner:
 
     def drop_runs(self) -> None:
         """Interrupts the steps of a runner that outlives a test."""
-        for slot in self._slots.values():
+        for slot in (*self._slots.values(), *self._abandoned):
             if slot.execution is not None:
                 slot.execution.forget_unreported()
             if slot.task is not None:

@@ -27,17 +27,17 @@ class SagaStepStatus:
     """One step in the journal of a durable saga's run."""
 
     kind: str
-    """`"action"`, `"record"`, `"sleep"`, `"wait"` or `"commit"`."""
+    """`"action"`, `"record"`, `"sleep"`, `"wait"`, `"receive"`, `"commit"`, or `"compensate"` for a failed action's cancel handler."""
     name: str
-    """The name of the action, the recorded value or the signal."""
+    """The name of the action, the recorded value or the signals."""
     state: str
-    """`"pending"`, `"done"`, `"refused"` or `"timed out"`."""
+    """`"pending"`, `"done"`, `"refused"`, `"timed out"`, `"failed"` or `"compensated"`."""
     began_ms: int
     """The Unix time at which the step began, in milliseconds."""
     attempt_count: int
     """The number of attempts of an action or a recorded value, including those that a crash has interrupted."""
     error: str
-    """The message of a refusal, or the last error of a pending step."""
+    """The message of a refusal, or the last error of a pending or failed step."""
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class SagaStatus:
     deadline_ms: int | None
     """When an undecided run is rolled back."""
     steps: tuple[SagaStepStatus, ...]
-    """The journal, which is deleted when the run ends."""
+    """The steps of the journal. A restart begins a new one."""
     unread_signals: tuple[str, ...]
     """The names of the signals that were accepted, but that the run has not waited for."""
 
@@ -134,6 +134,6 @@ def status_of(run: Run) -> SagaStatus:
 
 
 def _step_status(step: Step) -> SagaStepStatus:
-    name = plain_name(step.name) if step.kind == StepKind.ACTION else step.name
+    name = plain_name(step.name) if step.kind == StepKind.ACTION else ", ".join(step.name.splitlines())
     state = StepState(step.state).name.lower().replace("_", " ")
     return SagaStepStatus(StepKind(step.kind).name.lower(), name, state, step.began_ms, step.attempt_count, step.error)

@@ -4,7 +4,9 @@ from typing import Any
 
 from quorate.errors import BadRequest
 from quorate.transactions.actions.values import check_fits, pack_value, unpack_value
+from quorate.transactions.log import check_tag
 from quorate.transactions.records import BRANCH_BYTES_MAX
+from quorate.transactions.sagas.commands import SendSignal, SignalRun
 
 
 def encode(subject: str, value: object) -> bytes:
@@ -28,3 +30,8 @@ def decode(data: bytes) -> Any:
 def is_equal(first: bytes, second: bytes) -> bool:
     """Compares two encoded values. Equal sets and dictionaries can have different encodings."""
     return first == second or bool(decode(first) == decode(second))
+
+
+def signal_command(run: str, name: str, value: object, id: str | None) -> SignalRun | SendSignal:
+    fields = run, check_tag(name, "the name of a signal"), encode("the value of the signal", value)
+    return SignalRun(*fields) if id is None else SendSignal(*fields, check_tag(id, "id"))

@@ -6,7 +6,7 @@ permanently. evidence.py says when such an observation can be trusted.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from hashlib import blake2b
@@ -150,10 +150,10 @@ class SqlDatabase(DecidingResource, LocalResource):
         self._has_seen_other |= found != self.identity
         return found
 
-    async def remove_old(self, horizon_ms: int) -> bool:
+    async def remove_old(self, horizon_ms: int, kept: Container[str] = ()) -> bool:
         async with self.connections.control() as connection:
-            removers = self.tables.remove_old, self.results.remove_old, *self.removers
-            return max([await remove(connection, horizon_ms) for remove in removers]) >= REMOVED_MAX
+            counts = [await table.remove_old(connection, horizon_ms, kept) for table in (self.tables, self.results)]
+            return max(counts + [await remove(connection, horizon_ms) for remove in self.removers]) >= REMOVED_MAX
 
     async def close(self) -> None:
         await asyncio.gather(*(work.leave() for work in list(self.works.values())))

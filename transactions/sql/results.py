@@ -4,6 +4,7 @@ Invariant: a row commits together with its action, so a process that finds the a
 """
 
 import asyncio
+from collections.abc import Container
 
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
@@ -77,5 +78,5 @@ class Results:
         assert isinstance(found, bytes | memoryview | None), found
         return bytes(found or b"")
 
-    async def remove_old(self, connection: AsyncConnection, horizon_ms: int) -> int:
-        return await remove_old_rows(connection, self._name, horizon_ms) if self._is_prepared else 0
+    async def remove_old(self, connection: AsyncConnection, horizon_ms: int, kept: Container[str] = ()) -> int:
+        return await remove_old_rows(connection, self._name, horizon_ms, kept) if self._is_prepared else 0

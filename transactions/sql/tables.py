@@ -5,7 +5,7 @@ The primary key contains the phase instead of the operation. If two operations b
 The second can then read that row to find out which operation came first.
 """
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from enum import StrEnum
 from hashlib import blake2b
 from secrets import token_hex
@@ -18,14 +18,10 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from quorate import isolation
 from quorate.errors import BadRequest
 from quorate.transactions.owners import as_owner
+from quorate.transactions.records import ROW_RETENTION_MS
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 from quorate.transactions.sql.dialect import Dialect, Failure, root, scalar, verbatim
 
-RETENTION_MS = 60 * 24 * 3_600_000
-"""How long rows are retained (60 days), measured from the start of their transaction.
-
-The rows of an unfinished transaction are retained until it has finished. See `cleanup_horizon_ms` in coordinator/retention.py.
-"""
 IDENTITY = "identity"
 """The gid of the row that holds the database's unique id. It sorts after every real gid, so the row is never deleted."""
 LOCATIONS = {"postgresql": "SELECT current_database()", "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'"}
@@ -259,18 +255,24 @@ class Tables:
         digest = blake2b(f"{unique_id} {location}".encode(), digest_size=6).hexdigest()
         return f"{as_owner(location)[-LOCATION_LENGTH_MAX:]}:{digest}"
 
-    async def remove_old(self, connection: AsyncConnection, horizon_ms: int) -> int:
-        return await remove_old_rows(connection, self.branches, horizon_ms)
+    async def remove_old(self, connection: AsyncConnection, horizon_ms: int, kept: Container[str] = ()) -> int:
+        return await remove_old_rows(connection, self.branches, horizon_ms, kept)
 
 
-async def remove_old_rows(connection: AsyncConnection, table: str, horizon_ms: int) -> int:
-    """Deletes the rows of transactions that began more than `RETENTION_MS` before the horizon, and returns their number.
+async def remove_old_rows(connection: AsyncConnection, table: str, horizon_ms: int, kept: Container[str] = ()) -> int:
+    """Deletes the rows of transactions that began more than `ROW_RETENTION_MS` before the horizon and are not `kept`. Returns their number.
 
     A result of `REMOVED_MAX` means that more old rows might remain.
     """
     # The rows are selected first, because a range DELETE would wait for the rows of branches that are still prepared.
-    select = f"SELECT DISTINCT gid FROM {table} WHERE gid < :first_kept LIMIT {REMOVED_MAX}"
-    found = (await connection.execute(text(select), {"first_kept": f"{horizon_ms - RETENTION_MS:012x}"})).scalars().all()
+    select = f"SELECT DISTINCT gid FROM {table} WHERE gid > :after AND gid < :first_kept ORDER BY gid LIMIT {REMOVED_MAX}"
+    bounds, found = {"after": "", "first_kept": f"{horizon_ms - ROW_RETENTION_MS:012x}"}, list[str]()
+    while len(found) < REMOVED_MAX:
+        page = (await connection.execute(text(select), bounds)).scalars().all()
+        found += [gid for gid in page if gid not in kept][: REMOVED_MAX - len(found)]
+        if len(page) < REMOVED_MAX:
+            break
+        bounds["after"] = page[-1]
     if found:
         delete = text(f"DELETE FROM {table} WHERE gid IN :found").bindparams(bindparam("found", expanding=True))
         await connection.execute(delete, {"found": found})

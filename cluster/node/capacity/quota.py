@@ -4,7 +4,8 @@ Every node hosts every group, so a leader can measure the whole store locally. T
 quota state is neither stored nor replicated. The rules are:
 
 - Once the data has reached the quota, commands that add data are refused. Coordination commands (locks, leases, queue workers) can use a
-  small reserve above the quota, because applications need these commands in order to remove data.
+  small reserve above the quota, because applications need these commands in order to remove data. Each service has its own reserve, which
+  the growth of other services does not reduce.
 - Current data takes priority over history. The leaders trim history to a fraction of the unused quota, so a delete always frees memory.
 - Proposals in flight and the log since the last snapshot are also held in memory. Both are bounded in proportion to the quota. If
   proposals, log or untrimmed history use up the available memory, writes are refused only briefly, and clients retry them.
@@ -172,8 +173,9 @@ class Quota(AdmissionControl):
         self._unchecked_bytes = 0
         self._deleted_bytes = self._deleted_ms = 0
         self._was_exceeded = False
-        self._reserve_start_bytes: int | None = None
-        """The data size to which the reserve for coordination commands is added.
+        self._exceeded_count = 0
+        self._reserve_start_bytes: dict[Service, int] = {}
+        """For each service, the size of its own data to which its reserve is added.
 
         The data size is measured whenever a coordination command arrives. This value is the smallest measurement since the quota was
         exceeded.
@@ -218,8 +220,10 @@ class Quota(AdmissionControl):
             self._log_state_change()
         limit, service = self.limit_bytes, self._groups[group].service
         if self._data_bytes + self._history_bytes + self.in_flight_bytes + size > limit and service.may_use_quota_reserve(command):
-            limit = self._limit_with_reserve(self._groups[group].replica)
+            limit = self._limit_with_reserve(self._groups[group])
         if self._data_bytes >= limit and not self._is_freeing:
+            if service._may_exceed_quota(command, self._exceeded_count):
+                return
             raise Overloaded(
                 f"the storage quota is exceeded: the data uses {self._data_bytes / MIB:,.1f} MiB, and the quota of "
                 f"{self.limiting_node} is {self.limit_bytes // MIB:,} MiB; delete data, or raise store.quota_mib",
@@ -230,16 +234,18 @@ class Quota(AdmissionControl):
         if room <= 0 or (self.in_flight_bytes and self.in_flight_bytes + size > room):
             raise Overloaded(f"{self._node.name} is freeing memory to stay within its storage quota; retry shortly")
 
-    def _limit_with_reserve(self, replica: Replica) -> int:
+    def _limit_with_reserve(self, group: _GroupUsage) -> int:
         """Returns the size limit for coordination commands, which includes their reserve.
 
         The reserve is added to the data size rather than to the quota, because the data can be far above the quota after an upgrade or a
         move to a smaller machine.
         """
-        start = max(self.limit_bytes, min(self._data_bytes, self._reserve_start_bytes or self._data_bytes))
-        if self._was_exceeded and replica.serving:  # A new leader may not have applied its log yet.
-            self._reserve_start_bytes = start
-        return start + int(self.limit_bytes * RESERVE_SHARE)
+        own = sum(each.data_bytes for each in self._groups.values() if each.service is group.service)
+        others = self._data_bytes - own
+        start = max(self.limit_bytes - others, min(own, self._reserve_start_bytes.get(group.service, own)))
+        if self._was_exceeded and group.replica.serving:  # A new leader may not have applied its log yet.
+            self._reserve_start_bytes[group.service] = start
+        return others + start + int(self.limit_bytes * RESERVE_SHARE)
 
     def on_applied(self, size: int) -> None:
         # Writes in groups that other nodes lead must count too, so that the next local proposal triggers a measurement.
@@ -329,7 +335,8 @@ class Quota(AdmissionControl):
     def _log_state_change(self) -> None:
         if self._was_exceeded == self.is_exceeded:
             return
-        self._was_exceeded, self._reserve_start_bytes = self.is_exceeded, None
+        self._was_exceeded, self._reserve_start_bytes = self.is_exceeded, {}
+        self._exceeded_count += self._was_exceeded
         log = self._log.bind(data_mib=self._data_bytes // MIB, quota_mib=self.limit_bytes // MIB, quota_of=self.limiting_node)
         if self._was_exceeded:
             log.warning("storage quota exceeded", remedy="writes that add data are refused: delete data, or raise store.quota_mib")

@@ -23,6 +23,7 @@ import quorate.primitives.threads  # noqa: F401  # Its fork hook takes a lock th
 from quorate.clock import adopt
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import after_fork, detect_fork, register_at_fork
+from quorate.interruptions import as_interruption
 from quorate.loops import running_loop
 from quorate.sync.bridge.forking import pause_loop, resume_loop
 from quorate.sync.bridge.threads import SystemThreads, threads_in_use
@@ -81,7 +82,7 @@ class Runtime:
         if sys.is_finalizing():
             raise Unavailable("quorate.sync cannot be used while the interpreter is shutting down")
         if self.is_exiting and threading.current_thread() is not threading.main_thread():
-            raise SystemExit  # The threading module ignores this exception, so the thread ends without a traceback.
+            raise as_interruption(SystemExit())  # The threading module ignores it, so the thread ends without a traceback.
 
     def _start(self) -> None:
         with self.lock:

@@ -32,6 +32,7 @@ from quorate.transactions import (
     SagaStatus as SagaStatus,
     SagaStepStatus as SagaStepStatus,
     TransactionEvent as TransactionEvent,
+    StepFailed as StepFailed,
     UnknownRun as UnknownRun,
     WriteOutsideAction as WriteOutsideAction,
     alembic_filter as alembic_filter,

@@ -28,7 +28,7 @@ from quorate.transactions.client.status import TransactionStatus
 from quorate.transactions.client.transaction import TIMEOUT_S
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CALL_TIMEOUT_S
-from quorate.transactions.sagas.api import DURATION_S_MAX, RETENTION_S
+from quorate.transactions.sagas.api import DEFAULT_DURATION_S, RETENTION_S
 from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 from quorate.transactions.topics.client.topics import LEASE_S, WINDOW
 
@@ -295,9 +295,17 @@ class Coordinator:
 
     @documented_like(aio.Coordinator.saga)
     def saga(
-        self, name: str, *, version: int, timeout: float = DURATION_S_MAX, retention: float = RETENTION_S
+        self,
+        name: str,
+        *,
+        version: int,
+        timeout: float = DEFAULT_DURATION_S,
+        retention: float = RETENTION_S,
+        concurrency: int | None = None,
     ) -> Callable[[Callable[Concatenate[SagaContext, P], T]], Saga[P, T]]:
-        return lambda function: Saga(self._lifetime, function, name, version=version, timeout=timeout, retention=retention)
+        return lambda function: Saga(
+            self._lifetime, function, name, version=version, timeout=timeout, retention=retention, concurrency=concurrency
+        )
 
     def run_sagas(self, *, concurrency: int = CONCURRENCY, shutdown_timeout: float = SHUTDOWN_TIMEOUT_S) -> AbstractContextManager[None]:
         """Executes runs of the declared durable sagas in worker threads, for the duration of a `with` block.

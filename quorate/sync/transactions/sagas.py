@@ -7,8 +7,9 @@ function, and so frees the thread.
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar
 
+from quorate.inputs.arguments import require
 from quorate.sync.bridge.calls import Block, run
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.bridge.statements import GuardedBlock
@@ -34,8 +35,17 @@ class SagaContext(Handle[aio.SagaContext]):
         in_transaction(partial(self._inner.sleep, seconds))
 
     @documented_like(aio.SagaContext.wait)
-    def wait(self, name: str, *, timeout: float = aio.DURATION_S_MAX) -> Any:
+    def wait(self, name: str, *, timeout: float = aio.DEFAULT_DURATION_S) -> Any:
         return in_transaction(partial(self._inner.wait, name, timeout=timeout))
+
+    @documented_like(aio.SagaContext.receive)
+    def receive(self, *names: str, timeout: float = aio.DEFAULT_DURATION_S) -> tuple[str, Any]:
+        return in_transaction(partial(self._inner.receive, *names, timeout=timeout))
+
+    @documented_like(aio.SagaContext.attempt)
+    def attempt(self, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        with self._inner._handling():
+            return action(*args, **kwargs)
 
     @documented_like(aio.SagaContext.record)
     def record(self, name: str, function: Callable[[], T]) -> T:
@@ -64,9 +74,9 @@ class SagaRun(Wrapper[aio.SagaRun[T]]):
         return self._inner
 
     @documented_like(aio.SagaRun.signal)
-    def signal(self, name: str, value: object = None) -> None:
+    def signal(self, name: str, value: object = None, *, id: str | None = None) -> None:
         self._lifetime.check_changing_run("signal")
-        run(partial(self._started().signal, name, value))
+        run(partial(self._started().signal, name, value, id=id))
 
     @documented_like(aio.SagaRun.cancel)
     def cancel(self, reason: str = "it was cancelled") -> None:
@@ -99,6 +109,11 @@ class Saga(Declared[aio.Saga[..., T]], Generic[P, T]):
         handle = self.get(id)
         handle._object = started
         return handle
+
+    @documented_like(aio.Saga.restart)
+    def restart(self, saga: SagaContext, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
+        require(isinstance(saga, SagaContext), "saga", "the first argument of the saga's function", saga)
+        in_transaction(partial(self._inner.restart, saga._inner, *args, **kwargs))
 
     @documented_like(aio.Saga.get)
     def get(self, id: str) -> SagaRun[T]:

@@ -58,7 +58,7 @@ class Memory(DecidingResource):
     async def finish_again(self, branch: BranchId, mode: Mode, *, commit: bool) -> str:
         return ""
 
-    async def remove_old(self, horizon_ms: int) -> bool:
+    async def remove_old(self, horizon_ms: int, kept: object = ()) -> bool:
         return False
 
     async def recorded_commit(self, branch: BranchId) -> bool:

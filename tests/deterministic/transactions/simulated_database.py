@@ -251,9 +251,9 @@ class SimulatedDatabase(DecidingResource, UndoingResource):
             await (self.forget(branch) if commit else self.undo(branch))
         return ""
 
-    async def remove_old(self, horizon_ms: int) -> bool:
+    async def remove_old(self, horizon_ms: int, kept: object = ()) -> bool:
         server = await self.connect("cleanup")
-        first_kept_ms = horizon_ms - tables.RETENTION_MS
+        first_kept_ms = horizon_ms - tables.ROW_RETENTION_MS
         if old := [key for key in server.rows if key.table not in (DATA, PREPARED) and began_ms(key.gid) < first_kept_ms]:
             server.removed_count += len(old)
             await self.commit(server, Write.CLEANUP, dict.fromkeys(old))

@@ -340,7 +340,7 @@ class World:
             "coordinator.log_clock.STEP_MS_MAX": 1000,
             "coordinator.retention.TICK_INTERVAL_MS": 500,
             "client.recovery.CLEANUP_INTERVAL_S": 1.0,
-            "sql.tables.RETENTION_MS": retention_s * 1000,
+            "sql.tables.ROW_RETENTION_MS": retention_s * 1000,
             "client.protocol.SETTLE_AGE_MS_MAX": retention_s * 500,
         }.items():
             self.patch.setattr(f"quorate.transactions.{name}", value)

@@ -125,7 +125,7 @@ class LocalDatabase(MemoryDatabase, DecidingResource):
     async def read_identity(self) -> str:
         return self.identity
 
-    async def remove_old(self, horizon_ms: int) -> bool:
+    async def remove_old(self, horizon_ms: int, kept: object = ()) -> bool:
         return False
 
     recorded_commit = unfinished = finish_again = None

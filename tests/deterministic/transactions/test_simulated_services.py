@@ -615,10 +615,10 @@ def the_latest_reading_counts_as_past(patch: Patch) -> None:
 
 
 def cleanup_by_the_applications_clock(patch: Patch) -> None:
-    async def now_ms(log: CoordinatorLog) -> int:
-        return unix_ms()
+    async def now_ms(log: CoordinatorLog):
+        return unix_ms(), ()
 
-    patch.setattr(CoordinatorLog, "cleanup_horizon_ms", now_ms)
+    patch.setattr(CoordinatorLog, "cleanup_horizon", now_ms)
 
 
 def cleanup_regardless_of_what_is_unfinished(patch: Patch) -> None:

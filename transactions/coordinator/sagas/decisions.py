@@ -2,9 +2,12 @@
 
 Invariants:
 
-- Only the runner of a run's current epoch changes its journal (`_is_fenced`), and each of its commands applies once (`_is_duplicate`).
-- A key belongs to one run until that run's retention has expired.
+- Only the runner of a run's current epoch changes its journal (`_is_fenced`), and each of its commands applies once (`_is_duplicate`). The
+  one exception is the first result of a pending step, which any runner can report (`_report_result`).
+- A key belongs to one run until that run's retention has expired, or until the run passes it to its successor.
 """
+
+from msgpack import unpackb
 
 from quorate.steps import Steps
 from quorate.text import counted
@@ -13,13 +16,21 @@ from quorate.transactions.coordinator.decisions import NOTE_LENGTH_MAX, Decision
 from quorate.transactions.coordinator.sagas import transitions
 from quorate.transactions.coordinator.sagas.table import RunTable
 from quorate.transactions.encoding import Done, Refusal, Unknown, row_reader
-from quorate.transactions.records import ACTIVE, COMMITTED, ROLLED_BACK, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, TransactionRecord, is_gid
+from quorate.transactions.records import (
+    ACTIVE,
+    COMMITTED,
+    LABEL_LENGTH_MAX,
+    ROLLED_BACK,
+    TIMEOUT_MS_MAX,
+    TIMEOUT_MS_MIN,
+    BranchState,
+    TransactionRecord,
+    is_gid,
+)
 from quorate.transactions.sagas import commands
-from quorate.transactions.sagas.commands import Accepted, Denied, Intervention, OtherValue, Started
-from quorate.transactions.sagas.records import RETENTION_MS_MIN, Run, RunState
+from quorate.transactions.sagas.commands import Accepted, Denied, EventKind, Full, Intervention, OtherValue, Started
+from quorate.transactions.sagas.records import DURATION_MS_MAX, RETENTION_MS_MIN, SEPARATOR, WORKFLOW_VERSION, Run, RunState, StepKind
 
-SAGA_VERSION = 3
-"""The version of the coordinator's commands that introduced durable sagas."""
 RUNS_MAX = 50_000
 """The maximum number of unfinished runs. If all of them roll back at once, they leave room for as many ordinary transactions."""
 EVICTED_MAX = 1_000
@@ -37,6 +48,11 @@ class SagaDecisions(Decisions):
     def __init__(self) -> None:
         super().__init__()
         self.runs = RunTable()
+
+    @property
+    def has_workflows(self) -> bool:
+        """True once the log has reached `WORKFLOW_VERSION`. Earlier entries must keep the effect that they had."""
+        return self.version is None or self.version >= WORKFLOW_VERSION
 
     def begin_anew(self, index: int) -> None:
         super().begin_anew(index)
@@ -61,6 +77,12 @@ class SagaDecisions(Decisions):
                 return command.reply(self._claim(now_ms, command))
             case commands.SignalRun():
                 return command.reply(self._signal(now_ms, command))
+            case commands.SendSignal():
+                return command.reply(self._send_signal(now_ms, command))
+            case commands.ClaimLimitedRun():
+                return command.reply(self._claim(now_ms, command, command.limit))
+            case commands.ReportResult():
+                return command.reply(self._report_result(now_ms, command))
             case commands.InterveneInRun():
                 return command.reply(self._intervene(now_ms, command))
             case commands.WakeRuns():
@@ -72,22 +94,30 @@ class SagaDecisions(Decisions):
     def _start_run(self, now_ms: int, start: commands.StartRun) -> Started:
         if (known := self.runs.find(start.key)) is not None:
             return Started(known.gid)
-        transitions.check_value(start.arguments)
-        is_named = start.key.count("/") >= 2 and max(map(len, (start.key, start.trace, start.runner))) <= NOTE_LENGTH_MAX
-        is_timed = TIMEOUT_MS_MIN <= start.timeout_ms <= TIMEOUT_MS_MAX and RETENTION_MS_MIN <= start.retention_ms <= TIMEOUT_MS_MAX
-        if not (is_named and is_timed and is_gid(start.gid)) or self.has_record(start.gid):
-            raise Refusal(f"the run {start.key!r:.200} has an invalid key, gid, timeout or retention")
+        self._check_start(start)
         if len(self.runs.unfinished) >= RUNS_MAX:
             raise Refusal(f"the limit of {RUNS_MAX} unfinished runs has been reached; `quorate sagas` shows what they are waiting for")
         run = start.new_run(now_ms)
+        self.runs.has_workflows = self.has_workflows
         self.runs.put(transitions.claimed(run, start.runner, now_ms) if start.runner else run)
         return Started(run.gid)
 
-    def _claim(self, now_ms: int, claim: commands.ClaimRun) -> Accepted | Denied:
+    def _check_start(self, start: commands.StartRun) -> None:
+        transitions.check_value(start.arguments)
+        is_named = start.key.count("/") >= 2 and max(map(len, (start.key, start.trace, start.runner))) <= NOTE_LENGTH_MAX
+        is_timed = TIMEOUT_MS_MIN <= start.timeout_ms <= DURATION_MS_MAX and RETENTION_MS_MIN <= start.retention_ms <= TIMEOUT_MS_MAX
+        if not (is_named and is_timed and is_gid(start.gid)) or self.has_record(start.gid):
+            raise Refusal(f"the run {start.key!r:.200} has an invalid key, gid, timeout or retention")
+        if start.timeout_ms > TIMEOUT_MS_MAX and not self.has_workflows:
+            raise Refusal("a timeout of more than 30 days cannot be used until `quorate upgrade finish` has been run")
+
+    def _claim(self, now_ms: int, claim: commands.ClaimRun | commands.ClaimLimitedRun, limit: int = 0) -> Accepted | Denied:
         run = self.runs.get(claim.gid)
         if run is None or len(claim.runner) > NOTE_LENGTH_MAX:
             return FENCED
-        if run.state <= RunState.RUNNING and (run.epoch, run.sequence) == (claim.epoch, claim.sequence):
+        is_free = run.state <= RunState.RUNNING or (run.state == RunState.STUCK and run.is_declined)
+        is_admitted = not limit or run.is_held or self.runs.held_count(run.saga) < limit
+        if is_free and is_admitted and (run.epoch, run.sequence) == (claim.epoch, claim.sequence):
             run = self._update(now_ms, transitions.claimed(run, claim.runner, now_ms))
         is_claimed = (run.runner, run.epoch, run.sequence) == (claim.runner, claim.epoch + 1, 0)
         return Accepted(run.state == RunState.RUNNING) if is_claimed else FENCED
@@ -102,8 +132,28 @@ class SagaDecisions(Decisions):
             if len(command.events) > EVENTS_MAX:
                 raise Refusal(f"a command can have at most {EVENTS_MAX} events, got {len(command.events)}")
             events = list(map(_read_event, command.events))
-            run = self._update(now_ms, transitions.advanced(run._replace(sequence=command.sequence), events, now_ms))
+            old, run = run, transitions.advanced(run._replace(sequence=command.sequence), events, now_ms, has_workflows=self.has_workflows)
+            successor = self._successor(now_ms, old, events) if run.is_restarted else None
+            run = self._update(now_ms, run)
+            if successor is not None:
+                self.runs.put(successor)
         return Accepted(run.state == RunState.RUNNING)
+
+    def _successor(self, now_ms: int, run: Run, events: list[commands.Event]) -> Run:
+        data = next(each.data for each in events if each.kind == EventKind.RESTART)
+        start = commands.StartRun.checked(unpackb(data)[1:])
+        start.key = run.key
+        self._check_start(start)
+        return start.new_run(now_ms)._replace(signals=transitions.carried_signals(run))
+
+    def _report_result(self, now_ms: int, command: commands.ReportResult) -> Done | Denied:
+        run = self.runs.unfinished.get(command.gid)
+        if run is None or run.state in (RunState.FINISHING, RunState.ROLLING_BACK) or (step := run.pending) is None:
+            return FENCED
+        if step.kind > StepKind.RECORD or (command.step_index, command.checksum) != (len(run.steps) - 1, step.checksum):
+            return FENCED
+        self._update(now_ms, transitions.with_late_result(run, command.value, now_ms))
+        return Done()
 
     def _is_fenced(self, run: Run, command: commands.AdvanceRun) -> bool:
         return run.epoch != command.epoch or run.runner != command.runner  # A restored cluster uses some epochs a second time.
@@ -130,9 +180,25 @@ class SagaDecisions(Decisions):
             if settled.value is None:
                 return Denied("its wait for this signal has timed out")
             return Done() if settled.value == command.value else OtherValue(settled.value)
+        return self._add_signal(now_ms, run, command.name, command.name, command.value)
+
+    def _send_signal(self, now_ms: int, command: commands.SendSignal) -> Done | Denied | Full | Unknown:
+        if (run := self.runs.find(command.run)) is None:
+            return Unknown()
+        if len(command.id) > LABEL_LENGTH_MAX:
+            raise Refusal(f"the ID of a signal must have at most {LABEL_LENGTH_MAX} characters, got {command.id!r:.120}")
+        if run.signal(key := command.name + SEPARATOR + command.id) is not None:
+            return Done()
+        if run.state < RunState.FINISHING and not transitions.has_room_for(run, command.name, command.value):
+            return Full()
+        return self._add_signal(now_ms, run, command.name, key, command.value)
+
+    def _add_signal(self, now_ms: int, run: Run, name: str, key: str, value: bytes) -> Done | Denied:
         if run.state >= RunState.FINISHING:
             return Denied(f"it was rolled back: {run.reason}" if run.decision == ROLLED_BACK else "it has ended")
-        self._update(now_ms, transitions.signalled(run, command.name, command.value, now_ms))
+        if run.has_waited_for(name):
+            return Denied("its wait for this signal is over")
+        self._update(now_ms, transitions.signalled(run, name, key, value, now_ms))
         return Done()
 
     def _intervene(self, now_ms: int, command: commands.InterveneInRun) -> Done | Denied | Unknown:
@@ -140,30 +206,51 @@ class SagaDecisions(Decisions):
             return Unknown()
         reason = command.reason[:NOTE_LENGTH_MAX]
         match Intervention(command.intervention):
+            case Intervention.FORCE if not self.has_workflows:
+                raise Refusal("--force cannot be used until `quorate upgrade finish` has been run")
             case Intervention.CANCEL if run.decision == COMMITTED:
                 return Denied("it has committed")
             case Intervention.CANCEL:
                 self._update(now_ms, transitions.cancelled(run, reason, now_ms))
             case Intervention.RETRY:
                 self._update(now_ms, transitions.retried(run, now_ms))
-            case Intervention.RESOLVE if (run.state, run.decision) == (RunState.STUCK, COMMITTED):
+            case _ if run.decision == ACTIVE:
+                return Denied("it has not committed; cancel it instead")
+            case _ if run.state == RunState.ENDED:
+                if not (run.is_mixed and run.reason == reason):  # Otherwise the command is a retry.
+                    return Denied("it has ended")
+            case Intervention.FORCE:
+                self._force_end(now_ms, run, reason)
+            case _ if run.state == RunState.STUCK:
                 self._update(now_ms, transitions.become(run, RunState.FINISHING, now_ms, is_mixed=True, reason=reason))
-            case Intervention.RESOLVE if run.state == RunState.ROLLING_BACK:
-                return Denied(f"it is compensating; `quorate transactions show {run.gid}` lists the branches that can be resolved")
-            case Intervention.RESOLVE if not (run.is_mixed and run.reason == reason):  # Otherwise the command is a retry.
-                return Denied("only a run that is stuck after its commit can be resolved")
+            case _ if run.decision == ROLLED_BACK:
+                return Denied(f"it is compensating; resolve the branches of `quorate transactions show {run.gid}`, or pass --force")
+            case _ if not (run.is_mixed and run.reason == reason):
+                return Denied("it is not stuck; to end it anyway, pass --force")
         return Done()
+
+    def _force_end(self, now_ms: int, run: Run, reason: str) -> None:
+        """Ends a decided run without its remaining steps and handlers."""
+        state = RunState.FINISHING if run.decision == COMMITTED else RunState.ROLLING_BACK
+        run = run if run.state == state else transitions.become(run, state, now_ms)
+        self._update(now_ms, run._replace(is_mixed=True, reason=reason))
+        if (transaction := self.unfinished.get(run.gid)) is not None:
+            for branch in transaction.branches:
+                if branch.state in (BranchState.OPEN, BranchState.HEURISTIC):
+                    transaction = transaction.with_branch(branch.id, BranchState.RESOLVED, f"dropped: {reason}"[:NOTE_LENGTH_MAX])
+            self._store_or_end(now_ms, transaction)
 
     def _update(self, now_ms: int, run: Run) -> Run:
         """Stores a run's next record, and starts phase two if the record calls for it."""
         if (old := self.runs.unfinished.get(run.gid)) is None:
             return run
+        has_workflows = self.runs.has_workflows = self.has_workflows
         if run.is_in_phase_two and not old.is_in_phase_two:
             self._record_decision(now_ms, run.as_transaction(), commit=run.decision == COMMITTED, reason=run.reason)
             if run.gid in self.unfinished:
                 self.outcomes.labels[run.gid] = run.key
         if run.gid not in self.unfinished:
-            run = transitions.after_phase_two(run, now_ms, self.outcomes.clock.steady_ms)
+            run = transitions.after_phase_two(run, now_ms, self.outcomes.clock.steady_ms, has_workflows=has_workflows)
         self.runs.put(run)
         return run
 

@@ -4,18 +4,18 @@ Invariant: everything here is derived from the log and from the runners' polls, 
 only a hint, because the claim in the log decides who runs. A waiting run costs nothing until its timer is due.
 """
 
-from collections import OrderedDict, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
 from enum import IntEnum
 from heapq import heapify, heappop, heappush
-from itertools import islice, zip_longest
+from itertools import chain, count, islice
 
 from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS, ConnectedWorker
+from quorate.transactions.coordinator.sagas.queues import ConnectedRunner, DeclinedRuns, ReadyRuns, Suspects
 from quorate.transactions.coordinator.sagas.table import RunTable
 from quorate.transactions.records import ACTIVE
 from quorate.transactions.sagas.commands import Offer, PollResult, Wakeup
-from quorate.transactions.sagas.records import Run, RunState
+from quorate.transactions.sagas.records import SUSPECT_COUNT, Run, RunState
 
 REPEAT_MS = 2_000
 """The time after which an offer or a wakeup that has had no effect is repeated."""
@@ -61,15 +61,6 @@ class Timers:
                 yield kind, gid
 
 
-@dataclass(slots=True)
-class ConnectedRunner:
-    sagas: Collection[str]
-    polled_ms: int
-    worker: ConnectedWorker | None
-    is_listening: bool = False
-    """True if the runner must be notified of the next ready run. Otherwise, it has a reason to poll again anyway."""
-
-
 class Scheduler:
     """The schedule of one term. `workers` is the driver's table of connected processes."""
 
@@ -79,22 +70,29 @@ class Scheduler:
         self._began_ms = self._checked_ms = now_ms
         self._timers = Timers()
         self._runners: dict[str, ConnectedRunner] = {}
+        self._runner_numbers = count()
         self._held: defaultdict[str, dict[str, None]] = defaultdict(dict)
         """The gids that the log assigns to each runner."""
-        self._ready: defaultdict[str, OrderedDict[str, None]] = defaultdict(OrderedDict)
-        """The gids that can be offered, by `Run.saga`."""
+        self._ready = ReadyRuns()
+        self._suspects = Suspects(runs, self._runners)
+        self._declined = DeclinedRuns(runs)
 
     def on_changed(self, old: Run | None, run: Run, now_ms: int, unix_ms: int) -> None:
         gid, due_ms = run.gid, self._timers.due_ms
         if old is not None and old.is_held:
             self._held[old.runner].pop(gid, None)
-        if run.is_held:
+        if is_held := run.is_held:
             self._held[run.runner][gid] = None
         due_ms[Timer.OFFER].pop(gid, None)
         if run.state == RunState.READY:
             self._queue(run)
         else:
-            self._ready[run.saga].pop(gid, None)
+            self._ready.remove(run, is_active=is_held)
+        self._suspects.waiting.pop(gid, None)
+        if run.is_declined:
+            self._declined.on_changed(run, self._runners.get(run.runner))
+        elif self._declined.runners:
+            self._declined.runners.pop(gid, None)
         # The wall clock is consulted once for each timer, and cannot add to its duration.
         if run.state != RunState.WAITING:
             due_ms[Timer.WAKEUP].pop(gid, None)
@@ -106,41 +104,60 @@ class Scheduler:
             self._timers.set(Timer.DEADLINE, gid, now_ms + min(run.timeout_ms, run.deadline_ms - unix_ms))
 
     def _queue(self, run: Run) -> None:
-        saga = run.saga
-        self._ready[saga][run.gid] = None
-        self._notify((saga,))
+        if run.is_held and run.lost_count + 1 >= SUSPECT_COUNT:
+            self._suspects.waiting.setdefault(run.gid, "")
+        else:
+            self._ready.add(run)
+            # The cause of a failure may lie in the process, such as its configuration or its route to a database.
+            self._notify((run.saga,), avoided=run.runner if run.reason else "")
 
-    def _notify(self, sagas: Collection[str]) -> None:
+    def _notify(self, sagas: Collection[str], avoided: str = "") -> None:
         """Asks the runner that has waited longest to poll."""
         for runner in self._runners.values():
-            if runner.is_listening and runner.worker is not None and any(saga in runner.sagas for saga in sagas):
+            if runner.is_listening and runner.id != avoided and runner.worker is not None and any(saga in runner.sagas for saga in sagas):
                 runner.is_listening = False
                 runner.worker.notify([])
                 return
+        if avoided:
+            self._notify(sagas)
 
-    def on_poll(self, id: str, sagas: Collection[str], free_count: int, executing: Collection[str], now_ms: int) -> PollResult:
+    def on_poll(
+        self, id: str, sagas: Mapping[str, int], free_count: int, executing: Collection[str], now_ms: int, unix_ms: int
+    ) -> PollResult:
         """Records a runner's heartbeat, and offers it runs. `executing` has the gids that it is executing or claiming."""
-        self._runners.pop(id, None)
-        runner = self._runners[id] = ConnectedRunner(sagas, now_ms, self._workers.get(id.partition(".")[0]))
+        runner = self._runners.pop(id) if id in self._runners else ConnectedRunner(id, next(self._runner_numbers))
+        self._runners[id] = runner
+        runner.sagas, runner.polled_ms, runner.worker = sagas, now_ms, self._workers.get(id.partition(".")[0])
         held = [self._runs.unfinished[gid] for gid in self._held.get(id, ())]
         # The poll may be older than a claim, so a run that seems to have been dropped is offered only to this runner, which knows.
         offered = [run for run in held if run.gid not in executing and run.state == RunState.RUNNING][:free_count]
         for run in held:
-            self._ready[run.saga].pop(run.gid, None)
+            self._ready.remove(run, is_active=True)
+            self._suspects.waiting.pop(run.gid, None)
             if run.gid not in executing and run.state == RunState.CANCELLING:
                 self._abandon(run, now_ms)
-        in_turns = zip_longest(*filter(None, map(self._ready.get, sagas)))
-        gids = (gid for turn in in_turns for gid in turn if gid is not None and gid not in executing)
-        for gid in list(islice(gids, free_count - len(offered))):
+        current = list(filter(None, map(self._runs.get, executing)))
+        being_claimed = self._timers.due_ms[Timer.OFFER]
+        suspect, is_reserved = self._suspects.choose(runner, [*current, *offered], being_claimed, unix_ms)
+        # Declined runs have every other turn, because their number must not hold up the others.
+        runner.is_turn_of_declined = not runner.is_turn_of_declined
+        queues = [self._ready.in_turns(sagas, executing, now_ms), self._declined.untried(runner, being_claimed)]
+        gids = chain(filter(None, [suspect]), *() if is_reserved else reversed(queues) if runner.is_turn_of_declined else queues)
+        has_declined = False
+        for gid in islice(gids, free_count - len(offered)):
             offered.append(run := self._runs.unfinished[gid])
-            del self._ready[run.saga][gid]
+            has_declined |= run.state == RunState.STUCK
+            self._ready.remove(run, is_active=True)
+            self._suspects.waiting.pop(gid, None)
             self._timers.set(Timer.OFFER, gid, now_ms + REPEAT_MS)
-        backlog = [saga for saga in sagas if self._ready.get(saga)]
+        backlog = self._ready.backlog(sagas)
+        runner.is_listening = False
         self._notify(backlog)
-        runner.is_listening = not backlog
-        current = (self._runs.get(gid) for gid in executing)
-        revoked = [run.gid for run in current if run is not None and (run.runner, run.state) != (id, RunState.RUNNING)]
-        return PollResult([Offer(run.gid, run.epoch, run.sequence) for run in offered], revoked, bool(backlog))
+        runner.is_listening = not backlog and not is_reserved
+        revoked = [run.gid for run in current if (run.runner, run.state) != (id, RunState.RUNNING)]
+        is_waited_for = is_reserved or has_declined or self._suspects.has_any(sagas) or self._ready.has_any(sagas)
+        offers = (Offer(run.gid, run.epoch, run.sequence, sagas.get(run.saga, 0)) for run in offered)
+        return PollResult([offer if offer.limit else offer[:-1] for offer in offers], revoked, is_waited_for)
 
     @property
     def next_ms(self) -> int | None:
@@ -160,6 +177,8 @@ class Scheduler:
                 self._timers.set(kind, gid, now_ms + REPEAT_MS)
             elif run.state == RunState.READY:
                 self._queue(run)
+            elif not run.is_held:
+                self._ready.remove(run, is_active=False)
         return wakeups
 
     def _check_runners(self, now_ms: int) -> None:

@@ -42,7 +42,9 @@ class SagaLeader:
         names, gids = sagas.split(maxsplit=SAGAS_MAX), executing.split(maxsplit=CONCURRENCY_MAX)
         if len(names) > SAGAS_MAX or not 0 <= free_count <= CONCURRENCY_MAX - len(gids):
             raise BadRequest(f"a runner can offer at most {SAGAS_MAX} sagas and execute at most {CONCURRENCY_MAX} runs")
-        result = self.scheduler.on_poll(runner, dict.fromkeys(names), free_count, dict.fromkeys(gids), self._node.clock.now_ms())
+        limits = {saga: int(limit[:18]) if limit.isdecimal() else 0 for saga, _, limit in (name.partition("=") for name in names)}
+        now_ms, unix_ms = self._node.clock.now_ms(), self._node.unix_ms()
+        result = self.scheduler.on_poll(runner, limits, free_count, dict.fromkeys(gids), now_ms, unix_ms)
         self._plan()
         return result
 
@@ -59,7 +61,7 @@ class SagaLeader:
         self._plan()
         if run.is_settled:
             for worker in filter(None, map(self._driver.workers.get, self._watchers.pop(run.gid, ()))):
-                worker.notify([pack(run._replace(arguments=b"", steps=(), signals=()))])
+                worker.notify([pack(run._replace(arguments=b"", steps=(), signals=()).for_clients())])
 
     def _plan(self) -> None:
         if (next_ms := self.scheduler.next_ms) is not None and next_ms < self._planned_ms:

@@ -30,11 +30,13 @@ class RunTable:
         """The number of unfinished runs by `Run.saga`, state and `Run.is_failing`."""
         self.on_changed: Callable[[Run | None, Run], None] | None = None
         """The callback that receives the old and the new record of a run. Only the leader sets it."""
+        self.has_workflows = False
+        """True once a log of `WORKFLOW_VERSION` has stored a run. Older releases cannot read the table from then on."""
         self._gids: dict[str, str] = {}
         self._expiries: list[tuple[int, str]] = []
 
     def __len__(self) -> int:
-        return len(self._gids)
+        return len(self.unfinished) + len(self.ended)
 
     def __iter__(self) -> Iterator[Run]:
         return iter([*self.unfinished.values(), *self.ended.values()])
@@ -49,7 +51,8 @@ class RunTable:
         old = self.unfinished.get(run.gid)
         self.memory_bytes += memory_bytes(run)
         if old is None:
-            self._gids[run.key] = run.gid
+            if not run.is_restarted:
+                self._gids[run.key] = run.gid
         else:
             self.memory_bytes -= memory_bytes(old)
             self._count(old, -1)
@@ -68,6 +71,12 @@ class RunTable:
         self.counts[kind] += change
         if not self.counts[kind]:
             self.counts.pop(kind)
+
+    def held_count(self, saga: str) -> int:
+        """Returns the number of runs that runners hold, in all versions of a `Run.saga`."""
+        prefix = saga.rpartition("/")[0] + "/"
+        held = (RunState.RUNNING, RunState.CANCELLING)
+        return sum(count for (each, state, _), count in self.counts.items() if state in held and each.startswith(prefix))
 
     def has_expired(self, steady_ms: int) -> bool:
         return bool(self._expiries) and self._expiries[0][0] <= steady_ms
@@ -93,7 +102,8 @@ class RunTable:
 
     def _remove(self, gid: str) -> None:
         run = self.ended.pop(gid)
-        del self._gids[run.key]
+        if not run.is_restarted:
+            del self._gids[run.key]
         self.memory_bytes -= memory_bytes(run)
 
     def select(self, query: ListRuns) -> Steps[list[Run]]:
@@ -111,7 +121,7 @@ class RunTable:
             if len(found) > 2 * limit:
                 found = nsmallest(limit, found)
             yield
-        return [run._replace(steps=run.steps[-1:], signals=()).without_values() for run in nsmallest(limit, found)]
+        return [run._replace(steps=run.steps[-1:], signals=(), history=b"").without_values() for run in nsmallest(limit, found)]
 
 
 def _has_called(run: Run, action: str) -> bool:
@@ -119,4 +129,4 @@ def _has_called(run: Run, action: str) -> bool:
 
 
 def memory_bytes(run: Run) -> int:
-    return RUN_BYTES + len(run.reason) + run.value_bytes + STEP_BYTES * (len(run.steps) + len(run.signals))
+    return RUN_BYTES + len(run.reason) + len(run.history) + run.value_bytes + STEP_BYTES * (len(run.steps) + len(run.signals))

@@ -3,7 +3,7 @@
 Invariants:
 
 - A run is decided once, and only the last step of its journal changes.
-- A name is settled once, by a signal or by the timeout of its wait, whichever the log has first.
+- A signal is accepted once and read once. A `wait` closes its name, by a signal or by its timeout, whichever the log has first.
 - A waiting run always has a timer.
 """
 
@@ -13,19 +13,40 @@ from quorate.transactions.coordinator.decisions import BRANCHES_MAX, NOTE_LENGTH
 from quorate.transactions.encoding import Refusal
 from quorate.transactions.records import ACTIVE, BRANCH_BYTES_MAX, COMMITTED, LABEL_LENGTH_MAX, ROLLED_BACK, TIMEOUT_MS_MAX
 from quorate.transactions.sagas.commands import ATTEMPT_ENDS, Event, EventKind
-from quorate.transactions.sagas.records import JOURNAL_BYTES_MAX, STEPS_MAX, Run, RunState, Signal, Step, StepKind, StepState
+from quorate.transactions.sagas.records import (
+    ATTEMPTED,
+    DURATION_MS_MAX,
+    JOURNAL_BYTES_MAX,
+    RESTARTED,
+    SEPARATOR,
+    SIGNALLED,
+    STEPS_MAX,
+    TIMED,
+    Run,
+    RunState,
+    Signal,
+    Step,
+    StepKind,
+    StepState,
+)
 
 LOST_COUNT_MAX = 10
 """The number of consecutive lost runners after which a run is stuck, because the run itself probably kills them."""
+UNREAD_MAX = 1_000
+"""The maximum number of unread signals with an ID. They can take half of the journal's size, so that a sender cannot make a run stuck."""
+CARRIED_IDS_MAX = 200
+"""The number of read signals whose IDs a restart passes on, so that their senders can still retry."""
+PREDECESSOR_RETENTION_MS_MAX = 3_600_000
+"""How long a restarted run is retained. It has no result and no key, and a loop can leave thousands of them."""
 RESTORED = "it was restored from a backup, and may have continued or been rolled back after the backup was taken"
 
 READY, RUNNING, WAITING, STUCK, CONFIRMING, FINISHING, CANCELLING, ROLLING_BACK, ENDED = RunState
 TRANSITIONS: dict[int, tuple[RunState, ...]] = {
-    READY: (RUNNING, STUCK, ROLLING_BACK),
+    READY: (RUNNING, STUCK, FINISHING, ROLLING_BACK),
     RUNNING: (RUNNING, READY, WAITING, STUCK, CONFIRMING, FINISHING, CANCELLING, ROLLING_BACK),
-    WAITING: (READY, STUCK, ROLLING_BACK),
-    STUCK: (STUCK, READY, WAITING, CONFIRMING, FINISHING, ROLLING_BACK),
-    CONFIRMING: (READY, STUCK),
+    WAITING: (READY, STUCK, FINISHING, ROLLING_BACK),
+    STUCK: (STUCK, READY, RUNNING, WAITING, CONFIRMING, FINISHING, ROLLING_BACK),
+    CONFIRMING: (READY, STUCK, FINISHING),
     FINISHING: (ENDED,),
     CANCELLING: (ROLLING_BACK,),
     ROLLING_BACK: (ENDED,),
@@ -37,35 +58,46 @@ def become(run: Run, state: RunState, now_ms: int, **changes: Any) -> Run:
     return run._replace(state=state, since_ms=now_ms, **changes)
 
 
+def _stuck(run: Run, reason: str, now_ms: int, *, is_declined: bool = False) -> Run:
+    return become(run, STUCK, now_ms, reason=reason, is_declined=is_declined)
+
+
 def claimed(run: Run, runner: str, now_ms: int) -> Run:
     lost_count = run.lost_count + 1 if run.state == RUNNING else 0
     if lost_count >= LOST_COUNT_MAX:
-        return become(run, STUCK, now_ms, reason=f"{lost_count} processes in a row died or stopped responding while they executed it")
+        return _stuck(run, f"{lost_count} processes in a row died or stopped responding while they executed it", now_ms)
     return become(run, RUNNING, now_ms, runner=runner, epoch=run.epoch + 1, sequence=0, lost_count=lost_count, reason="")
 
 
-def advanced(run: Run, events: list[Event], now_ms: int) -> Run:
+def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool) -> Run:
     """Applies a runner's events. A run that has been rolled back in the meantime takes only the result of its last attempt."""
     for event in events:
         check_value(event.data)
-        if not 0 <= event.delay_ms <= TIMEOUT_MS_MAX or len(event.text) > NOTE_LENGTH_MAX:
+        if not 0 <= event.delay_ms <= (DURATION_MS_MAX if has_workflows else TIMEOUT_MS_MAX) or len(event.text) > NOTE_LENGTH_MAX:
             raise Refusal(f"an event has an invalid delay or too long a text: {event!r:.100}")
         if event.kind in ATTEMPT_ENDS:
             run = _after_attempt(run, event)
         elif run.state == RUNNING:
-            run = _after_event(run, event, now_ms)
+            if event.kind > EventKind.HALT and not has_workflows:
+                raise Refusal(f"the event {event.kind} cannot be used until `quorate upgrade finish` has been run")
+            if event.kind == EventKind.HALT:
+                # Another runner must not repeat an attempt that has just shown a mistake, because the attempt has effects.
+                is_harmless = run.pending is None or (run.sequence == len(events) == 1)
+                run = _stuck(run, event.text, now_ms, is_declined=has_workflows and is_harmless)
+            else:
+                run = _after_event(run, event, now_ms)
     return become(run, ROLLING_BACK, now_ms) if run.state == CANCELLING else run
 
 
 def _after_event(run: Run, event: Event, now_ms: int) -> Run:
     match EventKind(event.kind):
-        case EventKind.ACTION | EventKind.RECORD:
+        case EventKind.ACTION | EventKind.RECORD | EventKind.COMPENSATE:
             if run.pending is not None and event.step_index == len(run.steps) - 1:
                 return _with_last_step(run, attempt_count=run.pending.attempt_count + 1)
             return _with_step(run, event, Step(event.kind, event.text, now_ms, event.data, attempt_count=1))
-        case EventKind.SLEEP | EventKind.WAIT:
-            if (signal := run.signal(event.text)) is not None and signal.is_read:
-                raise Refusal(f"the run has already waited for the signal {event.text!r}; use another name for each wait")
+        case EventKind.SLEEP | EventKind.WAIT | EventKind.RECEIVE:
+            for name in filter(run.has_waited_for, event.text.split(SEPARATOR)):
+                raise Refusal(f"the run has already waited for the signal {name!r}; to wait repeatedly, use `saga.receive` each time")
             run = _with_step(run, event, Step(event.kind, event.text, now_ms))
             return _after_signals(become(run, WAITING, now_ms, due_ms=now_ms + event.delay_ms), now_ms)
         case EventKind.COMMIT:
@@ -77,46 +109,81 @@ def _after_event(run: Run, event: Event, now_ms: int) -> Run:
         case EventKind.FINISH:
             _check_next(run, event)
             return become(run, FINISHING, now_ms, decision=COMMITTED, result=event.data)
+        case EventKind.RESTART if run.decision == COMMITTED:
+            _check_next(run, event)
+            retention_ms = min(run.retention_ms, PREDECESSOR_RETENTION_MS_MAX)
+            return become(run, FINISHING, now_ms, reason=RESTARTED, is_restarted=True, retention_ms=retention_ms, signals=())
+        case EventKind.GIVE_UP | EventKind.FORGIVE if run.pending is None or event.step_index != len(run.steps) - 1:
+            return run  # See `_after_attempt`.
+        case EventKind.GIVE_UP if run.steps[-1].kind == StepKind.ACTION:
+            return _completed(run, StepState.FAILED, event.data, event.text)
+        case EventKind.FORGIVE:
+            return _with_last_step(run, forgiven_count=min(run.steps[-1].forgiven_count + 1, run.steps[-1].attempt_count))
         case EventKind.ROLL_BACK if run.decision == ACTIVE:
             return become(run, ROLLING_BACK, now_ms, decision=ROLLED_BACK, reason=event.text)
         case _:
-            return become(run, STUCK, now_ms, reason=event.text)
+            return _stuck(run, event.text, now_ms)
 
 
 def _after_attempt(run: Run, event: Event) -> Run:
     """Records the end of an attempt. No limit of the journal applies, because the attempt has had its effect."""
-    if run.pending is None or event.step_index != len(run.steps) - 1 or run.pending.kind > StepKind.RECORD:
+    if run.pending is None or event.step_index != len(run.steps) - 1 or run.pending.kind not in ATTEMPTED:
         return run  # An interrupted runner repeats the events whose response it has missed.
     if event.kind == EventKind.FAILED:
         return _with_last_step(run, error=event.text)
-    state = StepState.DONE if event.kind == EventKind.RETURNED else StepState.REFUSED
+    return _completed(run, StepState.DONE if event.kind == EventKind.RETURNED else StepState.REFUSED, event.data, event.text)
+
+
+def _completed(run: Run, state: StepState, value: bytes, error: str = "") -> Run:
     if run.lost_count or run.backoff_count:
         run = run._replace(lost_count=0, backoff_count=0)
-    return _with_last_step(run, state=state, value=event.data, error=event.text)
+    if run.steps[-1].kind == StepKind.COMPENSATE and len(run.steps) > 1:
+        run = run._replace(steps=(*run.steps[:-2], run.steps[-2]._replace(state=StepState.COMPENSATED), run.steps[-1]))
+    return _with_last_step(run, state=state, value=value, error=error)
 
 
-def signalled(run: Run, name: str, value: bytes, now_ms: int) -> Run:
+def with_late_result(run: Run, value: bytes, now_ms: int) -> Run:
+    """Completes the pending step. A runner that is repeating the step loses the run, because its own result might differ."""
+    check_value(value)
+    run = _completed(run, StepState.DONE, value)
+    return become(run, READY, now_ms, reason="") if run.state in (RUNNING, WAITING) else run
+
+
+def carried_signals(run: Run) -> tuple[Signal, ...]:
+    """Returns the signals that the successor of a restarted run inherits."""
+    read = [each for each in run.signals if each.is_read and each.has_id]
+    return (*read[-CARRIED_IDS_MAX:], *(each for each in run.signals if not each.is_read))
+
+
+def has_room_for(run: Run, name: str, value: bytes) -> bool:
+    """Returns True if the run can take a signal with an ID."""
+    unread = [each.value or b"" for each in run.signals if not each.is_read]
+    return _is_waiting_for(run, name) or (len(unread) < UNREAD_MAX and sum(map(len, unread)) + len(value) <= JOURNAL_BYTES_MAX // 2)
+
+
+def signalled(run: Run, name: str, key: str, value: bytes, now_ms: int) -> Run:
     check_value(value)
     if not 0 < len(name) <= LABEL_LENGTH_MAX:
         raise Refusal(f"the name of a signal must have 1 to {LABEL_LENGTH_MAX} characters, got {name!r:.120}")
-    if not _is_waiting_for(run, name):
+    if key == name and not _is_waiting_for(run, name):
         _check_room(run, value)
-    return _after_signals(run._replace(signals=(*run.signals, Signal(name, value, False))), now_ms)
+    return _after_signals(run._replace(signals=(*run.signals, Signal(key, value, False))), now_ms)
 
 
 def _after_signals(run: Run, now_ms: int) -> Run:
-    """Ends a wait whose name has been settled."""
-    signal = next((each for each in run.signals if _is_waiting_for(run, each.name)), None)
+    """Ends a wait with the oldest unread signal that has one of its names."""
+    signal = next((each for each in run.signals if not each.is_read and _is_waiting_for(run, each.name)), None)
     if signal is None or run.state != WAITING:
         return run
-    signals = tuple(each._replace(is_read=True) if each is signal else each for each in run.signals)
-    return become(
-        _with_last_step(run, state=StepState.TIMED_OUT if signal.value is None else StepState.DONE), READY, now_ms, signals=signals
-    )
+    run = _with_last_step(run, state=StepState.TIMED_OUT if signal.value is None else StepState.DONE)
+    if signal.has_id or run.steps[-1].kind == StepKind.RECEIVE:
+        run = _with_last_step(run, arguments=signal.name.encode(), value=signal.value)
+    read = Signal(signal.key, b"" if signal.has_id else signal.value, True)
+    return become(run, READY, now_ms, signals=tuple(read if each is signal else each for each in run.signals))
 
 
 def _is_waiting_for(run: Run, name: str) -> bool:
-    return run.pending is not None and (run.pending.kind, run.pending.name) == (StepKind.WAIT, name)
+    return (step := run.pending) is not None and step.kind in SIGNALLED and name in step.name.split(SEPARATOR)
 
 
 def woken(run: Run, now_ms: int) -> Run:
@@ -126,6 +193,8 @@ def woken(run: Run, now_ms: int) -> Run:
     match run.pending:
         case Step(kind=StepKind.WAIT, name=name):
             return _after_signals(run._replace(signals=(*run.signals, Signal(name, None, False))), now_ms)
+        case Step(kind=StepKind.RECEIVE):
+            run = _with_last_step(run, state=StepState.TIMED_OUT)
         case Step(kind=StepKind.SLEEP):
             run = _with_last_step(run, state=StepState.DONE)
     return become(run, READY, now_ms)
@@ -142,7 +211,7 @@ def cancelled(run: Run, reason: str, now_ms: int) -> Run:
 
 def retried(run: Run, now_ms: int) -> Run:
     """Continues a stuck run from the end of its journal, or ends the backoff of a failing one."""
-    is_in_wait = run.pending is not None and run.pending.kind in (StepKind.SLEEP, StepKind.WAIT)
+    is_in_wait = run.pending is not None and run.pending.kind in TIMED
     if run.state != STUCK:
         return become(run, READY, now_ms) if run.state == WAITING and not is_in_wait else run
     if run.pending is not None:
@@ -152,19 +221,21 @@ def retried(run: Run, now_ms: int) -> Run:
 
 
 def restored(run: Run) -> Run:
-    return become(run, STUCK, run.since_ms, reason=RESTORED, deadline_ms=0) if run.state < FINISHING else run
+    return _stuck(run, RESTORED, run.since_ms)._replace(deadline_ms=0) if run.state < FINISHING else run
 
 
-def after_phase_two(run: Run, now_ms: int, steady_ms: int) -> Run:
+def after_phase_two(run: Run, now_ms: int, steady_ms: int, *, has_workflows: bool) -> Run:
     """Continues or ends a run that has no unfinished branches."""
     if run.state in (FINISHING, ROLLING_BACK):
-        return become(run, ENDED, now_ms, due_ms=steady_ms + run.retention_ms, arguments=b"", trace="", steps=())
+        history = run.packed_history() if has_workflows else b""
+        return become(run, ENDED, now_ms, due_ms=steady_ms + run.retention_ms, arguments=b"", trace="", steps=(), history=history)
     return become(run, READY, now_ms) if run.state == CONFIRMING else run
 
 
 def _with_step(run: Run, event: Event, step: Step) -> Run:
     _check_next(run, event)
-    _check_room(run, step.arguments)
+    if step.kind != StepKind.COMPENSATE:
+        _check_room(run, step.arguments)
     steps = (*run.steps, step)
     if len(steps) > BRANCHES_MAX and run.decision == ACTIVE and sum(each.kind == StepKind.ACTION for each in steps) > BRANCHES_MAX:
         raise Refusal(f"a run can call at most {BRANCHES_MAX} actions before it commits; do more work in each action")
@@ -181,8 +252,8 @@ def _check_next(run: Run, event: Event) -> None:
 
 
 def _check_room(run: Run, value: bytes) -> None:
-    if len(run.steps) + len(run.signals) >= STEPS_MAX:
-        raise Refusal(f"a run can have at most {STEPS_MAX} steps and signals; split the work into several runs")
+    if len(run.steps) + len(run.signals) >= STEPS_MAX and len(run.steps) + sum(not each.has_id for each in run.signals) >= STEPS_MAX:
+        raise Refusal(f"a run can have at most {STEPS_MAX} steps and signals; restart it earlier, or split the work into several runs")
     if run.value_bytes + len(value) > JOURNAL_BYTES_MAX:
         raise Refusal(f"the values of a run must be at most {JOURNAL_BYTES_MAX} bytes in total; pass references to the data instead")
 

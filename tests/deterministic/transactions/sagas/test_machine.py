@@ -19,6 +19,8 @@ from quorate.transactions.sagas.commands import (
     EventKind,
     ForgetRuns,
     InterveneInRun,
+    ReportResult,
+    SendSignal,
     SignalRun,
     StartRun,
     WakeRuns,
@@ -110,12 +112,24 @@ def test_at_the_limit_only_new_runs_are_refused(monkeypatch):
         start(2).result(apply(machine, start(2)))
 
 
-def test_a_full_quota_holds_back_only_starts_and_large_values():
-    machine = CoordinatorMachine()
-    small, large = (AdvanceRun("", "", 1, 1, [Event(EventKind.RETURNED, data=bytes(size))]) for size in (10, 2_000))
-    commands = [start(1), large, SignalRun("", "", bytes(2_000)), small, ClaimRun("", "", 0, 0), WakeRuns([]), InterveneInRun("", 0, "")]
-    assert commands[:3] == [each for each in commands if machine.adds_data(stamped(NOW_MS, packb(each.row)))]
+def test_a_full_quota_holds_back_starts_and_large_values_but_no_results():
+    machine, gid, large = CoordinatorMachine(), start(1).gid, bytes(2_000)
+
+    def advance(*event):
+        return AdvanceRun(gid, "a.1", 1, 1, [Event(*event)])
+
+    def held_back(*commands):
+        return [each for each in commands if machine.adds_data(stamped(NOW_MS, packb(each.row)))]
+
     apply(machine, start(1))
+    growing = [start(2), SignalRun(gid, "a", large), SendSignal(gid, "a", large, "1")]
+    growing += [advance(kind, 0, "", large) for kind in (EventKind.ACTION, EventKind.FINISH, EventKind.RESTART)]
+    fetch, ship = advance(EventKind.ACTION, 0, "fetch"), advance(EventKind.ACTION, 0, "ship")
+    others = fetch, SignalRun(gid, "a", b""), ClaimRun(gid, "", 0, 0), WakeRuns([]), InterveneInRun(gid, 0, ""), advance(EventKind.FINISH)
+    assert growing == held_back(*growing, *others)
+
+    apply(machine, fetch)
+    assert [fetch] == held_back(advance(EventKind.RETURNED, 0, "", large), ReportResult(gid, 0, 0, large), fetch, ship)
     assert CoordinatorMachine().memory_use() != machine.memory_use()
 
 

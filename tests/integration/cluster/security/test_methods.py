@@ -90,6 +90,7 @@ TABLE = [
     (PARTICIPANT, ("transactions_heartbeat", "w")),
     (PARTICIPANT, ("transactions_claim", "w", b"\x80", False)),
     (PARTICIPANT, ("transactions_horizon",)),
+    (PARTICIPANT, ("transactions_horizon_except_runs", 0)),
     (PARTICIPANT, ("transactions_failed", "", "", "")),
     (PARTICIPANT, ("transactions_unfinished", "", 1)),
     (PARTICIPANT, ("transactions_reassign", [], "old", "new")),

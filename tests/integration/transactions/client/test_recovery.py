@@ -14,10 +14,9 @@ from quorate.transactions.at.resource_manager import ATDatabase
 from quorate.transactions.client import recovery
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import began_ms
+from quorate.transactions.records import ROW_RETENTION_MS, began_ms
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.database import SqlDatabase
-from quorate.transactions.sql.tables import RETENTION_MS
 from tests.support.databases import mariadb, postgresql
 from tests.support.transactions.services import Stop, cluster, new_stock, sql, stock_of, until_ended
 from tests.support.waiting import PATIENCE_S, until
@@ -248,14 +247,14 @@ async def test_records_are_deleted_by_the_horizon_and_not_by_the_clock_of_the_pr
     url = await new_stock(None, tmp_path, "main")
     coordinator = Coordinator(cluster)
     coordinator.database("main", url, mode="local")
-    real, horizons, ancient = CoordinatorLog.cleanup_horizon_ms, [], f"{1:012x}{0:020x}"
+    real, horizons, ancient = CoordinatorLog.cleanup_horizon, [], f"{1:012x}{0:020x}"
 
-    async def recorded(log: CoordinatorLog) -> int:
+    async def recorded(log: CoordinatorLog):
         horizons.append(await real(log))
         return horizons[-1]
 
-    async def later(log: CoordinatorLog) -> int:
-        return began_ms(ancient) + RETENTION_MS + 1
+    async def later(log: CoordinatorLog):
+        return began_ms(ancient) + ROW_RETENTION_MS + 1, ()
 
     async def gids() -> list[tuple[object, ...]]:
         return await sql(url, "SELECT gid FROM quorate_branches WHERE gid <> 'identity'")
@@ -265,8 +264,8 @@ async def test_records_are_deleted_by_the_horizon_and_not_by_the_clock_of_the_pr
 
     async with coordinator:
         await sql(url, f"INSERT INTO quorate_branches VALUES ('{ancient}', 'main', 1, 'commit')")
-        monkeypatch.setattr(CoordinatorLog, "cleanup_horizon_ms", recorded)
+        monkeypatch.setattr(CoordinatorLog, "cleanup_horizon", recorded)
         await until(lambda: len(horizons) > 1)
-        assert ({0}, [(ancient,)]) == (set(horizons), await gids())  # A new cluster has not watched its clock for a day yet.
-        monkeypatch.setattr(CoordinatorLog, "cleanup_horizon_ms", later)
+        assert ({(0, frozenset())}, [(ancient,)]) == (set(horizons), await gids())  # A new cluster has not watched its clock for a day yet.
+        monkeypatch.setattr(CoordinatorLog, "cleanup_horizon", later)
         await until(is_deleted)

@@ -14,9 +14,9 @@ from quorate.cluster.local.ports import free_ports
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.transactions import Coordinator
 from quorate.transactions.coordinator.decisions import TIMEOUT_MS_MAX
+from quorate.transactions.records import ROW_RETENTION_MS
 from quorate.transactions.resources import BranchResult, Operation
 from quorate.transactions.sql.database import SqlDatabase
-from quorate.transactions.sql.tables import RETENTION_MS
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.databases import PostgreSQL, Server, running
 from tests.support.transactions.sql.account import Account, new_account
@@ -154,7 +154,7 @@ async def test_expired_rows_are_removed(account: Account) -> None:
     database = await account.manager()
     old, recent = (
         branch._replace(gid=f"{unix_ms() - age_ms - 86_400_000:012x}{branch.gid[12:]}")
-        for branch, age_ms in ((new_branch(), RETENTION_MS), (new_branch(), TIMEOUT_MS_MAX))
+        for branch, age_ms in ((new_branch(), ROW_RETENTION_MS), (new_branch(), TIMEOUT_MS_MAX))
     )
 
     async def nothing(session: object) -> None: ...

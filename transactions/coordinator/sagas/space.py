@@ -1,0 +1,87 @@
+"""Decides on the leader which commands of runs have to wait while storage is full. Nothing here is replicated.
+
+Invariants:
+
+- A step's result is never refused, because its work has been done. A step that is likely to need space is refused before it begins.
+- Runs free their space only by ending, and may need more in order to end. A bounded overdraft therefore lets some of them go on.
+"""
+
+from contextlib import suppress
+from typing import Any
+
+from msgpack import unpackb
+
+from quorate.transactions.commands import Command
+from quorate.transactions.coordinator.sagas.table import RunTable, memory_bytes
+from quorate.transactions.encoding import MALFORMED, STAMP, row_reader
+from quorate.transactions.records import BRANCH_BYTES_MAX
+from quorate.transactions.sagas.commands import Event, EventKind
+from quorate.transactions.sagas.records import RunState
+
+SMALL_BYTES = 1_024
+"""The size up to which a value is accepted while storage is full, so that runs with ordinary values are not held up."""
+OVERDRAFT_BYTES = 4 << 20
+"""How much runs may grow in total beyond the quota. One more run can go on after that, so that a run that can end always does."""
+LARGE_STEPS_MAX = 10_000
+"""The maximum number of remembered names. The name of a recorded value can differ in each run."""
+
+_read_event = row_reader(Event)
+_SIGNALS = Command.SIGNAL_RUN, Command.SEND_SIGNAL
+
+
+class Space:
+    def __init__(self) -> None:
+        self._large_steps: set[tuple[str, str]] = set()
+        """The sagas and names of the steps that have returned a large result while storage was short."""
+        self._exceeded_count = 0
+        self._first_bytes: dict[str, int] = {}
+        """For each gid that uses the overdraft, the size of the run when it began to."""
+        self._last_resort = ""
+
+    def is_needed(self, runs: RunTable, row: Any) -> bool:
+        """Returns True if a decoded command lets a run grow considerably."""
+        if row[0] in _SIGNALS:
+            return len(row[3]) > SMALL_BYTES
+        if row[0] != Command.ADVANCE_RUN or (run := runs.unfinished.get(row[1])) is None:
+            return False
+        for event in map(_read_event, row[5]):
+            is_large = len(event.data) > SMALL_BYTES
+            if event.kind == EventKind.RETURNED and is_large and run.pending is not None:
+                if len(self._large_steps) >= LARGE_STEPS_MAX:
+                    self._large_steps.clear()
+                self._large_steps.add((run.saga, run.pending.name))
+            elif event.kind in (EventKind.ACTION, EventKind.RECORD):
+                return (is_large and event.step_index == len(run.steps)) or (run.saga, event.text) in self._large_steps
+            elif event.kind in (EventKind.FINISH, EventKind.RESTART):
+                return len(event.data) > SMALL_BYTES + run.value_bytes
+        return False
+
+    def grants_overdraft(self, runs: RunTable, command: bytes, exceeded_count: int) -> bool:
+        """Returns True if a command that needs space may exceed the quota. Each shortage has a new overdraft."""
+        run = None
+        with suppress(*MALFORMED, LookupError):
+            row = unpackb(command[STAMP.size :])
+            run = runs.find(row[1]) if row[0] in (Command.ADVANCE_RUN, *_SIGNALS) else None
+        if run is None:
+            return False
+        if exceeded_count != self._exceeded_count:
+            self._exceeded_count, self._first_bytes = exceeded_count, {}
+        # Half of the overdraft is kept for the runs that already use it, because they are closer to their end.
+        if self._used_bytes(runs) >= OVERDRAFT_BYTES // (1 if run.gid in self._first_bytes else 2):
+            if self._last_resort != run.gid and self._last_resort in self._first_bytes:
+                return False
+            self._last_resort = run.gid
+        self._first_bytes.setdefault(run.gid, memory_bytes(run))
+        return True
+
+    def _used_bytes(self, runs: RunTable) -> int:
+        """Drops the runs that have given their space back. Each of the others counts with at least one value, which may be on its way."""
+        used_bytes = 0
+        for gid, first_bytes in list(self._first_bytes.items()):
+            run = runs.get(gid)
+            growth_bytes = 0 if run is None else memory_bytes(run) - first_bytes
+            if run is None or (growth_bytes <= SMALL_BYTES and run.state != RunState.RUNNING):
+                del self._first_bytes[gid]
+            else:
+                used_bytes += max(growth_bytes, BRANCH_BYTES_MAX)
+        return used_bytes

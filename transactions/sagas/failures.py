@@ -1,0 +1,78 @@
+"""Stores a step's refusal or failure in the journal, so that the first execution and every replay raise the same exception."""
+
+import sys
+from contextlib import suppress
+from typing import NamedTuple
+
+from quorate.errors import REGISTRY, BadRequest, Refused
+from quorate.logs import warn_once
+from quorate.transactions.actions.values import TYPED
+from quorate.transactions.errors import StepFailed
+from quorate.transactions.owners import plain_name
+from quorate.transactions.sagas.records import Step, StepState
+from quorate.transactions.sagas.values import decode, encode
+
+PREFIX = TYPED * 2
+"""No release can decode a value with this prefix, so an older one declines the run instead of misreading the step."""
+
+
+class StoredFailure(NamedTuple):
+    needs_compensation: bool = False
+    """True if the action's cancel handler runs before the function continues."""
+    classes: list[tuple[str, str]] | None = None
+    """The module and the name of the refusal's class and of its bases below `Refused`, or None if the function gets `StepFailed`."""
+    args: tuple[object, ...] = ()
+    attributes: dict[str, object] | None = None
+
+
+def pack_failure(refusal: BaseException | None, *, needs_compensation: bool = False) -> bytes:
+    """Attributes that cannot be stored, such as an HTTP response, are left out with a warning."""
+    if refusal is None:
+        return PREFIX + encode("a failure", [needs_compensation])
+    classes = [(each.__module__, each.__name__) for each in type(refusal).__mro__ if issubclass(each, Refused) and each is not Refused]
+    attributes = {name: value for name, value in vars(refusal).items() if name != "__notes__" and _is_storable(refusal, name, value)}
+    args = refusal.args if _is_storable(refusal, "args", refusal.args) else (str(refusal)[:1_000],)
+    return PREFIX + encode(f"the refusal {type(refusal).__name__}", [needs_compensation, classes, args, attributes])
+
+
+def _is_storable(refusal: BaseException, name: str, value: object) -> bool:
+    with suppress(BadRequest):
+        encode(name, value)
+        return True
+    warn_once(f"a durable saga's function gets {type(refusal).__name__} without its attribute `{name}`, which cannot be stored")
+    return False
+
+
+def is_plain(refusal: BaseException) -> bool:
+    """Returns True if the step's error message is all that there is to store."""
+    return type(refusal) is Refused and vars(refusal) == {"details": {}}
+
+
+def unpack_failure(step: Step) -> StoredFailure:
+    return StoredFailure(*decode(step.value.removeprefix(PREFIX)))
+
+
+def exception_of(step: Step) -> Exception | None:
+    """Returns the exception that a completed step raises in the function. Raises BadRequest if this process cannot create it."""
+    if step.state == StepState.DONE:
+        return None
+    if step.state == StepState.TIMED_OUT:
+        return TimeoutError(f"the signal {' or '.join(map(repr, step.name.splitlines()))} did not arrive in time")
+    if not step.value:
+        return Refused(step.error)  # This replays the application's own refusal.
+    if (stored := unpack_failure(step)).classes is None:
+        return StepFailed(f"the action {plain_name(step.name)} failed: {step.error}", action=plain_name(step.name))
+    refusal = BaseException.__new__(_known_class(stored.classes))  # A subclass's `__init__` can have any parameters.
+    refusal.args = stored.args
+    vars(refusal).update({"details": {}} | (stored.attributes or {}))
+    return refusal
+
+
+def _known_class(classes: list[tuple[str, str]]) -> type[Refused]:
+    """Skips the classes whose modules have not been imported, because the function cannot catch those by name."""
+    for module, name in classes:
+        if issubclass(kind := REGISTRY.get(name, BadRequest), Refused):
+            return kind
+        if module in sys.modules:
+            raise BadRequest(f"a step was refused with {module}.{name}, which this process lacks; keep the class until its runs have ended")
+    return Refused
