@@ -88,7 +88,7 @@ class TransactionsService(Service):
 
     def _may_exceed_quota(self, command: bytes, exceeded_count: int) -> bool:
         machine = local_machine(self.node)
-        return machine.space.grants_overdraft(machine.runs, command, exceeded_count)
+        return machine.space.grants_overdraft(machine.runs, command, exceeded_count, self.node.unix_ms())
 
     @property
     def connections(self) -> "NodeClients":

@@ -197,6 +197,11 @@ class Run(NamedTuple):
         return self.state in (RunState.RUNNING, RunState.CANCELLING)
 
     @property
+    def next_lost_count(self) -> int:
+        """The `lost_count` after the next claim."""
+        return self.lost_count + (self.state == RunState.RUNNING)
+
+    @property
     def is_in_phase_two(self) -> bool:
         """True from the moment at which the run's branches become an ordinary decided transaction."""
         return self.decision != ACTIVE and self.state != RunState.CANCELLING

@@ -103,7 +103,12 @@ async def test_an_operator_signals_cancels_and_resolves_runs(desk):
     with pytest.MonkeyPatch.context() as patch:
         patch.delitem(globals(), "Receipt")  # The command does not have the classes of the application.
         assert "another value" in await desk.run(f"sagas signal {a} early 1", 5)
+    for id in "1", "2", "1":
+        await desk.run(f"sagas signal {b} note 0 --id {id}")
+    assert ("note", "note") == (await get("b").status()).unread_signals
+    assert "reserve" in await desk.run(f"sagas show {a}") and "reserve" in await desk.http("/dashboard/sagas?run=shop/checkout/a")
     await desk.run(f"sagas resolve {b} --reason no", 5)
+    assert "cancel it instead" in await desk.run(f"sagas resolve {b} --force --reason no", 5)
     await desk.run(f"sagas cancel {b} --reason unwanted")
     with pytest.raises(RolledBack, match="unwanted"):
         await get("b").result()

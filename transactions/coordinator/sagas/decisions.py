@@ -118,7 +118,7 @@ class SagaDecisions(Decisions):
         is_free = run.state <= RunState.RUNNING or (run.state == RunState.STUCK and run.is_declined)
         is_admitted = not limit or run.is_held or self.runs.held_count(run.saga) < limit
         if is_free and is_admitted and (run.epoch, run.sequence) == (claim.epoch, claim.sequence):
-            run = self._update(now_ms, transitions.claimed(run, claim.runner, now_ms))
+            run = self._update(now_ms, transitions.claimed(run, claim.runner, now_ms, has_workflows=self.has_workflows))
         is_claimed = (run.runner, run.epoch, run.sequence) == (claim.runner, claim.epoch + 1, 0)
         return Accepted(run.state == RunState.RUNNING) if is_claimed else FENCED
 
@@ -213,7 +213,7 @@ class SagaDecisions(Decisions):
             case Intervention.CANCEL:
                 self._update(now_ms, transitions.cancelled(run, reason, now_ms))
             case Intervention.RETRY:
-                self._update(now_ms, transitions.retried(run, now_ms))
+                self._update(now_ms, transitions.retried(run, now_ms, has_workflows=self.has_workflows))
             case _ if run.decision == ACTIVE:
                 return Denied("it has not committed; cancel it instead")
             case _ if run.state == RunState.ENDED:

@@ -101,45 +101,6 @@ class ReadyRuns:
         return gid
 
 
-class Suspects:
-    """The runs that have lost several runners in a row. Most of them have only shared a process with the culprit."""
-
-    def __init__(self, runs: RunTable, runners: Container[str]) -> None:
-        self._runs = runs
-        self._runners = runners
-        self.waiting: dict[str, str] = {}
-        """For each gid, the id of the runner that is being emptied for it, if there is one."""
-
-    def has_any(self, sagas: Container[str]) -> bool:
-        return any(self._runs.unfinished[gid].saga in sagas for gid in self.waiting)
-
-    def choose(self, runner: ConnectedRunner, executing: Sequence[Run], being_claimed: Container[str], unix_ms: int) -> tuple[str, bool]:
-        """Returns the gid of a suspect to offer, if there is one, and whether the runner must take no other runs."""
-        has_suspect = has_long_run = False
-        for run in executing:
-            if run.gid in being_claimed:
-                lost_count, age_ms = run.lost_count + 1 if run.is_held else 0, 0
-            else:
-                lost_count, age_ms = run.lost_count if run.is_held and run.runner == runner.id else 0, abs(unix_ms - run.since_ms)
-            if lost_count >= ISOLATED_COUNT and age_ms < ISOLATION_MS:
-                return "", True
-            has_suspect |= lost_count >= SUSPECT_COUNT and age_ms < PROBATION_MS
-            has_long_run |= age_ms >= DRAIN_MS
-        for gid, emptied in self.waiting.items():
-            if (run := self._runs.unfinished[gid]).saga not in runner.sagas:
-                continue
-            if run.lost_count + 1 < ISOLATED_COUNT:
-                if not has_suspect and run not in executing:
-                    return gid, False
-            elif not executing:
-                return gid, True
-            elif emptied == runner.id or emptied not in self._runners:
-                self.waiting[gid] = "" if has_long_run else runner.id
-                if not has_long_run:
-                    return "", True
-        return "", False
-
-
 class DeclinedRuns:
     """The stuck runs that another runner might be able to continue, for example because it has another release of the application."""
 
@@ -155,11 +116,54 @@ class DeclinedRuns:
             self.runners.pop(run.gid, None)
 
     def untried(self, runner: ConnectedRunner, being_claimed: Container[str]) -> Iterator[str]:
-        """Continues the runner's pass over the runs, and yields those that it should try."""
+        """Continues the runner's pass over the runs, and yields those that it should try. `Suspects` offers the others."""
         if not runner.unexamined:
             runner.unexamined = list(self.runners)
         for _ in range(min(len(runner.unexamined), EXAMINED_MAX)):
             if (gid := runner.unexamined.pop()) in self.runners and gid not in being_claimed:
-                run, has_tried = self._runs.unfinished[gid], self.runners[gid] >> runner.number & 1
-                if run.state == RunState.STUCK and run.saga in runner.sagas and not has_tried and run.runner != runner.id:
+                run = self._runs.unfinished[gid]
+                if run.state == RunState.STUCK and run.lost_count < SUSPECT_COUNT and self.is_untried(run, runner):
                     yield gid
+
+    def is_untried(self, run: Run, runner: ConnectedRunner) -> bool:
+        return run.saga in runner.sagas and run.runner != runner.id and not self.runners[run.gid] >> runner.number & 1
+
+
+class Suspects:
+    """The runs that have lost several runners in a row. Most of them have only shared a process with the culprit."""
+
+    def __init__(self, runs: RunTable, runners: Container[str], declined: DeclinedRuns) -> None:
+        self._declined = declined
+        self._runs = runs
+        self._runners = runners
+        self.waiting: dict[str, str] = {}
+        """For each gid, the id of the runner that is being emptied for it, if there is one."""
+
+    def waiting_for(self, runner: ConnectedRunner) -> Iterator[Run]:
+        runs = map(self._runs.unfinished.__getitem__, self.waiting)
+        return (run for run in runs if run.saga in runner.sagas and (run.state != RunState.STUCK or self._declined.is_untried(run, runner)))
+
+    def choose(self, runner: ConnectedRunner, executing: Sequence[Run], being_claimed: Container[str], unix_ms: int) -> tuple[str, bool]:
+        """Returns the gid of a suspect to offer, if there is one, and whether the runner must take no other runs."""
+        has_suspect = has_long_run = False
+        for run in executing:
+            if run.gid in being_claimed:
+                lost_count, age_ms = run.next_lost_count, 0
+            else:
+                lost_count, age_ms = run.lost_count if run.is_held and run.runner == runner.id else 0, abs(unix_ms - run.since_ms)
+            if lost_count >= ISOLATED_COUNT and age_ms < ISOLATION_MS:
+                return "", True
+            has_suspect |= lost_count >= SUSPECT_COUNT and age_ms < PROBATION_MS
+            has_long_run |= age_ms >= DRAIN_MS
+        for run in self.waiting_for(runner):
+            gid, emptied = run.gid, self.waiting[run.gid]
+            if run.next_lost_count < ISOLATED_COUNT:
+                if not has_suspect and run not in executing:
+                    return gid, False
+            elif not executing:
+                return gid, True
+            elif emptied == runner.id or emptied not in self._runners:
+                self.waiting[gid] = "" if has_long_run else runner.id
+                if not has_long_run:
+                    return "", True
+        return "", False

@@ -74,8 +74,8 @@ class Scheduler:
         self._held: defaultdict[str, dict[str, None]] = defaultdict(dict)
         """The gids that the log assigns to each runner."""
         self._ready = ReadyRuns()
-        self._suspects = Suspects(runs, self._runners)
         self._declined = DeclinedRuns(runs)
+        self._suspects = Suspects(runs, self._runners, self._declined)
 
     def on_changed(self, old: Run | None, run: Run, now_ms: int, unix_ms: int) -> None:
         gid, due_ms = run.gid, self._timers.due_ms
@@ -84,13 +84,14 @@ class Scheduler:
         if is_held := run.is_held:
             self._held[run.runner][gid] = None
         due_ms[Timer.OFFER].pop(gid, None)
+        self._suspects.waiting.pop(gid, None)
         if run.state == RunState.READY:
             self._queue(run)
         else:
             self._ready.remove(run, is_active=is_held)
-        self._suspects.waiting.pop(gid, None)
         if run.is_declined:
             self._declined.on_changed(run, self._runners.get(run.runner))
+            self._queue_if_declined(run)
         elif self._declined.runners:
             self._declined.runners.pop(gid, None)
         # The wall clock is consulted once for each timer, and cannot add to its duration.
@@ -104,12 +105,17 @@ class Scheduler:
             self._timers.set(Timer.DEADLINE, gid, now_ms + min(run.timeout_ms, run.deadline_ms - unix_ms))
 
     def _queue(self, run: Run) -> None:
-        if run.is_held and run.lost_count + 1 >= SUSPECT_COUNT:
+        if run.lost_count and run.next_lost_count >= SUSPECT_COUNT:
+            self._ready.remove(run, is_active=run.is_held)
             self._suspects.waiting.setdefault(run.gid, "")
         else:
             self._ready.add(run)
             # The cause of a failure may lie in the process, such as its configuration or its route to a database.
             self._notify((run.saga,), avoided=run.runner if run.reason else "")
+
+    def _queue_if_declined(self, run: Run) -> None:
+        if run.state == RunState.STUCK and run.is_declined and run.lost_count >= SUSPECT_COUNT:
+            self._queue(run)
 
     def _notify(self, sagas: Collection[str], avoided: str = "") -> None:
         """Asks the runner that has waited longest to poll."""
@@ -155,7 +161,7 @@ class Scheduler:
         self._notify(backlog)
         runner.is_listening = not backlog and not is_reserved
         revoked = [run.gid for run in current if (run.runner, run.state) != (id, RunState.RUNNING)]
-        is_waited_for = is_reserved or has_declined or self._suspects.has_any(sagas) or self._ready.has_any(sagas)
+        is_waited_for = is_reserved or has_declined or any(self._suspects.waiting_for(runner)) or self._ready.has_any(sagas)
         offers = (Offer(run.gid, run.epoch, run.sequence, sagas.get(run.saga, 0)) for run in offered)
         return PollResult([offer if offer.limit else offer[:-1] for offer in offers], revoked, is_waited_for)
 
@@ -179,6 +185,7 @@ class Scheduler:
                 self._queue(run)
             elif not run.is_held:
                 self._ready.remove(run, is_active=False)
+                self._queue_if_declined(run)
         return wakeups
 
     def _check_runners(self, now_ms: int) -> None:

@@ -16,12 +16,14 @@ from quorate.transactions.coordinator.sagas.table import RunTable, memory_bytes
 from quorate.transactions.encoding import MALFORMED, STAMP, row_reader
 from quorate.transactions.records import BRANCH_BYTES_MAX
 from quorate.transactions.sagas.commands import Event, EventKind
-from quorate.transactions.sagas.records import RunState
+from quorate.transactions.sagas.records import Run, RunState
 
 SMALL_BYTES = 1_024
 """The size up to which a value is accepted while storage is full, so that runs with ordinary values are not held up."""
 OVERDRAFT_BYTES = 4 << 20
-"""How much runs may grow in total beyond the quota. One more run can go on after that, so that a run that can end always does."""
+"""How much runs may grow in total beyond the quota. After that, one run at a time goes on as a last resort, up to twice this size."""
+STALLED_MS = 60_000
+"""How long the last resort can wait for a timer, a signal or a runner before another run takes its place."""
 LARGE_STEPS_MAX = 10_000
 """The maximum number of remembered names. The name of a recorded value can differ in each run."""
 
@@ -56,7 +58,7 @@ class Space:
                 return len(event.data) > SMALL_BYTES + run.value_bytes
         return False
 
-    def grants_overdraft(self, runs: RunTable, command: bytes, exceeded_count: int) -> bool:
+    def grants_overdraft(self, runs: RunTable, command: bytes, exceeded_count: int, unix_ms: int) -> bool:
         """Returns True if a command that needs space may exceed the quota. Each shortage has a new overdraft."""
         run = None
         with suppress(*MALFORMED, LookupError):
@@ -67,8 +69,9 @@ class Space:
         if exceeded_count != self._exceeded_count:
             self._exceeded_count, self._first_bytes = exceeded_count, {}
         # Half of the overdraft is kept for the runs that already use it, because they are closer to their end.
-        if self._used_bytes(runs) >= OVERDRAFT_BYTES // (1 if run.gid in self._first_bytes else 2):
-            if self._last_resort != run.gid and self._last_resort in self._first_bytes:
+        if (used_bytes := self._used_bytes(runs)) >= OVERDRAFT_BYTES // (1 if run.gid in self._first_bytes else 2):
+            holder = runs.get(self._last_resort) if self._last_resort in self._first_bytes else None
+            if holder is not None and holder is not run and (used_bytes >= 2 * OVERDRAFT_BYTES or not _is_stalled(holder, unix_ms)):
                 return False
             self._last_resort = run.gid
         self._first_bytes.setdefault(run.gid, memory_bytes(run))
@@ -85,3 +88,8 @@ class Space:
             else:
                 used_bytes += max(growth_bytes, BRANCH_BYTES_MAX)
         return used_bytes
+
+
+def _is_stalled(run: Run, unix_ms: int) -> bool:
+    is_idle = run.state != RunState.RUNNING and abs(unix_ms - run.since_ms) >= STALLED_MS
+    return is_idle or run.is_failing or run.state in (RunState.STUCK, RunState.ENDED)

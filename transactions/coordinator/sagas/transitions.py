@@ -40,6 +40,9 @@ PREDECESSOR_RETENTION_MS_MAX = 3_600_000
 """How long a restarted run is retained. It has no result and no key, and a loop can leave thousands of them."""
 RESTORED = "it was restored from a backup, and may have continued or been rolled back after the backup was taken"
 
+SURVIVALS = {EventKind.FAILED, EventKind.COMMIT, *TIMED}
+"""The events besides a completed attempt which show that the run does not kill its runner."""
+
 READY, RUNNING, WAITING, STUCK, CONFIRMING, FINISHING, CANCELLING, ROLLING_BACK, ENDED = RunState
 TRANSITIONS: dict[int, tuple[RunState, ...]] = {
     READY: (RUNNING, STUCK, FINISHING, ROLLING_BACK),
@@ -62,8 +65,8 @@ def _stuck(run: Run, reason: str, now_ms: int, *, is_declined: bool = False) -> 
     return become(run, STUCK, now_ms, reason=reason, is_declined=is_declined)
 
 
-def claimed(run: Run, runner: str, now_ms: int) -> Run:
-    lost_count = run.lost_count + 1 if run.state == RUNNING else 0
+def claimed(run: Run, runner: str, now_ms: int, *, has_workflows: bool = True) -> Run:
+    lost_count = run.next_lost_count if has_workflows or run.state == RUNNING else 0
     if lost_count >= LOST_COUNT_MAX:
         return _stuck(run, f"{lost_count} processes in a row died or stopped responding while they executed it", now_ms)
     return become(run, RUNNING, now_ms, runner=runner, epoch=run.epoch + 1, sequence=0, lost_count=lost_count, reason="")
@@ -75,6 +78,8 @@ def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool)
         check_value(event.data)
         if not 0 <= event.delay_ms <= (DURATION_MS_MAX if has_workflows else TIMEOUT_MS_MAX) or len(event.text) > NOTE_LENGTH_MAX:
             raise Refusal(f"an event has an invalid delay or too long a text: {event!r:.100}")
+        if run.lost_count and has_workflows and event.kind in SURVIVALS:
+            run = run._replace(lost_count=0)
         if event.kind in ATTEMPT_ENDS:
             run = _after_attempt(run, event)
         elif run.state == RUNNING:
@@ -209,13 +214,15 @@ def cancelled(run: Run, reason: str, now_ms: int) -> Run:
     return become(run, state, now_ms, decision=ROLLED_BACK, reason=reason[:NOTE_LENGTH_MAX])
 
 
-def retried(run: Run, now_ms: int) -> Run:
+def retried(run: Run, now_ms: int, *, has_workflows: bool) -> Run:
     """Continues a stuck run from the end of its journal, or ends the backoff of a failing one."""
     is_in_wait = run.pending is not None and run.pending.kind in TIMED
     if run.state != STUCK:
         return become(run, READY, now_ms) if run.state == WAITING and not is_in_wait else run
     if run.pending is not None:
         run = _with_last_step(run, forgiven_count=run.pending.attempt_count)
+    if has_workflows:
+        run = run._replace(lost_count=0)
     state = WAITING if is_in_wait else CONFIRMING if run.decision == COMMITTED else READY
     return _after_signals(become(run, state, now_ms, reason="", deadline_ms=run.deadline_ms or now_ms + run.timeout_ms), now_ms)
 

@@ -25,6 +25,8 @@ from quorate.transactions.encoding import stamped
 from quorate.transactions.errors import RolledBack
 from quorate.transactions.topics.operations import Join, Operation
 from tests.deterministic.cluster.node.steps import do, is_quiet, postpone_freeing, restart
+from tests.deterministic.transactions.sagas.service import Service, in_turn
+from tests.support.waiting import until
 
 VALUE = bytes(100_000)
 PER_MIB = MIB / len(VALUE)
@@ -441,3 +443,27 @@ def test_the_quota_neither_trims_nor_forgets_a_deletion_that_is_still_being_free
 
         assert cluster.run_until(lambda: not next(cluster.replicas()).machine.store.deletions, 2 * SECOND)
         assert quota_of(cluster).status()["data_bytes"] < MIB
+
+
+def test_runs_of_durable_sagas_finish_in_a_full_store_without_using_the_reserve_of_locks() -> None:
+    async def work(client: Client) -> None:
+        service = Service(client)
+        service.step = lambda _: asyncio.sleep(0, bytes(60_000))
+        function = in_turn(lambda _: service.book(), lambda saga: saga.wait("go"), lambda _: service.book(), lambda _: service.ship(0))
+        async with service.coordinator:
+            runs = [await service.start(in_turn(function, lambda _: asyncio.sleep(0)), str(id)) for id in range(6)]
+            await until_refused(lambda number: client.put(f"k{number}", VALUE))
+            async with Lock("before", on=client), service.coordinator.run_sagas():
+                for run in runs:
+                    await until(lambda run=run: has_two_steps(run))
+                async with Lock("beside the runs", on=client):
+                    pass
+                for run in runs:
+                    await run.signal("go")
+                    await run.result(timeout=10)
+
+    async def has_two_steps(run) -> bool:
+        return len((await run.status()).steps) == 2
+
+    with limited(1) as (cluster, client):
+        do(cluster, work(client))

@@ -19,20 +19,22 @@ SETTINGS = RunSettings(nodes=1, timing=TimingConfig(election_timeout_ms=3000, he
 class Service:
     """`book` has a cancel handler, `hold` also has a confirm handler, and `ship` has neither. All run `step`."""
 
-    def __init__(self, client, *, version=1, calls=None, book="book", **retries) -> None:
+    def __init__(self, client, *, version=1, calls=None, book="book", concurrency=None, **retries) -> None:
         self.client, self.calls, self.branch_keys = client, [] if calls is None else calls, []
         self.coordinator = Coordinator(client, service="shop")
         self.keys = self.coordinator.keys()
         self.step = lambda value: asyncio.sleep(0, value)
+        self.handle, self.notes = lambda: asyncio.sleep(0), []
         self.book, self.hold, self.ship = (self._action(name, retries) for name in (book, "hold", "ship"))
         self.book.cancel(self._handler("cancel"))
         self.hold.cancel(self._handler("cancel"))
         self.hold.confirm(self._handler("confirm"))
 
         async def order(saga, note=None):
+            self.notes.append(note)
             return await self.function(saga)
 
-        self.order = self.coordinator.saga("order", version=version, timeout=100, retention=60)(order)
+        self.order = self.coordinator.saga("order", version=version, timeout=100, retention=60, concurrency=concurrency)(order)
 
     def _action(self, name, retries):
         async def step(value=None):
@@ -46,6 +48,7 @@ class Service:
     def _handler(self, kind):
         async def handler(value=None, *, result):
             self.calls.append(f"{kind} {result}")
+            await self.handle()
 
         return handler
 
@@ -101,3 +104,17 @@ def with_runner(test):
             await test(shop=shop, **fixtures)
 
     return wraps(test)(lambda **fixtures: fixtures["shop"].run(inside(**fixtures)))
+
+
+def with_steps(**retries):
+    """Does what `with_runner` does, for a service whose steps have a retry policy."""
+
+    def decorate(test):
+        def run(shop, **fixtures):
+            service = Service(shop.client, **retries)
+            service.cluster, service.run = shop.cluster, shop.run
+            return with_runner(test)(shop=service, **fixtures)
+
+        return wraps(test)(run)
+
+    return decorate

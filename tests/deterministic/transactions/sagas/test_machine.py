@@ -3,10 +3,9 @@
 from random import Random
 
 import pytest
-from msgpack import packb, unpackb
+from msgpack import packb
 
 from quorate.errors import BadRequest
-from quorate.protocols.core import Entry, Kind
 from quorate.transactions.commands import Begin, Commit, Decide, Expire, Finish, Resolve
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.coordinator.sagas import decisions
@@ -22,25 +21,11 @@ from quorate.transactions.sagas.commands import (
     ReportResult,
     SendSignal,
     SignalRun,
-    StartRun,
     WakeRuns,
 )
 from quorate.transactions.sagas.records import RunState
+from tests.deterministic.transactions.sagas.commands import NOW_MS, apply, snapshot, start
 from tests.support.seeds import first_in_gate
-
-NOW_MS = 1_700_000_000_000
-
-
-def start(number, runner="a.1"):
-    return StartRun(f"{NOW_MS:012x}{number:020x}", f"shop/order/{number}", 1, b"", 3_600_000, 200_000, "", runner)
-
-
-def apply(machine, command, now_ms=NOW_MS):
-    return unpackb(machine.apply(Entry(1, 1, 1, Kind.COMMAND, stamped(now_ms, packb(command.row)))))
-
-
-def snapshot(machine):
-    return b"".join(machine.freeze()())
 
 
 def random_command(rng, machine, number):
@@ -49,9 +34,10 @@ def random_command(rng, machine, number):
     run = rng.choice(list(machine.runs if rng.random() < 0.1 else machine.runs.unfinished.values()))
     gid, name = run.gid, rng.choice(["a@shop+cancel", "b@shop+confirm", ""])
     kinds = rng.choices(
-        [*range(13), *[EventKind.ACTION, EventKind.RETURNED] * 12, *[EventKind.COMMIT, EventKind.FINISH] * 4], k=rng.randrange(3)
+        [*range(18), *[EventKind.ACTION, EventKind.RETURNED] * 12, *[EventKind.COMMIT, EventKind.FINISH] * 4], k=rng.randrange(3)
     )
-    events = [Event(kind, len(run.steps) - bool(run.pending), name, b"v", rng.randrange(2)) for kind in kinds]
+    values = {EventKind.RESTART: packb(start(number).row)}
+    events = [Event(kind, len(run.steps) - bool(run.pending), name, values.get(kind, b"v"), rng.randrange(2)) for kind in kinds]
     branch = rng.choice([each.id for each in run.as_transaction().branches] or [""])
     weights = {
         AdvanceRun(gid, "a.1", run.epoch, run.sequence + 1, events): 40,
@@ -59,7 +45,9 @@ def random_command(rng, machine, number):
         WakeRuns([(gid, run.epoch, rng.random() < 0.1)]): 5,
         ForgetRuns(run.key[:-1], 0): 1,
         SignalRun(run.key, name, b"v"): 3,
-        InterveneInRun(gid, rng.choice([0, 1, 1, 1, 2, 3]), "why"): 8,
+        SendSignal(run.key, name, b"v", rng.choice("ab")): 3,
+        ReportResult(gid, len(run.steps) - 1, run.steps[-1].checksum if run.steps else 0, b"w"): 3,
+        InterveneInRun(gid, rng.choice([0, 0, 1, 1, 1, 1, 1, 2, 2, 3, 4]), "why"): 8,
         Finish([(gid, branch, rng.choice([run.decision, 3]), "")]): 8,
         Resolve(gid, branch, "committed: by hand"): 4,
         rng.choice([Decide(gid, rng.random() < 0.5, [], [], ""), Begin(gid, "", 99, 2, []), Commit(gid, "", []), Expire([(gid, "")])]): 3,
@@ -86,6 +74,7 @@ def test_any_commands_decide_a_run_once_and_leave_a_restored_replica_identical(s
                 machine.begin_anew(1)
             list(restored.restore([snapshot(machine)]))
             assert (machine.memory_use(), machine.runs.counts) == (restored.memory_use(), restored.runs.counts)
+            assert machine.runs._gids == restored.runs._gids
 
     assert set(RunState) == states
     assert len(machine.runs) < len(decided)

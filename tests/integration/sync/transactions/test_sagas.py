@@ -10,7 +10,7 @@ from sqlalchemy import text
 
 from quorate.sync import BadRequest, Refused
 from quorate.sync.bridge.calls import run as run_on_bridge
-from quorate.sync.transactions import Closed, Coordinator, RolledBack, SagaRun, SagaStatus, UnknownRun, branch_key
+from quorate.sync.transactions import Closed, Coordinator, RolledBack, SagaRun, SagaStatus, StepFailed, UnknownRun, branch_key
 from quorate.transactions.sagas import runner
 from tests.support.sync.bank import KINDS, OPENING, Store, add, only_with_all
 from tests.support.waiting import PATIENCE_S, wait_until
@@ -199,3 +199,57 @@ def test_a_cancel_handler_gets_a_result_that_only_the_database_has(coordinator: 
     with coordinator, coordinator.run_sagas(), pytest.raises(RolledBack, match="debited 7"):
         pay.start("a").result(timeout=PATIENCE_S)
     assert list(OPENING) == store.balances()
+
+
+def test_a_run_receives_signals_handles_a_failure_and_restarts(coordinator: Coordinator) -> None:
+    refunds = []
+
+    @coordinator.action(attempts=2, backoff=0)
+    def charge(month):
+        sys.exit("a library gives up")
+
+    charge.cancel(refunds.append)
+
+    @coordinator.saga("plan", version=1, concurrency=1)
+    def plan(saga, month):
+        if saga.receive("due", "cancel")[0] == "cancel":
+            return month
+        with pytest.raises(StepFailed, match="SystemExit: a library gives up"):
+            saga.attempt(charge, month)
+        plan.restart(saga, month + 1)
+
+    with coordinator.run_sagas():
+        run = plan.start("a", 1)
+        for name, id in ("due", "1"), ("due", "2"), ("due", "1"), ("cancel", None):
+            run.signal(name, id=id)
+        assert (3, [1, 2]) == (run.result(timeout=PATIENCE_S), refunds)
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_a_run_continues_without_a_thread_that_has_timed_out(coordinator: Coordinator, attempts: int) -> None:
+    calls, may_return = [], threading.Event()
+
+    @coordinator.action(timeout=0.05, attempts=attempts, backoff=0)
+    def hang():
+        calls.append("hang")
+        return len(calls) > 1 or not may_return.wait(PATIENCE_S)
+
+    hang.cancel(lambda: calls.append("cancel"))
+
+    @coordinator.saga("order", version=1)
+    def order(saga):
+        try:
+            return saga.attempt(hang)
+        except StepFailed as error:
+            return str(error)
+
+    with coordinator.run_sagas(concurrency=1):
+        try:
+            result = order.start("a").result(timeout=PATIENCE_S)
+        finally:
+            may_return.set()
+        if attempts == 1:
+            assert "the action hang failed: TimeoutError: hang timed out after 0.05 s" == result
+            wait_until(lambda: calls == ["hang", "cancel", "cancel"], "the late step is compensated again")
+        else:
+            assert result is True

@@ -187,7 +187,7 @@ async def test_the_faults_of_a_release_are_retried_instead_of_cancelling_the_run
 
 @on(["sqlite"])
 @pytest.mark.parametrize("message", ["cannot be stored", "writes outside actions"])
-async def test_a_mistake_commits_nothing_and_its_run_holds_back_the_cleanup(ledger, message):
+async def test_a_mistake_commits_nothing_and_its_run_holds_back_the_cleanup_of_older_releases(ledger, message):
     async def work(session):
         await (spend(session) if message == "cannot be stored" else ledger.execute(SPEND.text))
         return object()
@@ -198,6 +198,54 @@ async def test_a_mistake_commits_nothing_and_its_run_holds_back_the_cleanup(ledg
         clock.earliest_ms = clock.earliest_before_ms = 2**44
         assert began_ms(status.gid) == await bank.coordinator._opened().call_if_supported("transactions_horizon")
     assert 100 == await ledger.balance()
+
+
+@on(["sqlite", *SERVERS[:2]])
+async def test_a_long_run_keeps_its_own_rows_but_does_not_stop_the_cleanup(ledger, monkeypatch):
+    monkeypatch.setattr("quorate.transactions.sql.tables.REMOVED_MAX", 1)
+    monkeypatch.setattr("quorate.transactions.sql.database.REMOVED_MAX", 1)
+    async with (bank := Bank(ledger, lambda session: asyncio.sleep(0, "paid"))).started() as run:
+        await run.result()
+        gid, database = (await run.status()).gid, bank.coordinator._participants.resources["bank"]
+        await bank.coordinator._sagas.stop()
+        await bank.pay.start("unfinished")
+        later = BranchId(bank.coordinator._opened().id, f"{began_ms(gid) + 86_400_000:012x}{0:020x}", "bank.act.1")
+        await database.try_once(later, lambda session: asyncio.sleep(0, "paid"), partial(encode, "the result"))
+        clock = bank.coordinator._cluster._node.replica(GROUP).machine.outcomes.clock
+        clock.earliest_ms = clock.earliest_before_ms = began_ms(gid) + 100 * 86_400_000
+        while await database.remove_old(*await bank.coordinator._opened().cleanup_horizon()):
+            pass
+
+    for table in "quorate_results", "quorate_branches":
+        counts = [await ledger.scalar(f"SELECT COUNT(*) FROM {table} WHERE gid = '{each}'") for each in (gid, later.gid)]
+        assert [1, 0] == counts
+
+
+@on(["sqlite", *SERVERS[:2]])
+async def test_a_function_can_handle_the_refusal_of_a_database_action(ledger):
+    coordinator = Coordinator(data=ledger.data, service="bank")
+
+    @coordinator.database("bank", ledger.url, mode="local").action
+    async def act(session, is_refused):
+        await spend(session)
+        if is_refused:
+            raise Refused("too much", limit=5)
+
+    @act.cancel
+    async def refund(session, is_refused):
+        await session.execute(text("UPDATE account SET balance = balance + 10 WHERE id = 1"))
+
+    @coordinator.saga("pay", version=1)
+    async def pay(saga):
+        try:
+            await saga.attempt(act, True)
+        except Refused as refusal:
+            await act(False)
+            return refusal.details
+
+    async with coordinator, coordinator.run_sagas():
+        assert {"limit": 5} == await (await pay.start("7")).result(timeout=PATIENCE_S)
+    assert 90 == await ledger.balance()
 
 
 @on(SERVERS[:2], 0)
