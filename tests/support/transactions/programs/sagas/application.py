@@ -8,9 +8,20 @@ from typing import TYPE_CHECKING
 from sqlalchemy import text
 
 from quorate.errors import Refused, Unavailable
-from quorate.transactions import branch_key
-from tests.support.transactions.programs.sagas.history import REFUSED, TIMED_OUT, Event, What
-from tests.support.transactions.programs.sagas.syntax import ATTEMPTS, DATABASE, EXTERNAL, Ending, Kind, Operation, Program, walk
+from quorate.transactions import StepFailed, branch_key
+from tests.support.transactions.programs.sagas.history import DAMAGED, ERRORS, FAILED, REFUSED, TIMED_OUT, Event, What
+from tests.support.transactions.programs.sagas.syntax import (
+    ATTEMPT_LIMITS,
+    ATTEMPT_TIMEOUT_S,
+    DATABASE,
+    EXTERNAL,
+    Ending,
+    Kind,
+    Operation,
+    Program,
+    SoldOut,
+    walk,
+)
 from tests.support.transactions.programs.simulated.processes import ServiceProcess
 
 if TYPE_CHECKING:
@@ -44,7 +55,9 @@ class Member(ServiceProcess):
 
     def _declare_saga(self, program: Program):
         @self.coordinator.saga(program.name, version=1, timeout=program.timeout_s)
-        async def function(saga, argument):
+        async def function(saga, argument, is_successor=False):
+            if program.is_restarted and not is_successor:
+                await function.restart(saga, argument, is_successor=True)
             self.record(saga.id, 0, What.BEGAN, argument, key=saga.gid)
             values = [argument]
             await self._block(saga, program.body, values)
@@ -63,10 +76,12 @@ class Member(ServiceProcess):
             self.record(saga.id, operation.id, What.REACHED, len(values))
             try:
                 values.append(await self._operate(saga, operation, values[-1]))
-            except (Refused, TimeoutError) as error:
-                values.append(REFUSED if isinstance(error, Refused) else TIMED_OUT)
+            except (StepFailed, TimeoutError) as error:
+                values.append(FAILED if isinstance(error, StepFailed) else TIMED_OUT)
+            except Refused as error:
+                values.append(REFUSED if type(error) is SoldOut and error.details == {"item": operation.id} else DAMAGED)
             self.record(saga.id, operation.id, What.SAW, values[-1])
-            if values[-1] in (REFUSED, TIMED_OUT) and not operation.is_caught:
+            if values[-1] in ERRORS and not operation.is_caught:
                 raise Refused("the function gives up")
 
     def _operate(self, saga, operation: Operation, argument: str | None) -> Awaitable:
@@ -77,11 +92,18 @@ class Member(ServiceProcess):
                 return saga.sleep(operation.seconds)
             case Kind.WAIT:
                 return saga.wait(f"signal{operation.id}", timeout=operation.seconds)
+            case Kind.RECEIVE:
+                return self._receive(saga, operation)
             case Kind.COMMIT:
                 return saga.commit()
             case Kind.REFUSE:
-                raise Refused("the function refuses")
-        return self._actions[operation.kind](saga.id, operation.id, argument=argument)
+                raise SoldOut("the function refuses", item=operation.id)
+        action = self._actions[operation.kind]
+        return (partial(saga.attempt, action) if operation.is_attempted else action)(saga.id, operation.id, argument=argument)
+
+    async def _receive(self, saga, operation: Operation) -> str:
+        name, value = await saga.receive(*operation.names, timeout=operation.seconds)
+        return value if value.split()[0] == name else DAMAGED
 
     # The actions
 
@@ -118,7 +140,8 @@ class Member(ServiceProcess):
             await self._compensate(None, saga, id, argument, result)
 
         function.__name__ = kind.value
-        step = self.coordinator.action(function, **({"attempts": ATTEMPTS} if kind is Kind.LIMITED else {}))
+        options = {"attempts": ATTEMPT_LIMITS[kind]} if kind in ATTEMPT_LIMITS else {}
+        step = self.coordinator.action(function, timeout=ATTEMPT_TIMEOUT_S if kind is Kind.TIMED else None, **options)
         if kind is not Kind.IRREVERSIBLE:
             step.cancel(cancel)
         if kind is Kind.CONFIRMED:
@@ -135,12 +158,14 @@ class Member(ServiceProcess):
             await asyncio.sleep(operation.seconds)
             if operation.kind in DATABASE or (operation.kind in EXTERNAL and planned is not Ending.REFUSES):
                 await self._write(session, saga, id, What.EFFECT, value, argument)
+            if planned is Ending.HANGS:
+                await asyncio.Event().wait()
             ending = planned
         finally:
             self.record(saga, id, What.ENDED, value, ending)
         if ending is Ending.RETURNS:
             return value
-        raise Refused("sold out") if ending is Ending.REFUSES else Unavailable("try again")
+        raise {Ending.REFUSES: SoldOut("sold out", item=id), Ending.EXITS: SystemExit(1)}.get(ending, Unavailable("try again"))
 
     async def _compensate(self, session, saga, id, argument, result) -> None:
         self.record(saga, id, What.COMPENSATING, result, argument)

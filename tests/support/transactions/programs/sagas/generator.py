@@ -6,6 +6,7 @@ from random import Random
 
 from quorate.testkit.node_simulator.settings import CONSENSUS
 from tests.support.transactions.programs.sagas.syntax import (
+    ATTEMPT_LIMITS,
     CALLS,
     EXTERNAL,
     WITH_CONFIRM,
@@ -26,16 +27,22 @@ PROGRAM_COUNT = 6
 """Concurrent runs share the start of the cluster and its heartbeats, which are most of the cost."""
 POINTS_PER_OPERATION = 7
 """A low estimate, so that most faults come before the last run has ended."""
-BEFORE_COMMIT = (*(Kind.LOCAL, Kind.TCC, Kind.STEP, Kind.WAIT) * 2, Kind.CONFIRMED, Kind.LIMITED, Kind.RECORD, Kind.SLEEP, Kind.TRY)
+BEFORE_COMMIT = (
+    *(Kind.LOCAL, Kind.TCC, Kind.STEP, Kind.WAIT, Kind.RECEIVE) * 2,
+    *(Kind.CONFIRMED, Kind.LIMITED, Kind.ONCE, Kind.TIMED, Kind.RECORD, Kind.SLEEP, Kind.TRY),
+)
 AFTER_COMMIT = (*(kind for kind in BEFORE_COMMIT if kind not in WITH_CONFIRM), Kind.IRREVERSIBLE)
 ENDINGS = {
     (): 12,
     (Ending.FAILS,): 3,
     (Ending.FAILS,) * 3: 1,
+    (Ending.EXITS,): 1,
     (Ending.REFUSES,): 1,
     (Ending.REFUSES,) * 3: 1,
     (Ending.FAILS, Ending.REFUSES): 1,
 }
+NAMES = ("paid", "cancelled")
+"""The names of the signals with an ID, which all `Kind.RECEIVE` operations of a saga share."""
 STEP_SECONDS = {0: 30, 0.3: 20, 7: 8, 33: 1}
 """The slow steps outlast the heartbeat timeout, and the time that a revoked step is given."""
 TIMER_SECONDS = {0: 1, 0.5: 4, 3: 3, 18: 1}
@@ -74,7 +81,8 @@ class _Generator:
         operations = list(walk(body))
         longest_sleep_s = max((each.seconds for each in operations if each.kind is Kind.SLEEP), default=0)
         timeout_s = longest_sleep_s + pick(rng, {1: 1, 4: 1, 12: 1, 3600: 12})
-        return Program(name, body, tuple(self._requests(operations)), timeout_s, rng.choice(list(Starter)))
+        is_restarted = timeout_s >= 3600 and rng.random() < 0.15
+        return Program(name, body, tuple(self._requests(operations)), timeout_s, rng.choice(list(Starter)), is_restarted)
 
     def _block(self, kinds: tuple[Kind, ...], length_max: int) -> tuple[Operation, ...]:
         return tuple(self._operation(kinds) for _ in range(self._rng.randint(1, length_max)))
@@ -85,8 +93,14 @@ class _Generator:
         if kind is Kind.TRY:
             return Operation(id, kind, body=self._block(kinds, 2), cleanup=self._block(kinds, 1))
         if kind in CALLS:
-            seconds = pick(rng, STEP_SECONDS) if kind in EXTERNAL else rng.choice((0, 0, 0.3))
-            return Operation(id, kind, seconds, pick(rng, ENDINGS), is_caught)
+            seconds = pick(rng, STEP_SECONDS) if kind in EXTERNAL and kind is not Kind.TIMED else rng.choice((0, 0, 0.3))
+            is_attempted = kind not in (Kind.RECORD, Kind.IRREVERSIBLE) and rng.random() < (0.5 if kind in ATTEMPT_LIMITS else 0.2)
+            endings = pick(rng, ENDINGS | {(): 3} if is_attempted else ENDINGS)
+            if kind is Kind.TIMED and rng.random() < 0.5:
+                endings = (Ending.HANGS, *endings)
+            return Operation(id, kind, seconds, endings, is_caught, is_attempted=is_attempted)
+        if kind is Kind.RECEIVE:
+            return Operation(id, kind, pick(rng, TIMER_SECONDS), (), is_caught, names=tuple(rng.sample(NAMES, rng.randint(1, 2))))
         return Operation(id, kind, pick(rng, TIMER_SECONDS), (), is_caught) if kind in (Kind.SLEEP, Kind.WAIT) else Operation(id, kind)
 
     def _requests(self, operations: list[Operation]) -> Iterator[Request]:
@@ -94,6 +108,10 @@ class _Generator:
         for wait in (each for each in operations if each.kind is Kind.WAIT):
             for _ in range(rng.choice((0, 1, 1, 2, 3))):
                 yield Request(Verb.SIGNAL, *self._moment(rng.choice((wait, wait, operations[0]))), wait.id, rng.choice(("red", "blue")))
+        for receive in (each for each in operations if each.kind is Kind.RECEIVE):
+            for _ in range(rng.choice((0, 1, 2, 3))):
+                value = f"{rng.choice(receive.names + NAMES)} event-{rng.randrange(3)}"
+                yield Request(Verb.SEND, *self._moment(rng.choice((receive, receive, operations[0]))), value=value)
         for verb in (Verb.CANCEL, Verb.START):
             if rng.random() < 0.3:
                 yield Request(verb, *self._moment(rng.choice(operations)))

@@ -8,6 +8,9 @@ from tests.support.transactions.programs.sagas.syntax import FaultKind
 
 REFUSED, TIMED_OUT, FAILED = "refused", "timed out", "failed"
 """The values of operations that have raised an error in the function."""
+ERRORS = (REFUSED, TIMED_OUT, FAILED)
+DAMAGED = "damaged"
+"""The value of an operation whose result or refusal has not arrived intact."""
 SLACK_S = 1.5
 """The time that a step of the protocol may take without faults. It includes one poll."""
 RECOVERY_S = 9.0
@@ -29,6 +32,7 @@ class What(StrEnum):
     COMPENSATED = auto()
     STARTING = auto()
     STARTED = auto()
+    SENDING = auto()
     SIGNALLED = auto()
     CANCELLED = auto()
     STUCK = auto()

@@ -13,9 +13,10 @@ from typing import NamedTuple
 from quorate.testkit.engine_simulator.world.clock import DRIFT_MAX_PPM
 from quorate.transactions.errors import Outcome
 from tests.support.transactions.programs.history import Violation
-from tests.support.transactions.programs.sagas.history import REFUSED, TIMED_OUT, Event, History, What
+from tests.support.transactions.programs.sagas.history import ERRORS, FAILED, REFUSED, SLACK_S, TIMED_OUT, Event, History, What
 from tests.support.transactions.programs.sagas.syntax import (
-    ATTEMPTS,
+    ATTEMPT_LIMITS,
+    ATTEMPT_TIMEOUT_S,
     CALLS,
     DATABASE,
     EXTERNAL,
@@ -30,6 +31,8 @@ from tests.support.transactions.programs.sagas.syntax import (
 DRIFT, ROUNDING_S = DRIFT_MAX_PPM / 1e6, 0.002
 REVOKED_S = 30.0
 """How long the step of a cancelled run may continue."""
+FORGIVEN_COUNT = 3
+"""The number of lost runners in a row that use up no attempts, because another run may have killed them."""
 LATE_CHECK_S = 6.0
 """The time within which a process notices that its late step has been compensated. Only that process knows of the step."""
 
@@ -117,7 +120,7 @@ class RunModel:
         self._values.append(seen[0].value)
         if operation.kind is Kind.COMMIT:
             self._commit_s = seen[0].time_s
-        return Ending.REFUSES if seen[0].value in (REFUSED, TIMED_OUT) and not operation.is_caught else Ending.RETURNS
+        return Ending.REFUSES if seen[0].value in ERRORS and not operation.is_caught else Ending.RETURNS
 
     def _first_s(self, id: int, what: What) -> float:
         return min((each.time_s for each in self._events[id, what]), default=inf)
@@ -133,6 +136,15 @@ class RunModel:
     def _is_live(self, call: Call, until_s: float) -> bool:
         return call.process not in self._history.losses(call.from_s, max(call.from_s, until_s))
 
+    def _is_superseded(self, id: int, call: Call, by_s: float) -> bool:
+        """Returns True if a runner that was presumed dead has finished the step, so that the runner of this call is fenced."""
+        others = (each for each in self._calls(id) if each.ending is Ending.RETURNS and each.value != call.value)
+        return any(each.until_s <= by_s and not self._is_live(each, by_s) for each in others)
+
+    def _is_given_up(self, operation: Operation) -> bool:
+        """Returns True if `saga.attempt` has raised an error, so that the action must have been undone."""
+        return operation.is_attempted and not self._values_of(operation.id, What.SAW).isdisjoint(ERRORS)
+
     def violations(self) -> list[Violation]:
         name = self._program.name
         if self._outcome is None:
@@ -147,7 +159,10 @@ class RunModel:
     def _check_outcome(self) -> Findings:
         events, outcome = self._events, self._outcome
         arguments, starts = self._values_of(0, What.BEGAN), events[0, What.BEGAN] + events[0, What.STARTED]
-        if len({each.key for each in starts}) > 1 or len(arguments) > 1 or "too late" in arguments:
+        is_one_run = (
+            len({each.key for each in events[0, What.BEGAN]}) <= 1 and len({each.key for each in starts}) <= 1 + self._program.is_restarted
+        )
+        if not is_one_run or len(arguments) > 1 or "too late" in arguments:
             yield Rule.OUTCOME, "a repeated start has an effect"
         if len({(each.value, each.detail) for each in events[0, What.OUTCOME]}) > 1:
             yield Rule.OUTCOME, "it changes"
@@ -168,12 +183,14 @@ class RunModel:
     def _check_progress(self) -> Findings:
         history, timeout_s, ended_s = self._history, self._program.timeout_s, self._first_s(0, What.OUTCOME)
         refuses = self._ending is Ending.REFUSES
-        may_be_stuck = self._commit_s < inf and (refuses or any(self._may_fail(each) for each in self._path if each.is_after_commit))
+        failing = [each for each in self._path if self._may_fail(each) and not each.operation.is_attempted]
+        may_be_stuck = self._commit_s < inf and (refuses or any(each.is_after_commit for each in failing))
         if self._events[0, What.STUCK] and not may_be_stuck:
             yield Rule.NO_PROGRESS, "it is stuck"
-        undone_s = min([ended_s, *(self._first_s(each.operation.id, What.COMPENSATING) for each in self._path)])
+        undone = (each.operation.id for each in self._path if not each.operation.is_attempted)
+        undone_s = min([ended_s, *(self._first_s(id, What.COMPENSATING) for id in undone)])
         is_overdue = undone_s >= _earliest_s(self._first_s(0, What.STARTING), timeout_s)
-        has_failed = self._ending is Ending.INTERRUPTED and any(map(self._may_fail, self._path[-1:]))
+        has_failed = self._ending is Ending.INTERRUPTED and any(each in failing for each in self._path[-1:])
         if not (self._has_committed or refuses or is_overdue or has_failed or self._events[0, What.CANCELLED]):
             yield Rule.NO_PROGRESS, "it is rolled back"
         deadline_s = history.latest_s(self._first_s(0, What.STARTED) + timeout_s * (1 + DRIFT))
@@ -186,10 +203,13 @@ class RunModel:
     def _may_fail(self, visit: Visit) -> bool:
         """Returns True if an action may have failed for good. A lost runner can use up an attempt without making the call."""
         operation, calls = visit.operation, self._calls(visit.operation.id)
-        attempt_count = len(calls) + len(self._history.losses(visit.reached_s, inf))
-        if any(each.ending is Ending.REFUSES for each in calls):
-            return operation.kind in DATABASE or (operation.kind in EXTERNAL and attempt_count > 1)
-        return operation.kind is Kind.LIMITED and attempt_count >= ATTEMPTS
+        lost_count = len(self._history.losses(visit.reached_s, inf))
+        is_in_doubt = operation.kind in DATABASE or (operation.kind in EXTERNAL and len(calls) + lost_count > 1)
+        if is_in_doubt and any(each.ending is Ending.REFUSES for each in calls):
+            return True
+        if operation.kind is not Kind.ONCE:
+            lost_count = max(0, len(self._history.losses(0, inf)) - FORGIVEN_COUNT)
+        return sum(each.ending in (Ending.FAILS, Ending.EXITS) for each in calls) + lost_count >= ATTEMPT_LIMITS.get(operation.kind, inf)
 
     def _check_order(self) -> Findings:
         ids = [each.operation.id for each in self._path]
@@ -197,7 +217,7 @@ class RunModel:
             events and id not in (0, *ids) and what not in (What.REACHED, What.SIGNALLED) for (id, what), events in self._events.items()
         ):
             yield Rule.PATH, "the function has not got that far"
-        for earlier, later in combinations(ids, 2):
+        for earlier, later in combinations([each.operation.id for each in self._path if not self._is_given_up(each.operation)], 2):
             if self._first_s(earlier, What.COMPENSATING) < self._first_s(later, What.COMPENSATED) < inf:
                 yield Rule.ORDER, "one begins before that of a later action has ended"
 
@@ -214,6 +234,8 @@ class RunModel:
             yield from self._check_compensation(visit.operation)
         if kind in (Kind.SLEEP, Kind.WAIT):
             yield from self._check_wait(visit)
+        if kind is Kind.RECEIVE:
+            yield from self._check_receive(visit)
 
     def _check_calls(self, visit: Visit) -> Findings:
         id, kind = visit.operation.id, visit.operation.kind
@@ -230,14 +252,19 @@ class RunModel:
         possible = {
             REFUSED if each.ending is Ending.REFUSES else each.value for each in calls if each.ending in (Ending.RETURNS, Ending.REFUSES)
         }
-        if not seen <= (possible & self._values_of(id, What.EFFECT) if kind in DATABASE else possible):
+        if kind in DATABASE:
+            possible &= self._values_of(id, What.EFFECT) | ({REFUSED} if visit.operation.is_attempted else set())
+        if visit.operation.is_attempted and kind in ATTEMPT_LIMITS and self._may_fail(visit):
+            possible.add(FAILED)
+        if not seen <= possible:
             yield Rule.VALUE, "no call has had this result"
-        if kind in EXTERNAL and REFUSED in seen and len(calls) > 1:
+        if kind in EXTERNAL and REFUSED in seen and len(calls) > 1 and not visit.operation.is_attempted:
             yield Rule.VALUE, "a refusal hides another attempt"
 
     def _check_repetitions(self, operation: Operation) -> Findings:
         calls = self._calls(operation.id)
-        if operation.kind is Kind.LIMITED and len(calls) > ATTEMPTS * (1 + len(self._events[0, What.STUCK])):
+        counted = [each for each in calls if operation.kind is Kind.ONCE or self._is_live(each, each.until_s + SLACK_S)]
+        if len(counted) > ATTEMPT_LIMITS.get(operation.kind, inf) * (1 + len(self._events[0, What.STUCK])):
             yield Rule.ATTEMPTS, "it is called too often"
         if operation.kind in DATABASE:
             return  # The database keeps attempts apart, and a lost connection can fail any of them.
@@ -247,15 +274,18 @@ class RunModel:
                 yield Rule.OVERTAKEN, "it is restarted"
         undone_s = self._first_s(operation.id, What.COMPENSATING)
         for call in calls:
-            if undone_s < call.until_s and self._is_live(call, undone_s):
+            if undone_s < call.until_s and self._is_live(call, undone_s) and not self._is_superseded(operation.id, call, undone_s):
                 yield Rule.OVERTAKEN, "it is compensated"
-            is_revoked = not self._has_committed and call.until_s - call.from_s >= REVOKED_S
-            if call.ending is Ending.INTERRUPTED and self._is_live(call, call.until_s) and not is_revoked:
+            may_be_revoked = not self._has_committed or self._is_superseded(operation.id, call, call.until_s)
+            limit_s = ATTEMPT_TIMEOUT_S if operation.kind is Kind.TIMED else REVOKED_S if may_be_revoked else inf
+            if call.ending is Ending.INTERRUPTED and self._is_live(call, call.until_s) and call.until_s < _earliest_s(call.from_s, limit_s):
                 yield Rule.OVERTAKEN, "it is interrupted"
+            if operation.kind is Kind.TIMED and call.until_s > call.from_s + limit_s + SLACK_S and self._is_live(call, call.until_s):
+                yield Rule.TIMER, "an attempt outlasts its timeout"
 
     def _check_confirmation(self, operation: Operation) -> Findings:
         is_due = self._has_committed and operation.kind in WITH_CONFIRM
-        expected = self._values_of(operation.id, What.SAW) - {REFUSED} if is_due else set()
+        expected = self._values_of(operation.id, What.SAW) - set(ERRORS) if is_due else set()
         if expected != self._values_of(operation.id, What.CONFIRMED):
             yield Rule.CONFIRMATION, "it is missing, is not due, or has another result"
         elif expected and self._first_s(operation.id, What.CONFIRMED) > min(self._commit_s, self._first_s(0, What.OUTCOME)):
@@ -264,7 +294,9 @@ class RunModel:
     def _check_compensation(self, operation: Operation) -> Findings:
         id, history, ended_s = operation.id, self._history, self._first_s(0, What.OUTCOME)
         compensations, seen = self._events[id, What.COMPENSATED], self._values_of(id, What.SAW)
-        if self._has_committed or REFUSED in seen or operation.kind is Kind.IRREVERSIBLE:
+        if self._is_given_up(operation):
+            ended_s = self._first_s(id, What.SAW)
+        elif self._has_committed or REFUSED in seen or operation.kind is Kind.IRREVERSIBLE:
             if compensations:
                 yield Rule.COMPENSATION, "the compensation is not due"
             return
@@ -284,11 +316,13 @@ class RunModel:
             known = {each.value for each in returned.values() if self._is_live(each, first.time_s)} & self._values_of(id, What.EFFECT)
             if operation.kind in DATABASE:
                 known = self._values_of(id, What.EFFECT)
+            if self._is_given_up(operation) or any(self._is_superseded(id, each, first.time_s) for each in returned.values()):
+                seen, known = seen - set(ERRORS), set()
             if first.value not in (seen or known or {None, *returned}):
                 yield Rule.COMPENSATION, "the handler gets another result"
 
     def _check_wait(self, visit: Visit) -> Findings:
-        operation, latest_s = visit.operation, self._history.latest_s
+        operation = visit.operation
         signals, seen = self._events[operation.id, What.SIGNALLED], self._values_of(operation.id, What.SAW)
         accepted, refused = ({each.value for each in signals if each.detail is answer} for answer in (True, False))
         earliest_s, woken_s = _earliest_s(visit.reached_s, operation.seconds), self._first_s(operation.id, What.SAW)
@@ -296,7 +330,30 @@ class RunModel:
             yield Rule.SIGNAL, "the senders and the function disagree"
         if seen and not accepted and min(woken_s, self._first_s(operation.id, What.SIGNALLED)) < earliest_s:
             yield Rule.TIMER, "the wait ends early"
-        logged_s = latest_s(visit.reached_s)
-        due_s = min([logged_s + operation.seconds * (1 + DRIFT), *(max(logged_s, each.time_s) for each in signals if each.detail)])
-        if seen and self._has_free_slots and woken_s > latest_s(due_s):
+        yield from self._check_wakeup(visit, [each.time_s for each in signals if each.detail])
+
+    def _check_receive(self, visit: Visit) -> Findings:
+        operation, signals = visit.operation, self._events[0, What.SIGNALLED]
+        earlier = self._path[: self._path.index(visit)]
+        read = {value for each in earlier for value in self._values_of(each.operation.id, What.SAW)}
+        unread = [each for each in signals if each.detail and each.value not in read and each.value.split()[0] in operation.names]
+        for value in self._values_of(operation.id, What.SAW):
+            if value == TIMED_OUT:
+                settled_s = _earliest_s(visit.reached_s, operation.seconds)
+                if self._first_s(operation.id, What.SAW) < settled_s:
+                    yield Rule.TIMER, "the wait ends early"
+            else:
+                settled_s = min((each.time_s for each in self._events[0, What.SENDING] if each.value == value), default=inf)
+                if value not in {each.value for each in unread} or any(each.value == value and not each.detail for each in signals):
+                    yield Rule.SIGNAL, "the signal was refused, has another name, or is read twice"
+            if any(each.time_s < settled_s for each in unread):
+                yield Rule.SIGNAL, "an older signal is passed over"
+        yield from self._check_wakeup(visit, [each.time_s for each in unread])
+
+    def _check_wakeup(self, visit: Visit, signalled_s: list[float]) -> Findings:
+        history, woken_s = self._history, self._first_s(visit.operation.id, What.SAW)
+        logged_s = history.latest_s(visit.reached_s)
+        due_s = min([logged_s + visit.operation.seconds * (1 + DRIFT), *(max(logged_s, each) for each in signalled_s)])
+        may_be_isolated = len(history.losses(0, woken_s)) >= FORGIVEN_COUNT  # A runner then keeps its other slots free.
+        if self._has_free_slots and not may_be_isolated and history.latest_s(due_s) < woken_s < inf:
             yield Rule.TIMER, "the wait ends late"

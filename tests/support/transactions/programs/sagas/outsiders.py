@@ -89,8 +89,14 @@ class Outsider:
         if request.verb is Verb.START:
             await insist(partial(self._start, self._member, "too late"))
             return
-        is_signal, is_accepted = request.verb is Verb.SIGNAL, False
+        send, is_accepted = self._handle.cancel, False
+        if request.verb is Verb.SIGNAL:
+            send = partial(self._handle.signal, f"signal{request.wait}", request.value)
+        if request.verb is Verb.SEND:
+            name, id = request.value.split()
+            send = partial(self._handle.signal, name, request.value, id=id)
+            self._record(0, What.SENDING, request.value)
         with suppress(Closed):
-            await insist(partial(self._handle.signal, f"signal{request.wait}", request.value) if is_signal else self._handle.cancel)
+            await insist(send)
             is_accepted = True
-        self._record(request.wait, What.SIGNALLED if is_signal else What.CANCELLED, request.value, is_accepted)
+        self._record(request.wait, What.CANCELLED if request.verb is Verb.CANCEL else What.SIGNALLED, request.value, is_accepted)

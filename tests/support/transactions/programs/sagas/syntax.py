@@ -8,6 +8,8 @@ from quorate.errors import Refused
 
 ATTEMPTS = 2
 """The limit of a `Kind.LIMITED` step."""
+ATTEMPT_TIMEOUT_S = 2.0
+"""The limit of each attempt of a `Kind.TIMED` step."""
 SHUTDOWN_TIMEOUT_S = 2.0
 
 
@@ -23,19 +25,24 @@ class Kind(StrEnum):
     STEP = auto()
     CONFIRMED = auto()
     LIMITED = auto()
+    ONCE = auto()
+    """A step with one attempt, which not even a crash may repeat."""
+    TIMED = auto()
     IRREVERSIBLE = auto()
     RECORD = auto()
     SLEEP = auto()
     WAIT = auto()
+    RECEIVE = auto()
     COMMIT = auto()
     REFUSE = auto()
     TRY = auto()
 
 
 DATABASE = (Kind.LOCAL, Kind.TCC)
-EXTERNAL = (Kind.STEP, Kind.CONFIRMED, Kind.LIMITED, Kind.IRREVERSIBLE)
+EXTERNAL = (Kind.STEP, Kind.CONFIRMED, Kind.LIMITED, Kind.ONCE, Kind.TIMED, Kind.IRREVERSIBLE)
 WITH_CONFIRM = (Kind.TCC, Kind.CONFIRMED)
 CALLS = (*DATABASE, *EXTERNAL, Kind.RECORD)
+ATTEMPT_LIMITS = {Kind.LIMITED: ATTEMPTS, Kind.ONCE: 1}
 
 
 class Ending(StrEnum):
@@ -44,12 +51,16 @@ class Ending(StrEnum):
     RETURNS = auto()
     FAILS = auto()
     """The error is transient. An external step has had its effect nevertheless."""
+    EXITS = auto()
+    """Like FAILS, but the error is SystemExit."""
+    HANGS = auto()
+    """The call has its effect, and then waits until its timeout interrupts it."""
     REFUSES = auto()
     INTERRUPTED = auto()
 
 
 class Operation(NamedTuple):
-    """Each call receives the value of the previous operation. An uncaught refusal or timeout leaves the function as `Refused`."""
+    """Each call receives the value of the previous operation. An uncaught error leaves the function as `Refused`."""
 
     id: int
     kind: Kind
@@ -59,16 +70,23 @@ class Operation(NamedTuple):
     is_caught: bool = False
     body: tuple["Operation", ...] = ()
     cleanup: tuple["Operation", ...] = ()
+    is_attempted: bool = False
+    """True if the action is called through `saga.attempt`."""
+    names: tuple[str, ...] = ()
+    """The names of the signals that a `Kind.RECEIVE` takes."""
 
     def lines(self) -> list[str]:
         if self.kind is Kind.TRY:
             return ["try:", *_indented(self.body), "finally:", *_indented(self.cleanup)]
-        return [", ".join([f"{self.kind} {self.id}", f"{self.seconds} s", *self.endings, *["caught"] * self.is_caught])]
+        flags = ["attempted"] * self.is_attempted + ["caught"] * self.is_caught
+        return [", ".join([f"{self.kind} {self.id}", f"{self.seconds} s", *self.names, *self.endings, *flags])]
 
 
 class Verb(StrEnum):
     START = auto()
     SIGNAL = auto()
+    SEND = auto()
+    """A signal with an ID. Its value is its name, a space and its ID."""
     CANCEL = auto()
 
 
@@ -95,10 +113,13 @@ class Program(NamedTuple):
     requests: tuple[Request, ...] = ()
     timeout_s: float = 3600
     starter: Starter = Starter.OUTSIDER
+    is_restarted: bool = False
+    """True if the run restarts itself once before it executes the body."""
 
     def lines(self) -> list[str]:
         requests = [f"{each.delay_s} s after reaching {each.after}: {each.verb} {each.wait or ''} {each.value}" for each in self.requests]
-        return [f"saga {self.name}, timeout {self.timeout_s} s, started by {self.starter}:", *_indented(self.body), *requests]
+        title = f"saga {self.name}, timeout {self.timeout_s} s, started by {self.starter}{', restarted' * self.is_restarted}:"
+        return [title, *_indented(self.body), *requests]
 
 
 class FaultKind(StrEnum):

@@ -110,7 +110,7 @@ class World:
 
     def _unfinished(self) -> Iterator[str]:
         yield from (f"a request does not end: {task.get_coro().__qualname__}" for task in self._tasks if not task.done())
-        gids = {each.key for each in self.history.events if each.what is What.STARTED}
+        gids = {each.key for each in self.history.events if each.what in (What.STARTED, What.BEGAN)}
         for member in (each for each in self.members if each.process.alive):
             if (runner := member.coordinator._sagas.runner) is not None and (runner._slots or runner._tasks.running):
                 yield f"a runner keeps a run: {member.process.name}"

@@ -5,9 +5,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from quorate import transactions
 from quorate.errors import Refused, Unavailable
-from tests.support.transactions.programs.sagas.history import FAILED, REFUSED, TIMED_OUT, Event, What
+from quorate.transactions import StepFailed
+from tests.support.transactions.programs.sagas.history import DAMAGED, FAILED, REFUSED, TIMED_OUT, Event, What
 from tests.support.transactions.programs.sagas.populations.syntax import (
     CALLS,
     FOR_EVER_S,
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 RETENTION_S = 60
 """The minimum, because ended runs count towards the quota."""
 UNANSWERED_S = 4
-DAMAGED = "damaged"
-"""The value of a step whose large value or refusal has not arrived intact."""
 
 
 @dataclass
@@ -92,7 +90,7 @@ class Member(ServiceProcess):
             await self._world.crash(self, run, position)
         try:
             value = await self._operate(saga, plan, run, round_index, index)
-        except transactions.StepFailed:
+        except StepFailed:
             value = FAILED
         except Refused as error:
             value = REFUSED if type(error) is SoldOut and error.details == {"item": position} else DAMAGED
