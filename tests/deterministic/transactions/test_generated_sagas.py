@@ -10,7 +10,8 @@ from quorate.transactions.coordinator.sagas.decisions import SagaDecisions
 from quorate.transactions.coordinator.sagas.scheduler import Scheduler
 from quorate.transactions.records import Branch
 from quorate.transactions.sagas.attempts import ExternalAttempt
-from quorate.transactions.sagas.records import RunState
+from quorate.transactions.sagas.execution import Execution
+from quorate.transactions.sagas.records import Run, RunState
 from quorate.transactions.sql.results import Results
 from tests.support.seeds import campaign_seeds, first_in_gate
 from tests.support.transactions.programs.sagas.campaign import SWEPT, first_saga, require_no_violation, run, sweep
@@ -30,7 +31,6 @@ from tests.support.transactions.programs.sagas.syntax import (
 )
 
 GATE_SEEDS = (7, 102)
-"""Both have found a bug: a shutdown made a run stuck, and `result` raised NotLeader while the cluster had no quorum."""
 EFFECT = "before an external effect"
 STEP, SLOW_STEP, REFUSE = Operation(1, Kind.STEP), Operation(1, Kind.STEP, 3), Operation(9, Kind.REFUSE)
 CANCEL = (Request(Verb.CANCEL, 1, 1),)
@@ -118,8 +118,8 @@ def a_late_step_is_not_compensated_again(patch: pytest.MonkeyPatch) -> None:
 def dropped_runs_are_not_offered_again(patch: pytest.MonkeyPatch) -> None:
     on_poll = Scheduler.on_poll
 
-    def trusting(scheduler, id, sagas, free_count, executing, now_ms):
-        return on_poll(scheduler, id, sagas, free_count, [*executing, *scheduler._held.get(id, ())], now_ms)
+    def trusting(scheduler, id, sagas, free_count, executing, *times):
+        return on_poll(scheduler, id, sagas, free_count, [*executing, *scheduler._held.get(id, ())], *times)
 
     patch.setattr(Scheduler, "on_poll", trusting)
     patch.setattr("tests.support.transactions.programs.sagas.world.PATIENCE_S", 20)
@@ -143,6 +143,19 @@ def compensations_run_concurrently(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Branch, "is_undone_in_turn", False)
 
 
+def a_failed_attempt_is_not_compensated(patch: pytest.MonkeyPatch) -> None:
+    async def skipping(*arguments) -> None: ...
+
+    patch.setattr(Execution, "_compensate", skipping)
+
+
+def the_id_of_a_signal_is_forgotten(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Run, "signal", lambda *arguments: None)
+
+
+RECEIVE = Operation(1, Kind.RECEIVE, 3, is_caught=True, names=("paid",))
+SENT_TWICE = (Request(Verb.SEND, 1, 0, value="paid event-1"), Request(Verb.SEND, 1, 1, value="paid event-1"))
+BROKEN = Operation(1, Kind.LIMITED, endings=(Ending.FAILS,) * 2, is_caught=True, is_attempted=True)
 LIMITED = Operation(1, Kind.LIMITED, endings=(Ending.FAILS,))
 ABLATIONS = {
     stale_runners_are_not_fenced: (Rule.VALUE, saga(STEP, Operation(2, Kind.RECORD, 5)), FaultKind.PAUSE, EFFECT),
@@ -153,8 +166,10 @@ ABLATIONS = {
     a_late_step_is_not_compensated_again: (Rule.COMPENSATION, saga(STEP, REFUSE), FaultKind.PAUSE, EFFECT),
     dropped_runs_are_not_offered_again: (Rule.NO_PROGRESS, saga(STEP, starter=Starter.IMPATIENT_RUNNER)),
     a_new_leader_restarts_the_timers: (Rule.TIMER, saga(Operation(1, Kind.SLEEP, 18)), FaultKind.KILL_LEADER, "after ADVANCE_RUN", 0, 6),
-    a_takeover_forgets_the_attempts: (Rule.ATTEMPTS, saga(LIMITED._replace(endings=(Ending.FAILS,) * 3)), FaultKind.KILL, EFFECT),
+    a_takeover_forgets_the_attempts: (Rule.ATTEMPTS, saga(Operation(1, Kind.ONCE)), FaultKind.KILL, EFFECT),
     compensations_run_concurrently: (Rule.ORDER, saga(*SWEPT_BODIES["rollback"])),
+    a_failed_attempt_is_not_compensated: (Rule.COMPENSATION, saga(BROKEN)),
+    the_id_of_a_signal_is_forgotten: (Rule.SIGNAL, saga(RECEIVE, RECEIVE._replace(id=2), requests=SENT_TWICE)),
 }
 """The violation that each ablation causes, a scenario that shows it, and the arguments of `struck` if it needs a fault."""
 

@@ -26,8 +26,8 @@ from tests.support.transactions.programs.simulated.processes import ServiceProce
 if TYPE_CHECKING:
     from tests.support.transactions.programs.sagas.populations.world import World
 
-RETENTION_S = 60
-"""The minimum, because ended runs count towards the quota."""
+RETENTION_S = 15
+"""Ended runs count towards the quota, and waiting for the real minimum would be most of a population's cost."""
 UNANSWERED_S = 4
 
 

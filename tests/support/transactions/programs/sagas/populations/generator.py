@@ -14,6 +14,7 @@ from tests.support.transactions.programs.sagas.populations.syntax import (
     CALLS,
     FOR_EVER_S,
     SIGNALS,
+    VALUE_BYTES_MAX,
     Fault,
     Flaw,
     Kind,
@@ -37,7 +38,7 @@ class Stress(Enum):
 
 
 KIB = 1 << 10
-QUOTA_BYTES, OVERDRAFT_BYTES, LARGE_BYTES = (128 * KIB, 192 * KIB), (16 * KIB, 64 * KIB), (2 * KIB, 12 * KIB, 20 * KIB, 20 * KIB)
+QUOTA_BYTES, OVERDRAFT_BYTES, LARGE_BYTES = (128 * KIB, 192 * KIB), (16 * KIB, 128 * KIB), (2 * KIB, 12 * KIB, VALUE_BYTES_MAX)
 """About ten large values fill the quota."""
 KINDS = {Kind.CALL: 8, Kind.ATTEMPT: 2, Kind.SLEEP: 2, Kind.WAIT: 2, Kind.RECEIVE: 1}
 CALL_SECONDS = {0: 6, 0.2: 8, 1: 4, 2.5: 1, 7: 0.3}
@@ -97,13 +98,13 @@ class _Generator:
         steps = [self._step(pick(rng, KINDS), is_large=is_large) for _ in range(rng.randint(0, 2))]
         steps.insert(rng.randint(0, len(steps)), self._step(Kind.CALL, is_large=is_large))
         if is_large:  # A run holds a large value while it is suspended, and often needs further ones before it ends.
-            first = self._step(Kind.CALL, is_large=False)._replace(**{rng.choice(("argument_bytes", "value_bytes")): LARGE_BYTES[-1]})
+            first = self._step(Kind.CALL, is_large=False)._replace(**{rng.choice(("argument_bytes", "value_bytes")): VALUE_BYTES_MAX})
             steps = [first, self._step(rng.choice((Kind.SLEEP, Kind.WAIT)), is_large=True)._replace(seconds=4), *steps[:2]]
         elif name == "bulk" and Stress.BACKLOG in self._stresses:  # The backlog lasts until the other runs have started.
             steps.insert(0, Step(Kind.CALL, rng.choice((0.3, 1))))
         if rng.random() < 0.3:
             steps.insert(rng.randint(0, len(steps)), Step(Kind.COMMIT))
-        sizes = (self._size(0.15 * is_large), self._size(0.15 * is_large))
+        sizes = (self._size(0.15 * is_large), self._size(0.1 * is_large))
         return Saga(name, tuple(steps), 1 if name == "bulk" else pick(rng, ROUND_COUNTS), FOR_EVER_S, pick(rng, CONCURRENCIES), *sizes)
 
     def _step(self, kind: Kind, *, is_large: bool) -> Step:
@@ -134,7 +135,7 @@ class _Generator:
     def _runs(self, saga: Saga) -> Iterator[Run]:
         rng, stresses = self._rng, self._stresses
         if saga.name == "bulk":
-            count = rng.randint(18, 32) if Stress.QUOTA in stresses or Stress.BACKLOG in stresses else rng.randint(4, 10)
+            count = rng.randint(14, 26) if Stress.QUOTA in stresses or Stress.BACKLOG in stresses else rng.randint(4, 10)
             first_s, spread_s = 0.0, rng.choice((0, 0, 2))
         else:
             count, first_s, spread_s = rng.randint(1, 4), rng.choice((0, 0.5, 2)), rng.choice((0, 3))

@@ -19,7 +19,7 @@ from tests.support.transactions.programs.sagas.populations.syntax import SIGNALS
 if TYPE_CHECKING:
     from tests.support.transactions.programs.sagas.populations.world import World
 
-BACKOFF_S = Backoff(0.5, 15.0)
+BACKOFF_S = Backoff(0.5, 8.0)
 WORKER_START_S = 0.5
 """The time after which the outsider starts a run that a worker was to start."""
 

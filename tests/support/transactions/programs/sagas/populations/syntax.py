@@ -7,6 +7,7 @@ from tests.support.transactions.programs.sagas.syntax import FaultKind
 
 FOR_EVER_S = 86_400
 """A timeout that no population reaches."""
+VALUE_BYTES_MAX = 20 << 10
 RECEIVED_COUNT = 2
 """The number of signals that a `Kind.RECEIVE` step takes."""
 

@@ -21,15 +21,16 @@ from quorate.transactions.sagas import records
 from quorate.transactions.sagas.records import RunState
 from tests.support.transactions.programs.sagas.faults import PAUSE_S, RESTART_S
 from tests.support.transactions.programs.sagas.history import Disturbance, Event, What
-from tests.support.transactions.programs.sagas.populations.application import Member, Receipt
+from tests.support.transactions.programs.sagas.populations.application import RETENTION_S, Member, Receipt
 from tests.support.transactions.programs.sagas.populations.history import Change, History, Life
 from tests.support.transactions.programs.sagas.populations.outsiders import Customer, insist
-from tests.support.transactions.programs.sagas.populations.syntax import Fault, Population, Release, Run, Worker
+from tests.support.transactions.programs.sagas.populations.syntax import VALUE_BYTES_MAX, Fault, Population, Release, Run, Worker
 from tests.support.transactions.programs.sagas.syntax import SHUTDOWN_TIMEOUT_S, FaultKind
 from tests.support.transactions.programs.sagas.world import TIMING
 from tests.support.transactions.programs.simulated.processes import simulation
 
-PATIENCE_S = 300.0
+TICK_INTERVAL_MS = 5_000
+PATIENCE_S = 150.0
 """How long a population may make no progress. Space can be free only after a retention, a tick of the log's clock and a backoff."""
 STUCK_S = 12.0
 """How long the stuck runs are left alone before the operator ends them, so that the workers can try them."""
@@ -42,13 +43,24 @@ SNAPSHOT_LEAD_S = 0.1
 def execute(population: Population) -> History:
     settings = RunSettings(engine=population.engine, nodes=population.node_count, timing=TIMING, timer_rests=True)
     with ExitStack() as stack:
-        if population.quota_bytes:  # The setting counts whole MiB.
-            stack.enter_context(patch("quorate.cluster.node.wiring.own_limit", lambda *_: QuotaLimit(population.quota_bytes, "the test")))
-            stack.enter_context(patch("quorate.transactions.coordinator.sagas.space.OVERDRAFT_BYTES", population.overdraft_bytes))
+        for name, value in _scaled_limits(population).items():
+            stack.enter_context(patch(f"quorate.{name}", value))
         world = stack.enter_context(simulation(partial(World, population), population.seed, settings))
         with world.installed():
             world.cluster.run(world.run())
         return world.history
+
+
+def _scaled_limits(population: Population) -> dict[str, object]:
+    """Returns the sizes and times with which tens of runs behave as thousands do. The settings allow nothing as small."""
+    return {
+        "cluster.node.wiring.own_limit": lambda *_: QuotaLimit(population.quota_bytes, "the population"),
+        "transactions.coordinator.sagas.space.OVERDRAFT_BYTES": population.overdraft_bytes,
+        "transactions.coordinator.sagas.space.BRANCH_BYTES_MAX": VALUE_BYTES_MAX,
+        "transactions.coordinator.sagas.service.TICK_INTERVAL_MS": TICK_INTERVAL_MS,
+        "transactions.coordinator.sagas.decisions.RETENTION_MS_MIN": RETENTION_S * 1000,
+        "transactions.sagas.api.RETENTION_MS_MIN": RETENTION_S * 1000,
+    }
 
 
 class World:
