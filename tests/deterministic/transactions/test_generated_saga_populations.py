@@ -1,11 +1,11 @@
 """Populations of durable sagas do not harm each other, and ablations show that the model notices when a safeguard is removed."""
 
 import pytest
-from quorate.transactions.coordinator.sagas.queues import DeclinedRuns, ReadyRuns
-from quorate.transactions.coordinator.sagas.space import Space
 
 from quorate.cluster.node.capacity.quota import RESERVE_SHARE, Quota
 from quorate.transactions.coordinator.sagas import transitions
+from quorate.transactions.coordinator.sagas.queues import DeclinedRuns, ReadyRuns
+from quorate.transactions.coordinator.sagas.space import Space
 from quorate.transactions.coordinator.sagas.table import RunTable
 from quorate.transactions.sagas.attempts import Attempt
 from quorate.transactions.sagas.journal import Journal
@@ -52,7 +52,13 @@ def flawed(flaw: Flaw, step_index: int = 0) -> Run:
 
 
 FULL_QUOTA = orders(FETCH, SLEEP, FETCH, count=8, slots=(2,), **QUOTA)
-KILLER = orders(QUICK._replace(attempts=2), count=3, first=flawed(Flaw.KILLS))
+KILLER = Population(
+    0,
+    "raft",
+    (Saga("order", (SLOW._replace(attempts=2),)), Saga("render", (QUICK,))),
+    (*(Run(f"order-{index}", "order") for index in range(3)), Run("bad", "render", flaw=Flaw.KILLS)),
+    (Worker(4, ("order", "render"), 0.5),),
+)
 BACKLOG = Population(
     0,
     "raft",
@@ -64,6 +70,9 @@ TWO_RELEASES = with_releases(orders(QUICK, SLEEP, QUICK, count=5, slots=(1, 2)),
 BLOCKER = orders(QUICK, count=0, first=flawed(Flaw.BLOCKS), slots=(1, 1))
 LIMITED = with_saga(orders(SLOW, count=4, slots=(2, 2)), concurrency=1)
 RESTARTED = with_saga(orders(Step(Kind.RECEIVE, is_early=True), SLOW, count=1), round_count=2)
+STUCK_IN_OVERDRAFT = orders(SLEEP, *[FETCH._replace(argument_bytes=VALUE_BYTES_MAX)] * 3, QUICK, count=0, **QUOTA)._replace(
+    runs=(flawed(Flaw.KILLS, 4), Run("healthy", "order", 3))
+)
 POPULATIONS = {
     "runs fill the quota": FULL_QUOTA,
     "a run kills its worker": KILLER,
@@ -72,7 +81,7 @@ POPULATIONS = {
     "a step blocks its worker": BLOCKER,
     "a saga limits its concurrency": LIMITED,
     "signals arrive before a restart": RESTARTED,
-    "a run becomes stuck in the overdraft": orders(FETCH, SLEEP, FETCH, QUICK, count=7, first=flawed(Flaw.KILLS, 3), **QUOTA),
+    "a run becomes stuck in the overdraft": STUCK_IN_OVERDRAFT,
     "an old worker declines a run that kills the new ones": with_releases(
         orders(QUICK, count=0, first=flawed(Flaw.KILLS), slots=(1, 1)), Release.NEW, Release.DEFECTIVE
     ),

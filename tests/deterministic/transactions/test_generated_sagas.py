@@ -133,8 +133,8 @@ def a_new_leader_restarts_the_timers(patch: pytest.MonkeyPatch) -> None:
 def a_takeover_forgets_the_attempts(patch: pytest.MonkeyPatch) -> None:
     claimed = transitions.claimed
 
-    def forgetting(run, *arguments):
-        return claimed(transitions._with_last_step(run, attempt_count=0) if run.state == RunState.RUNNING else run, *arguments)
+    def forgetting(run, *arguments, **options):
+        return claimed(transitions._with_last_step(run, attempt_count=0) if run.state == RunState.RUNNING else run, *arguments, **options)
 
     patch.setattr(transitions, "claimed", forgetting)
 

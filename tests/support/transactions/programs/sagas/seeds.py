@@ -13,8 +13,8 @@ from tests.support.transactions.programs.sagas.populations import campaign as po
 from tests.support.transactions.programs.sagas.populations.generator import generate as generate_population
 
 SCENARIOS, POPULATIONS = "scenarios", "populations"
-SCENARIO_INTERVAL = 3
-"""Every third seed is a scenario, which costs about twice as much as a population. The interval is coprime to the number of engines."""
+SCENARIO_INTERVAL = 4
+"""Every fourth seed is a scenario, which costs about twice as much as a population. The interval is coprime to the number of engines."""
 
 Verdict = scenarios.Verdict | populations.Verdict
 

@@ -9,6 +9,9 @@ from tests.support.transactions.programs.sagas import history
 from tests.support.transactions.programs.sagas.history import RECOVERY_S, SLACK_S
 from tests.support.transactions.programs.sagas.populations.syntax import Release
 
+RESUMING_S = 0.1
+"""The time in which a process that was paused handles the responses that have arrived meanwhile."""
+
 
 class Change(NamedTuple):
     """A run has entered a state, or has been claimed by another worker."""
@@ -44,6 +47,9 @@ class History(history.History):
     lock_count: int = 0
     """The number of times that a lock was tried while the quota was exceeded."""
     lock_failures: list[tuple[float, float, str]] = field(default_factory=list)
+
+    def has_just_resumed(self, process: str, time_s: float) -> bool:
+        return any(each.process == process and abs(time_s - each.until_s) <= RESUMING_S for each in self.disturbances)
 
     def is_calm(self, from_s: float, until_s: float) -> bool:
         return not any(each.from_s <= until_s + SLACK_S and from_s <= each.until_s + RECOVERY_S for each in self.disturbances)

@@ -16,7 +16,7 @@ from tests.support.transactions.programs.history import Violation
 from tests.support.transactions.programs.sagas.history import FAILED, REFUSED, SLACK_S, TIMED_OUT, Event, What
 from tests.support.transactions.programs.sagas.model import DRIFT
 from tests.support.transactions.programs.sagas.populations.application import signal_names
-from tests.support.transactions.programs.sagas.populations.history import Change, History
+from tests.support.transactions.programs.sagas.populations.history import RESUMING_S, Change, History
 from tests.support.transactions.programs.sagas.populations.syntax import CALLS, POISONOUS, SIGNALS, Flaw, Kind, Population, Run, Step
 from tests.support.transactions.programs.sagas.syntax import Ending, FaultKind
 
@@ -109,6 +109,8 @@ class RunModel:
 
     def findings(self) -> Findings:
         yield from self._check_slot()
+        if len(self._events[self.run.flaw_index + 1, What.KILLED]) > LOST_COUNT_MAX:
+            yield Rule.POISON, "it kills too many workers"
         if self._outcome is None:
             if self.stays and self.stays[-1].state is RunState.STUCK and not self._events[0, What.STUCK]:
                 return  # The operator has not come, because another run does not end.
@@ -125,15 +127,12 @@ class RunModel:
     # How the run ends
 
     def _check_fate(self) -> Findings:
-        is_stuck, flaw = bool(self._events[0, What.STUCK]), self.run.flaw
+        is_stuck = bool(self._events[0, What.STUCK])
         fate = Fate.STUCK if is_stuck else Fate.COMMITTED if self._outcome.value is Outcome.COMMITTED else Fate.ROLLED_BACK
         if self._outcome.value is Outcome.MIXED and not is_stuck:
             yield Rule.RESULT, "it is mixed"
         if fate not in set(self._fates()):
             yield Rule.RESULT if fate is Fate.COMMITTED else Rule.BLAME, f"it is {fate.replace('_', ' ')}"
-        has_shutdowns = any(each.kind is FaultKind.SHUT_DOWN for each in self.interruptions)
-        if flaw in POISONOUS and len(self._events[self.run.flaw_index + 1, What.KILLED]) > LOST_COUNT_MAX and not has_shutdowns:
-            yield Rule.POISON, "it kills too many workers"
 
     def _fates(self) -> Iterator[Fate]:
         """Yields the endings that the run's own steps, its deadline and the injected faults allow."""
@@ -205,12 +204,15 @@ class RunModel:
                 yield Rule.ATTEMPTS, "an attempt is not interrupted"
         for returned in self._returns(position):
             logged_s = returned.time_s + SLACK_S
-            others = (each for each in history.disturbances if each.kind is not FaultKind.PAUSE or each.until_s > returned.time_s + 0.001)
+            others = (
+                each for each in history.disturbances if each.kind is not FaultKind.PAUSE or each.until_s > returned.time_s + RESUMING_S
+            )
             if any(each.process == returned.process and each.from_s <= logged_s for each in others):
                 continue
             if any(each.kind is FaultKind.KILL_LEADER and each.from_s <= logged_s for each in history.disturbances):
                 logged_s = history.latest_s(logged_s)
-            if any(each.time_s > logged_s and each.process not in history.losses(logged_s, each.time_s) for each in calls):
+            # A worker that was blocked may begin the call that it had logged before.
+            if any(each.time_s > logged_s and not history.has_just_resumed(each.process, each.time_s) for each in calls):
                 yield Rule.WASTE, "a step that has returned is called again"
 
     def _check_compensation(self, position: int, round_index: int, step: Step) -> Findings:

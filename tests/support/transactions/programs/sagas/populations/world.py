@@ -253,6 +253,8 @@ class World:
             if await self._until(lambda: not self._unfinished):
                 await self._until(lambda: not any(self._leftovers()))
                 self.history.leftovers += self._leftovers()
+        if self._unfinished:
+            self.history.leftovers.append(f"runs do not come to rest: {' '.join(sorted(self._unfinished))}")
         errors = [task.exception() for task in self._tasks if task.done()] + self.cluster.loop.problems
         errors += [host.failure or self.cluster.failure(host) for host in self.cluster.hosts.values()]
         self.history.leftovers += [f"an error was not handled: {each!r}" for each in errors if each]
