@@ -70,8 +70,8 @@ TWO_RELEASES = with_releases(orders(QUICK, SLEEP, QUICK, count=5, slots=(1, 2)),
 BLOCKER = orders(QUICK, count=0, first=flawed(Flaw.BLOCKS), slots=(1, 1))
 LIMITED = with_saga(orders(SLOW, count=4, slots=(2, 2)), concurrency=1)
 RESTARTED = with_saga(orders(Step(Kind.RECEIVE, is_early=True), SLOW, count=1), round_count=2)
-STUCK_IN_OVERDRAFT = orders(SLEEP, *[FETCH._replace(argument_bytes=VALUE_BYTES_MAX)] * 3, QUICK, count=0, **QUOTA)._replace(
-    runs=(flawed(Flaw.KILLS, 4), Run("healthy", "order", 3))
+STUCK_IN_OVERDRAFT = orders(SLEEP, *[FETCH._replace(argument_bytes=VALUE_BYTES_MAX)] * 4, QUICK, count=0, **QUOTA)._replace(
+    runs=(flawed(Flaw.KILLS, 5), Run("healthy", "order", 3))
 )
 POPULATIONS = {
     "runs fill the quota": FULL_QUOTA,
