@@ -24,7 +24,7 @@ from typing import Any, Generic, TypeVar
 
 from quorate import tracing
 from quorate.errors import QuorateError, Unavailable
-from quorate.interruptions import STOP_SIGNALS, InterruptionWatch, is_interruption
+from quorate.interruptions import STOP_SIGNALS, InterruptionWatch, is_interruption, is_meant_for_program
 from quorate.loops import running_loop
 from quorate.primitives.streams import StreamWatch
 from quorate.sync.bridge.runtime import Runtime, current_runtime
@@ -437,6 +437,10 @@ def _intercept(errors: list[BaseException | None], kind: object, error: BaseExce
     return True
 
 
+contains_exits = ContextVar("quorate_contains_exits", default=False)
+"""True in a thread that Quorate has started. There, a callback's `SystemExit` is its failure, and does not interrupt the waiting call."""
+
+
 class _Callback(Generic[T]):
     """A plain function that a task has asked a thread to run."""
 
@@ -461,7 +465,8 @@ class _Callback(Generic[T]):
                     raise
         except BaseException as raised:
             # A signal handler can also raise before it is watched, or after. That exception does not come from the function.
-            if is_in_caller and (raised is not error or is_interruption(raised)):
+            is_contained = contains_exits.get() and not is_meant_for_program(raised)
+            if is_in_caller and not is_contained and (raised is not error or is_interruption(raised)):
                 raise
             error = raised
         if not self.channel.runtime.is_inherited:

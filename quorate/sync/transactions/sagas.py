@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar
 
 from quorate.inputs.arguments import require
-from quorate.sync.bridge.calls import Block, run
+from quorate.sync.bridge.calls import Block, contains_exits, run
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.bridge.statements import GuardedBlock
 from quorate.sync.bridge.wrappers import Attribute, Handle, Wrapper, documented_like
@@ -121,6 +121,7 @@ class Saga(Declared[aio.Saga[..., T]], Generic[P, T]):
 
 
 def _with_context(function: Callable[..., T], context: aio.SagaContext, /, *args: object, **kwargs: object) -> T:
+    contains_exits.set(True)
     return function(SagaContext(context), *args, **kwargs)
 
 

@@ -178,3 +178,52 @@ async def test_sagas_are_refused_until_the_upgrade_is_finished_and_older_clients
         await asyncio.to_thread(operator.restart_each)
         await run(operator, "quorate sagas signal shop/checkout/a paid 1")
         assert 1 == await shop.checkout.get("a").result(timeout=PATIENCE_S)
+
+
+APPROVALS = """
+import asyncio, os, sys
+from quorate.transactions import Coordinator
+
+coordinator = Coordinator(os.environ["QUORATE_ENDPOINTS"], service="shop")
+
+@coordinator.action
+async def book(id): return id
+
+@book.cancel
+async def unbook(id): pass
+
+@coordinator.saga("approval", version=1)
+async def approval(saga): return await book(saga.id), await saga.wait("approved")
+
+async def main(finished, started):
+    async with coordinator, coordinator.run_sagas(), asyncio.timeout(60):
+        run = await approval.start(started)
+        while (await run.status()).state != "waiting": await asyncio.sleep(0.05)
+        if finished != "-":
+            await approval.get(finished).signal("approved", 1)
+            print(await approval.get(finished).result(), len((await approval.get(finished).status()).steps))
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+async def test_workers_of_the_latest_release_and_of_this_one_finish_the_runs_of_each_other_throughout_an_upgrade(
+    operator: Operator,
+) -> None:
+    _, older = operator.prepare("raft", 3), install_older_release(operator.folder / "release")
+    await operator.start(**older)
+    (operator.folder / "approvals.py").write_text(APPROVALS)
+    pythons, ids = (f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P", sys.executable), iter(range(100))
+    await run(operator, f"{pythons[0]} approvals.py - {next(ids)}")
+
+    async def take_turns(step_count: int) -> None:
+        for python in reversed(pythons):
+            id = next(ids)
+            assert f"('{id - 1}', 1) {step_count}" == await run(operator, f"{python} approvals.py {id - 1} {id}")
+
+    await take_turns(0)
+    await asyncio.to_thread(operator.restart_each)
+    await take_turns(0)
+    await run(operator, "quorate upgrade finish")
+    await take_turns(2)
+    assert "shop/approval/6" in await run(operator, f"{pythons[0]} -m quorate.cli.main sagas")

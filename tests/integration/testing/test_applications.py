@@ -81,6 +81,16 @@ def test_the_examples_of_the_guide_pass(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.full
+def test_the_programs_in_the_guide_to_durable_sagas_work(tmp_path: Path) -> None:
+    shutil.copy(SUITE / "guide_saga_cases.py", tmp_path)
+    for block in blocks(page("docs/guides/transactions/durable-sagas.md"), "python"):
+        (tmp_path / block.body.split()[1].rstrip(":")).write_text(block.body)
+
+    assert len((tmp_path / "subscription.py").read_text().splitlines()) <= 40
+    assert "3 passed" in run_pytest(tmp_path, "guide_saga_cases.py", "-oasyncio_default_fixture_loop_scope=function", plugins=("asyncio",))
+
+
 OPTING_IN = """
 import sys
 import pytest

@@ -33,6 +33,8 @@ TESTED_BY_BEHAVIOR = {
     "Coordinator.finish_branches_in": "tests/full/sync/transactions/test_processes.py",
     "Coordinator.run_sagas": "test_sagas.py",
     "Coordinator.saga": "test_sagas.py",
+    "Saga.restart": "test_sagas.py",
+    "SagaContext.attempt": "test_sagas.py",
     "Database.action": "test_actions.py",
     "Database.is_first_delivery": "test_outbox.py",
     "Outbox.send": "test_outbox.py",

@@ -216,7 +216,7 @@ def test_a_run_receives_signals_handles_a_failure_and_restarts(coordinator: Coor
             return month
         with pytest.raises(StepFailed, match="SystemExit: a library gives up"):
             saga.attempt(charge, month)
-        plan.restart(saga, month + 1)
+        return plan.restart(saga, month=month + 1)
 
     with coordinator.run_sagas():
         run = plan.start("a", 1)
