@@ -59,6 +59,7 @@ COMMANDS = {
     "primitives.ring": ("ring",),
     "transactions.unfinished": ("transactions",),
     "transactions.sagas": ("sagas",),
+    "transactions.worker": ("worker",),
 }
 """Maps each module of this package to the subcommands that its `add_to` function registers. The help lists them in this order."""
 NODE_COMMANDS = ("up", "down", "start", "kill", "logs", "node", "restore", "recover")

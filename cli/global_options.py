@@ -17,6 +17,7 @@ HONOURED: dict[str, Collection[str]] = {
         ("backup merge", "backup verify", "chaos scenarios", "chaos report", "transactions explain", "transactions outbox"), ()
     ),
     **dict.fromkeys(("up", "down"), ("--data",)),
+    "worker": (),
     "logs": ("--data", "--compose"),
     "kill": WHOLE_CLUSTER - {"--endpoints"},
     "start": ONE_GROUP - {"--endpoints"},

@@ -5,6 +5,7 @@ This module defers all slow imports, so that Ctrl-C during those imports exits w
 
 import io
 import os
+import signal
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -25,6 +26,9 @@ def main(arguments: Sequence[str] | None = None, *, invocation: "Invocation | No
     if arguments is None and sys.argv[1:2] == ["node"]:
         block_signal()  # This must precede the imports, which account for most of a node's startup time.
     exit_on_signals()
+    if arguments is None and sys.argv[1:2] == ["worker"]:  # Until the command installs its own handlers, there is nothing to hand over.
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, lambda *_: os._exit(0))
     # A stream is None if the caller closed it (`>&-`). Substitute the null device to avoid a traceback.
     sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115
