@@ -5,6 +5,7 @@ Invariant: the rows are those that `quorate.transactions.Outbox` and `Database.i
 
 from collections.abc import Callable, Mapping
 from functools import cache
+from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -16,11 +17,14 @@ from quorate.django.statements import insert_unless_present
 from quorate.errors import BadRequest
 from quorate.forks import after_fork
 from quorate.sync.django_internals import has_commit_hook, is_in_test_case
+from quorate.sync.transactions.outbox import signal_message, start_message
+from quorate.sync.transactions.sagas import Saga, SagaRun
 from quorate.transactions.actions.writes import admit_inbox_record
 from quorate.transactions.outbox.inbox import PADDED_TWIN, PADDED_TWIN_ERROR, inbox_insert, inbox_row
-from quorate.transactions.outbox.message import OutboxMessage, decode_headers
+from quorate.transactions.outbox.message import SAGA_TOPICS, OutboxMessage, decode_headers
 from quorate.transactions.outbox.notifications import CHANNEL
 from quorate.transactions.outbox.outbox import new_message
+from quorate.transactions.outbox.sagas import SagaMessage
 from quorate.transactions.outbox.store import outbox_row
 from quorate.transactions.outbox.tables import now_ms
 from quorate.transactions.sql.evidence import inbox_proof
@@ -66,20 +70,58 @@ class Outbox:
         """
         connection = _connection(using)
         with new_message(topic, body, key, headers, delay) as message:
-            values = outbox_row(using, DIALECTS[connection.vendor], message, delay)
-            now = now_ms(DIALECTS[connection.vendor])
-            columns = [name for name in values if name != "delay_ms"]
-            insert = (
-                f"INSERT INTO quorate_outbox ({', '.join(columns)}, created_at, due_at) "
-                f"VALUES ({', '.join(f'%({name})s' for name in columns)}, {now}, {now} + %(delay_ms)s)"
-            )
-            with transaction.mark_for_rollback_on_error(using), connection.cursor() as cursor:
-                cursor.execute(insert, values)
-        _wake_on_commit(connection)
-        return message.id
+            return _write(connection, message, delay)
+
+    def start(self, saga: Saga[..., Any], id: str, /, *args: object, using: str = DEFAULT_DB_ALIAS, **kwargs: object) -> str:
+        """Writes the start of a durable saga's run to the outbox. The run starts if and only if the enclosing atomic block commits.
+
+        This call needs only the database. A relay starts the run afterwards, unless a run with this id exists.
+
+        Args:
+            saga: The saga.
+            id: A text that identifies the run, as for `Saga.start`.
+            *args: The arguments that the saga's function receives after its `SagaContext`.
+            using: The alias of the database whose transaction the message belongs to.
+            **kwargs: The function's keyword arguments.
+
+        Returns:
+            The id of the message. The run's handle is `saga.get(id)`, whose methods raise `UnknownRun` until the run has started.
+
+        Raises:
+            BadRequest: If an argument is invalid or cannot be stored.
+            WriteOutsideAction: If this method is called inside a global transaction, but outside an action.
+            ImproperlyConfigured: If `using` is not listed in `QUORATE["DATABASES"]`.
+        """
+        return _write(_connection(using), start_message(saga, id, args, kwargs))
+
+    def signal(self, run: SagaRun[Any], name: str, value: object = None, *, id: str | None = None, using: str = DEFAULT_DB_ALIAS) -> str:
+        """Writes a signal for a durable saga's run to the outbox. It is sent if and only if the enclosing atomic block commits.
+
+        This call needs only the database. The signals of one run are sent in order. A signal whose run does not exist yet is retried, and
+        becomes a dead letter after the outbox's attempts. One that the run refuses with `Closed` becomes a dead letter at once.
+
+        Args:
+            run: The handle of the run, from `Saga.get`.
+            name: The name of the signal, 1 to 100 characters.
+            value: The value, which can take up to 64 KiB when encoded.
+            id: A text that identifies the signal, as for `SagaRun.signal`.
+            using: The alias of the database whose transaction the message belongs to.
+
+        Returns:
+            The id of the message.
+
+        Raises:
+            BadRequest: If an argument is invalid or cannot be stored.
+            WriteOutsideAction: If this method is called inside a global transaction, but outside an action.
+            ImproperlyConfigured: If `using` is not listed in `QUORATE["DATABASES"]`.
+        """
+        return _write(_connection(using), signal_message(run, name, value, id))
 
     def pending(self, *, using: str = DEFAULT_DB_ALIAS) -> list[OutboxMessage]:
         """Returns the unpublished messages in the order in which they were sent. Tests can use it to check what a view has sent.
+
+        A start has the topic `quorate:saga-start`, and its body has the keys `run`, `args` and `kwargs`. A signal has the topic
+        `quorate:saga-signal`, and the keys `run`, `name` and `value`.
 
         Args:
             using: The alias of the database.
@@ -90,7 +132,9 @@ class Outbox:
         with _connection(using).cursor() as cursor:
             cursor.execute("SELECT id, topic, body, content_type, ordering_key, headers FROM quorate_outbox ORDER BY seq")
             return [
-                OutboxMessage(id, topic, bytes(body), content_type, key, decode_headers(headers) or {})
+                (SagaMessage if topic in SAGA_TOPICS else OutboxMessage)(
+                    id, topic, bytes(body), content_type, key, decode_headers(headers) or {}
+                )
                 for id, topic, body, content_type, key, headers in cursor.fetchall()
             ]
 
@@ -144,6 +188,20 @@ def is_first_delivery(consumer: str, message_id: str, *, using: str = DEFAULT_DB
 
 def _connection(alias: str) -> BaseDatabaseWrapper:
     return connections[current_configuration().database(alias).alias]
+
+
+def _write(connection: BaseDatabaseWrapper, message: OutboxMessage, delay_s: float = 0.0) -> str:
+    values = outbox_row(connection.alias, DIALECTS[connection.vendor], message, delay_s)
+    now = now_ms(DIALECTS[connection.vendor])
+    columns = [name for name in values if name != "delay_ms"]
+    insert = (
+        f"INSERT INTO quorate_outbox ({', '.join(columns)}, created_at, due_at) "
+        f"VALUES ({', '.join(f'%({name})s' for name in columns)}, {now}, {now} + %(delay_ms)s)"
+    )
+    with transaction.mark_for_rollback_on_error(connection.alias), connection.cursor() as cursor:
+        cursor.execute(insert, values)
+    _wake_on_commit(connection)
+    return message.id
 
 
 def _wake_on_commit(connection: BaseDatabaseWrapper) -> None:

@@ -80,12 +80,17 @@ class _ProjectLifetime(Lifetime):
         return super().started(reopen=reopen)
 
     def check_changing_run(self, operation: str) -> None:
-        # In an action, `on_commit` would not help. The coordinator refuses that call with its own advice.
+        # In an action, the coordinator refuses the call with its own advice.
         if owning_transaction() is None and (connection := _connection_in_transaction()) is not None:
+            remedy = f"use `outbox.{operation}`, which commits with the block, or call it after the block"
+            if operation not in ("start", "signal"):
+                remedy = (
+                    f"call it after the block or in `transaction.on_commit(..., using={connection.alias!r})`. If a crash after the commit "
+                    "must not lose the call, use `outbox.signal`, and let the saga raise `Refused`"
+                )
             raise BadRequest(
                 f"`{operation}` cannot be called inside an atomic block of database {connection.alias!r}, because a rollback would not "
-                f"undo it; call it after the block or in `transaction.on_commit(..., using={connection.alias!r})`. If a crash after the "
-                "commit must not lose the call, use `outbox.send`, and make the call in the publisher"
+                f"undo it; {remedy}"
             )
 
     def check_running_sagas(self) -> None:

@@ -23,6 +23,8 @@ from quorate.transactions.client.recovery import CLEANUP_INTERVAL_S
 from quorate.transactions.outbox.inbox import REMOVED_MAX, remove_old_deliveries
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.publisher import Publish, Publisher
+from quorate.transactions.outbox.sagas import without_coordinator
+from quorate.transactions.sagas.registry import SagaRegistry
 from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 from quorate.transactions.sql.connections import Connections
 
@@ -32,8 +34,8 @@ def run_worker(*, concurrency: int = CONCURRENCY, shutdown_timeout: float = SHUT
     """Does the work of `manage.py quorate_worker` in the background for the duration of a `with` block, for example in a test.
 
     The worker publishes the outbox of each database in `QUORATE["DATABASES"]`, if a publisher is set. If a cluster is set, it also
-    executes durable sagas, and confirms or cancels the actions of processes that have died. It keeps retrying while a database or the
-    cluster is unreachable.
+    executes durable sagas, relays their starts and signals, and confirms or cancels the actions of processes that have died. It keeps
+    retrying while a database or the cluster is unreachable.
 
     Args:
         concurrency: The maximum number of runs of durable sagas that execute at once. Each takes a thread and its database connections.
@@ -44,14 +46,15 @@ def run_worker(*, concurrency: int = CONCURRENCY, shutdown_timeout: float = SHUT
         ImproperlyConfigured: If the publisher is invalid, or a database is an in-memory SQLite database.
     """
     configuration = current_configuration()
+    sagas = lifetime._declared().coordinator._sagas if configuration.has_cluster and lifetime.declarations else None
     with ExitStack() as running:
         for alias in configuration.databases:
             block = Block()
-            block.enter(_serving(alias, _connections(configuration, alias), _publisher(configuration), configuration))
+            block.enter(_serving(alias, _connections(configuration, alias), _publisher(configuration), configuration, sagas))
             running.callback(block.exit, None)
-        if configuration.has_cluster and lifetime.declarations:
+        if sagas is not None:
             lifetime.start_in_background()
-            if lifetime.coordinator._sagas.functions:
+            if sagas.functions:
                 running.enter_context(RunnerBlock(lifetime, concurrency, shutdown_timeout, in_background=True))
         yield
 
@@ -77,13 +80,15 @@ def _publisher(configuration: Configuration) -> Publisher | Publish | None:
 
 @asynccontextmanager
 async def _serving(
-    alias: str, own: Connections, publisher: Publisher | Publish | None, configuration: Configuration
+    alias: str, own: Connections, publisher: Publisher | Publish | None, configuration: Configuration, sagas: SagaRegistry | None
 ) -> AsyncIterator[None]:
     async with AsyncExitStack() as running:
         running.push_async_callback(own.close)
-        outbox = Outbox(own, publisher, configuration.relay)
+        outbox = Outbox(own, publisher, configuration.relay, without_coordinator if sagas is None else lambda: sagas.log)
         await outbox.start()
         running.push_async_callback(outbox.stop)
+        if sagas is not None and sagas.functions:
+            await running.enter_async_context(outbox._relaying_sagas())
         relays[alias] = partial(asyncio.get_running_loop().call_soon_threadsafe, outbox._wake)
         running.callback(relays.pop, alias, None)
         running.push_async_callback(cancel_all, asyncio.create_task(_clean_inbox(own)))

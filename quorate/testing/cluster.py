@@ -192,6 +192,8 @@ class InProcessCluster:
     def wait_for_sagas(self, *, timeout: float = SAGAS_TIMEOUT_S) -> None:
         """Waits until every run of a durable saga has ended, is stuck, or waits for a timer, a signal or a process that can execute it.
 
+        It also waits for the starts and signals that an outbox of this process is relaying.
+
         Args:
             timeout: The maximum real time to wait, in seconds.
 
@@ -217,6 +219,11 @@ class InProcessCluster:
         deadline = clock.monotonic() + timeout_s
         while True:
             was_busy = bool(busy_runs())  # One look could miss an order that is on its way to a worker.
+            if not (was_busy or self._is_in_outage) and await self._sagas.has_unrelayed_work():
+                if clock.monotonic() > deadline:
+                    raise AssertionError(f"an outbox still had starts or signals after {timeout_s:g} s; `outbox.status()` has its error")
+                await asyncio.sleep(POLL_S)
+                continue
             await self._settle()
             if busy := busy_runs():
                 if clock.monotonic() > deadline:

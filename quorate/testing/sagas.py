@@ -3,12 +3,14 @@
 Invariant: work counts only if a coordinator of this process can do it now, so a test never waits for a runner that does not exist.
 """
 
+import asyncio
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 
 from quorate import isolation
 from quorate.cluster.node.node import Node
-from quorate.errors import BadRequest
+from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.coordinator.driver import RetryState
 from quorate.transactions.coordinator.service import TransactionsService
 from quorate.transactions.log import CoordinatorLog
@@ -67,6 +69,21 @@ class Sagas:
             for run in self._runs()
             if min(self._timers_ms(run), default=1) <= 0 or any(self._has_work(run, *each) for each in coordinators)
         ]
+
+    async def has_unrelayed_work(self) -> bool:
+        """Returns True if a relay of this process has a start, or a signal for an existing run, or has delivered one during this call."""
+        module = sys.modules.get("quorate.transactions.outbox.outbox")  # Importing it would require SQLAlchemy.
+        relaying = [(each._store, each._relay, each._relay_loop) for each in isolation.tracked(module.Outbox)] if module else []
+        counts = {relay: relay.command_count for _, relay, _ in relaying if relay is not None}
+        for store, relay, loop in relaying:
+            with suppress(QuorateError):  # The database is unreachable.
+                if relay is not None and loop is not None and loop.is_running():
+                    keys = await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(store.saga_keys(), loop))
+                    assert self._service.driver is not None, "the only node is the leader"
+                    if any(key is None or self._service.driver.machine.runs.find(key) for key in keys):
+                        loop.call_soon_threadsafe(relay.wake)
+                        return True
+        return any(relay.command_count != count for relay, count in counts.items())
 
     def _has_work(self, run: Run, registry: SagaRegistry, log: CoordinatorLog) -> bool:
         if run.state == RunState.READY or run.is_held:

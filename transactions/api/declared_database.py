@@ -185,7 +185,8 @@ class Database(RenamedMembers, Generic[S]):
 
         Args:
             publisher: A `Publisher`, or a function that takes `(topic, message)`. A synchronous function runs in worker threads. If this is
-                None, another process must relay the messages.
+                None, another process must relay the messages, and this one relays only the starts and signals of durable sagas, while
+                it is in `run_sagas`.
             attempts: The number of failed attempts after which a rejected message becomes a dead letter.
             lease: How long a relay holds the messages that it has claimed, in seconds. Publishing one message may take at most half of this
                 time.
@@ -210,7 +211,9 @@ class Database(RenamedMembers, Generic[S]):
             raise BadRequest(
                 f"database {self.name} already has an outbox; use the existing outbox, and let its publisher route messages by topic"
             )
-        self._outbox = Outbox(self._resource.connections, publisher, RelaySettings(attempts, lease, backoff))
+        sagas = self._participants.sagas
+        self._outbox = Outbox(self._resource.connections, publisher, RelaySettings(attempts, lease, backoff), lambda: sagas.log)
+        sagas.companions.append(self._outbox._relaying_sagas)  # noqa: SLF001
         self._participants.services.append(self._outbox)
         if publisher is not None:
             self._participants.relays[self.name] = _kind_of(publisher)

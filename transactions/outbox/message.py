@@ -4,7 +4,9 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from secrets import token_hex
 
+from quorate.clock import unix_ms
 from quorate.cluster.wire.request_limits import exceeds
 from quorate.errors import BadRequest, Refused
 
@@ -14,6 +16,9 @@ SIZE_MAX = 1 << 20
 """The maximum size of a body, which is also the default limit of NATS. A message should refer to large data instead of carrying it."""
 NAME_LENGTH_MAX = 255
 """The maximum length of a topic or a key."""
+SAGA_TOPICS = ("quorate:saga-start", "quorate:saga-signal")
+"""The reserved topics of durable sagas (sagas.py). There are two, so that starts that wait for space do not hold back signals."""
+START_TOPIC, SIGNAL_TOPIC = SAGA_TOPICS
 
 
 class MessageRejected(Refused, is_own=True):
@@ -48,6 +53,11 @@ class OutboxMessage:
             return json.loads(self.data) if self.content_type == JSON else self.data
         except (ValueError, RecursionError) as error:
             raise MessageRejected(f"the body of message {self.id} cannot be decoded as JSON: {error}") from None
+
+
+def new_id(suffix: str = "") -> str:
+    """Returns a new message id, which begins with the current time. `suffix` replaces its last random digits."""
+    return f"{unix_ms():012x}{token_hex(10 - len(suffix) // 2)}{suffix}"
 
 
 def encode(body: object) -> tuple[bytes, str]:

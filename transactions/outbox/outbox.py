@@ -1,10 +1,9 @@
 """`Outbox`: an application writes messages in its own database transactions, and they are published after the commit."""
 
 import asyncio
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from secrets import token_hex
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any, ParamSpec, overload
 
 from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
@@ -12,22 +11,29 @@ from sqlalchemy.orm import Session, scoped_session
 
 from quorate import tracing
 from quorate._renamed import RenamedMembers
-from quorate.clock import unix_ms
 from quorate.errors import BadRequest, Unavailable
 from quorate.inputs.arguments import advise, check_column_text, check_number, require
+from quorate.isolation import track
 from quorate.logs import application_logger
+from quorate.loops import running_loop
+from quorate.tasks import cancel_all
 from quorate.transactions.client.participants import BackgroundService
 from quorate.transactions.outbox.administration import OutboxAdministration, OutboxStatus
-from quorate.transactions.outbox.message import NAME_LENGTH_MAX, OutboxMessage, encode, encode_headers
+from quorate.transactions.outbox.message import NAME_LENGTH_MAX, SAGA_TOPICS, OutboxMessage, encode, encode_headers, new_id
 from quorate.transactions.outbox.notifications import listen, notify
 from quorate.transactions.outbox.publisher import Destination, Publish, Publisher
 from quorate.transactions.outbox.relay import Relay, RelaySettings
+from quorate.transactions.outbox.sagas import OpenedLog, signal_message, start_message, without_coordinator
 from quorate.transactions.outbox.store import DELAY_S_MAX, OutboxStore
+from quorate.transactions.outbox.tables import OUTBOX, create_now
+from quorate.transactions.sagas.api import Saga, SagaRun
 from quorate.transactions.sql.connections import Connections
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
     from sqlalchemy.pool import ConnectionPoolEntry
+
+P = ParamSpec("P")
 
 HAS_SENT = "quorate_has_sent"
 """The key in `connection.info` that is set when a connection has written messages.
@@ -52,7 +58,14 @@ class Outbox(BackgroundService, RenamedMembers):
         ```
     """
 
-    def __init__(self, connections: Connections, publisher: Publisher | Publish | None, settings: RelaySettings) -> None:
+    def __init__(
+        self,
+        connections: Connections,
+        publisher: Publisher | Publish | None,
+        settings: RelaySettings,
+        sagas: OpenedLog = without_coordinator,
+    ) -> None:
+        self._sagas = sagas
         self._connections = connections
         self._store = OutboxStore(connections)
         self._is_created = False
@@ -61,11 +74,14 @@ class Outbox(BackgroundService, RenamedMembers):
         self._destination = None if publisher is None else Destination(publisher)
         self._settings = settings
         self._relay: Relay | None = None
+        self._relay_loop: asyncio.AbstractEventLoop | None = None
+        self._listening: asyncio.Task[None] | None = None
         self._has_sent = asyncio.Event()
         """An event that is set when a transaction has written messages that another process must publish."""
         self._notifications: asyncio.Task[None] | None = None
         self._registry: CollectorRegistry | None = None
         self._measuring: asyncio.Task[None] | None = None
+        track(self)
 
     def __repr__(self) -> str:
         return f"<Outbox {self._connections.name}>"
@@ -103,10 +119,72 @@ class Outbox(BackgroundService, RenamedMembers):
                 outbox tables.
         """
         with new_message(topic, body, key, headers, delay) as message:
+            return await self._write(session, message, delay)
+
+    @overload
+    async def start(
+        self, session: AsyncSession | AsyncConnection, saga: Saga[P, Any], id: str, /, *args: P.args, **kwargs: P.kwargs
+    ) -> str: ...
+
+    @overload
+    async def start(self, /) -> None: ...
+
+    async def start(self, session: Any = None, saga: Any = None, id: str = "", /, *args: object, **kwargs: object) -> str | None:
+        """Writes the start of a durable saga's run to the outbox. The run starts if and only if the session's transaction commits.
+
+        This call needs only the database. A relay starts the run afterwards, unless a run with this id exists. The form without
+        arguments is reserved for the coordinator, which starts the outbox's background work with it.
+
+        Args:
+            session: A session or connection of this outbox's engine.
+            saga: The saga.
+            id: A text that identifies the run, as for `Saga.start`.
+            *args: The arguments that the saga's function receives after its `SagaContext`.
+            **kwargs: The function's keyword arguments.
+
+        Returns:
+            The id of the message. The run's handle is `saga.get(id)`, whose methods raise `UnknownRun` until the run has started.
+
+        Raises:
+            BadRequest: If an argument is invalid or cannot be stored, or the session belongs to another engine.
+        """
+        if session is None and saga is None and not kwargs:
+            await self._start()
+            return None
+        return await self._write(session, start_message(saga, id, args, kwargs))
+
+    async def signal(
+        self, session: AsyncSession | AsyncConnection, run: SagaRun[Any], name: str, value: object = None, *, id: str | None = None
+    ) -> str:
+        """Writes a signal for a durable saga's run to the outbox. It is sent if and only if the session's transaction commits.
+
+        This call needs only the database. The signals of one run are sent in order. A signal whose run does not exist yet is retried, and
+        becomes a dead letter after the outbox's attempts. One that the run refuses with `Closed` becomes a dead letter at once.
+
+        Args:
+            session: A session or connection of this outbox's engine.
+            run: The handle of the run, from `Saga.get`.
+            name: The name of the signal, 1 to 100 characters.
+            value: The value, which can take up to 64 KiB when encoded.
+            id: A text that identifies the signal, as for `SagaRun.signal`.
+
+        Returns:
+            The id of the message.
+
+        Raises:
+            BadRequest: If an argument is invalid or cannot be stored, or the session belongs to another engine.
+        """
+        return await self._write(session, signal_message(run, name, value, id))
+
+    async def _write(self, session: AsyncSession | AsyncConnection, message: OutboxMessage, delay_s: float = 0.0) -> str:
+        dialect = self._connections.dialect
+        if not dialect.has_one_writer:
             await self._create()
-            connection = await own_connection(self._connections, session)
-            await self._store.add(connection, message, delay)
-            connection.info[HAS_SENT] = True
+        connection = await own_connection(self._connections, session)
+        if not self._is_created:  # Another connection would block on the caller's transaction.
+            await connection.run_sync(create_now, dialect, OUTBOX)
+        await self._store.add(connection, message, delay_s)
+        connection.info[HAS_SENT] = True
         return message.id
 
     async def status(self) -> OutboxStatus:
@@ -143,11 +221,8 @@ class Outbox(BackgroundService, RenamedMembers):
                 await self._store.create()
                 self._is_created = True
 
-    async def start(self) -> None:
-        """Creates the tables and starts the relay. The coordinator calls this method when it is entered.
-
-        :meta private:
-        """
+    async def _start(self) -> None:
+        """Creates the tables, and starts the relay if there is a publisher."""
         self._has_sent = asyncio.Event()  # An event is bound to one event loop.
         try:
             await self._create()
@@ -155,13 +230,9 @@ class Outbox(BackgroundService, RenamedMembers):
             application_logger().warning("database is not reachable yet", database=self._connections.name, reason=str(error))
         if self._publisher is not None:
             self._destination = Destination(self._publisher)  # Its semaphore is also bound to one event loop.
-            self._relay = Relay(self._connections.name, self._store, self._destination, self._settings)
-            self._relay.start()
-        if self._connections.dialect.label == "PostgreSQL":
-            notifications = (
-                notify(self._connections, self._has_sent) if self._relay is None else listen(self._connections, self._relay.wake)
-            )
-            self._notifications = asyncio.create_task(notifications)
+            self._start_relay(self._store)
+        elif self._connections.dialect.label == "PostgreSQL":
+            self._notifications = asyncio.create_task(notify(self._connections, self._has_sent))
         if self._registry is not None:
             from quorate.transactions.outbox.metrics import measure
 
@@ -180,21 +251,45 @@ class Outbox(BackgroundService, RenamedMembers):
                 task.cancel()
             await asyncio.wait(running)
             self._notifications = self._measuring = None
-        if self._relay is not None:
-            await self._relay.stop()
-            self._relay = None
+        await self._stop_relay()
         if self._destination is not None:
             await self._destination.close()
+
+    def _start_relay(self, store: OutboxStore) -> Relay:
+        relay = self._relay = Relay(self._connections.name, store, self._destination, self._settings, self._sagas)
+        self._relay_loop = asyncio.get_running_loop()
+        relay.start()
+        if self._connections.dialect.label == "PostgreSQL":
+            self._listening = asyncio.create_task(listen(self._connections, relay.wake))
+        return relay
+
+    async def _stop_relay(self) -> None:
+        relay, listening, self._listening = self._relay, self._listening, None
+        if listening is not None:
+            await cancel_all(listening)
+        if relay is not None:
+            await relay.stop()
+            self._relay = self._relay_loop = None
+
+    @asynccontextmanager
+    async def _relaying_sagas(self) -> AsyncIterator[None]:
+        """Relays the starts and signals of durable sagas, unless a relay is already running."""
+        relay = self._start_relay(OutboxStore(self._connections, only_sagas=True)) if self._relay is None else None
+        try:
+            yield
+        finally:
+            if relay is self._relay and running_loop() is self._relay_loop:  # The outbox may have been stopped, or the process forked.
+                await self._stop_relay()
 
     def _on_checkin(self, _: object, entry: "ConnectionPoolEntry") -> None:
         if entry.info.pop(HAS_SENT, False):
             self._wake()
 
     def _wake(self) -> None:
-        """Tells this process's relay, or the relays of other processes, that a transaction with messages has ended."""
+        """Tells this process's relay that a transaction with messages has ended. Without a publisher, it also tells other relays."""
         if self._relay is not None:
             self._relay.wake()
-        else:
+        if self._publisher is None:
             self._has_sent.set()
 
 
@@ -202,6 +297,8 @@ class Outbox(BackgroundService, RenamedMembers):
 def new_message(topic: str, body: object, key: str | None, headers: Mapping[str, str] | None, delay: float) -> Iterator[OutboxMessage]:
     """Validates the arguments of `Outbox.send` before the caller's transaction is used, and yields a new message inside its span."""
     check_column_text(topic, "topic", NAME_LENGTH_MAX)
+    if topic.rstrip() in SAGA_TOPICS:  # MariaDB ignores trailing spaces.
+        raise BadRequest(f"the topic {topic!r} is reserved for durable sagas; use `outbox.start`, `outbox.signal` or another topic")
     if key is not None:
         check_column_text(key, "key", NAME_LENGTH_MAX)
     check_number(delay, "delay")
@@ -209,7 +306,7 @@ def new_message(topic: str, body: object, key: str | None, headers: Mapping[str,
         raise BadRequest(f"delay must be between 0 and {DELAY_S_MAX:.0f} seconds, got {delay!r}")
     if headers:
         encode_headers(headers)
-    id, headers = f"{unix_ms():012x}{token_hex(10)}", dict(headers or {})
+    id, headers = new_id(), dict(headers or {})
     for name, value in headers.items():
         advise(isinstance(value, str), "headers should have string values, because some brokers reject other types", name)
     with tracing.message_span("create", topic, id):

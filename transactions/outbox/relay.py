@@ -6,6 +6,9 @@ key are published one at a time. If one of them fails, the messages queued behin
 An outage is tracked for each topic, because it may be confined to that topic, as a missing permission or a full queue is. The relay probes
 a failing topic with only a few messages at a time, with backoff, and publishes the other topics as usual. The probes alternate between the
 oldest messages and those with the fewest attempts, because the failures may be confined to the oldest messages.
+
+The starts and signals of durable sagas go to the coordinator. Their results say nothing about the publisher, and its outages do not apply
+to them.
 """
 
 import asyncio
@@ -16,12 +19,14 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from quorate.backoff import Backoff
-from quorate.errors import QuorateError
+from quorate.errors import Overloaded, QuorateError, Unavailable
 from quorate.logs import application_logger
-from quorate.tasks import wait_until_set
-from quorate.transactions.errors import error_text
+from quorate.tasks import timeout_after, wait_until_set
+from quorate.transactions.errors import Closed, UnknownRun, error_text
 from quorate.transactions.outbox.evidence import Batch, Cause, FailureClassifier, is_network_error
+from quorate.transactions.outbox.message import SAGA_TOPICS
 from quorate.transactions.outbox.publisher import Destination, is_outage
+from quorate.transactions.outbox.sagas import OpenedLog, deliver, start_suffix
 from quorate.transactions.outbox.store import ClaimedMessage, ClaimOrder, OutboxStore, ReturnedMessage
 
 IN_FLIGHT_MAX = 512
@@ -84,7 +89,10 @@ class _Outage:
 
 
 class Relay:
-    def __init__(self, name: str, store: OutboxStore, destination: Destination, settings: RelaySettings) -> None:
+    """A relay without a `destination` needs a store that claims only the messages of durable sagas."""
+
+    def __init__(self, name: str, store: OutboxStore, destination: Destination | None, settings: RelaySettings, sagas: OpenedLog) -> None:
+        self._sagas = sagas
         self._name = name
         self._store = store
         self._destination = destination
@@ -96,7 +104,7 @@ class Relay:
         self._stopping = asyncio.Event()
         self._failed_claims = 0
         self._outages: dict[str | None, _Outage] = {}
-        """The outages by topic. The key None stands for all topics, and is then the only key."""
+        """The outages by topic. The key None stands for all topics of the publisher, and replaces their keys."""
         self._check_clock_at = 0.0
         self._in_flight = 0
         """The number of claimed messages whose results have not been recorded in the table yet."""
@@ -104,6 +112,8 @@ class Relay:
         self._returned: list[ReturnedMessage] = []
         self._has_results = asyncio.Event()
         self._has_settled = asyncio.Event()
+        self.command_count = 0
+        """The number of starts and signals that this relay has delivered."""
 
     def start(self) -> None:
         self._running = asyncio.create_task(self._run())
@@ -152,11 +162,11 @@ class Relay:
         if _now() >= self._check_clock_at and not await self._store.correct_times(self._settings.lease_s, self._settings.backoff_s_max):
             self._check_clock_at = _now() + CLOCK_CHECK_INTERVAL_S
         room = BATCH_MAX - await self._probe(publishing)
-        if None in self._outages:
-            return False
         began, failing = _now(), [topic for topic in self._outages if topic is not None]
-        is_full = await self._start_batch(publishing, room, excluded=failing) == room
-        if failing and not is_full:  # The query has read past the whole backlog of the failing topics, and must not run continuously.
+        only_sagas = self._destination is None or None in self._outages
+        is_full = await self._start_batch(publishing, room, excluded=failing, only_sagas=only_sagas) == room
+        # The query has read past the whole backlog of the other topics, and must not run continuously.
+        if (failing or only_sagas) and not is_full:
             await wait_until_set(self._stopping, _now() - began)
         return is_full
 
@@ -166,7 +176,7 @@ class Relay:
         if (outage := self._outages.get(topic)) is None or outage.probe_at > _now():
             return 0
         choice = ClaimOrder.OLDEST_OF_EACH_TOPIC if outage.count % 2 else ClaimOrder.LEAST_TRIED
-        count = await self._start_batch(publishing, PROBE_COUNT, choice=choice, topic=topic)
+        count = await self._start_batch(publishing, PROBE_COUNT, choice=choice, topic=topic, excluded=() if topic else SAGA_TOPICS)
         outage.probe_at = _now() + self._settings.lease_s / 2  # The results of the probe replace this time.
         if count < PROBE_COUNT:  # So few messages are paced by their own backoff, and need not delay new messages.
             self._outages.pop(topic, None)
@@ -180,10 +190,13 @@ class Relay:
         choice: ClaimOrder = ClaimOrder.OLDEST,
         topic: str | None = None,
         excluded: Collection[str] = (),
+        only_sagas: bool = False,
     ) -> int:
         """Claims up to `count` messages, starts to publish them, and returns their number."""
         begin_until = _now() + self._settings.lease_s / 2
-        claimed = await self._store.claim(count, self._settings.lease_s, choice=choice, topic=topic, excluded=excluded)
+        claimed = await self._store.claim(
+            count, self._settings.lease_s, choice=choice, topic=topic, excluded=excluded, only_sagas=only_sagas
+        )
         self._in_flight += len(claimed)
         batch = Batch(len(claimed))
         for chain in _chains(claimed):
@@ -238,6 +251,9 @@ class Relay:
             return _Failure(
                 ReturnedMessage(claimed, "every process that tried to publish the message exited during the attempt", is_dead=True)
             )
+        if claimed.message.topic in SAGA_TOPICS:
+            return await self._attempt_command(claimed)
+        assert self._destination is not None, "a relay without a publisher claims only the messages of durable sagas"
         if not claimed.has_valid_headers:
             return _Failure(ReturnedMessage(claimed, "the stored headers are not a JSON object", is_dead=True))
         topic, attempt_index = claimed.message.topic, self._classifier.begin()
@@ -267,6 +283,39 @@ class Relay:
         self._has_results.set()
         return None
 
+    async def _attempt_command(self, claimed: ClaimedMessage) -> _Failure | None:
+        """Makes one attempt to deliver a start or a signal to the coordinator. Returns None on success."""
+        message, is_before_start = claimed.message, False
+        failed_count = self._outages.get(message.topic, _Outage()).count
+        try:
+            async with timeout_after(self._settings.lease_s / 2):
+                # A signal gets further attempts while its start is held back. If this query came last, it could miss a delivered start.
+                if message.key is not None and claimed.attempts >= self._settings.attempts:
+                    is_before_start = await self._has_start(message.key)
+                await deliver(self._sagas, message)
+        except asyncio.CancelledError:
+            self._return(ReturnedMessage(claimed))
+            raise
+        except Exception as error:
+            if is_outage(error) and not isinstance(error, Overloaded):  # One full run must not delay the signals of others.
+                self._on_outage(message.topic, error, failed_count)
+            else:
+                self._on_response(message.topic)
+            is_blamed = not is_outage(error) and not (is_before_start and isinstance(error, UnknownRun))
+            returned = self._returned_after(claimed, error, is_blamed=is_blamed)
+            return _Failure(replace(returned, is_dead=True) if isinstance(error, Closed) else returned)
+        self._on_response(message.topic)
+        self.command_count += 1
+        self._published.append(claimed)
+        self._has_results.set()
+        return None
+
+    async def _has_start(self, run: str) -> bool:
+        try:
+            return await self._store.has_start(start_suffix(run))
+        except QuorateError as error:
+            raise Unavailable(str(error)) from None
+
     def _returned_after(self, claimed: ClaimedMessage, error: BaseException, *, is_blamed: bool) -> ReturnedMessage:
         return ReturnedMessage(
             claimed,
@@ -278,7 +327,7 @@ class Relay:
 
     def _scope(self, topic: str) -> str | None:
         """Returns the key of `_outages` that applies to a topic."""
-        return None if None in self._outages else topic
+        return None if None in self._outages and topic not in SAGA_TOPICS else topic
 
     def _on_response(self, topic: str) -> None:
         if self._outages.pop(self._scope(topic), None) is not None:

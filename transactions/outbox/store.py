@@ -29,7 +29,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from quorate.errors import BadRequest, QuorateError
 from quorate.tasks import timeout_after
 from quorate.text import storable
-from quorate.transactions.outbox.message import OutboxMessage, decode_headers, encode_headers
+from quorate.transactions.outbox.message import SAGA_TOPICS, START_TOPIC, OutboxMessage, decode_headers, encode_headers
 from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import (
     CLAIMS,
@@ -104,7 +104,10 @@ class ReturnedMessage:
 
 
 class OutboxStore:
-    def __init__(self, connections: Connections) -> None:
+    """With `only_sagas`, the store leaves all messages alone except the starts and signals of durable sagas."""
+
+    def __init__(self, connections: Connections, *, only_sagas: bool = False) -> None:
+        self._is_own = [OUTBOX.c.topic.in_(SAGA_TOPICS)] if only_sagas else []
         self._connections = connections
         self._dialect = connections.dialect
         self._now = now_ms(connections.dialect)
@@ -112,7 +115,7 @@ class OutboxStore:
         self.insert = insert(OUTBOX).values(created_at=self._now, due_at=self._now + bindparam("delay_ms"))
         self._select_due = cache(self._due)
         self._select_any = select(
-            select(OUTBOX.c.seq).limit(1).scalar_subquery().label("seq"),
+            select(OUTBOX.c.seq).where(*self._is_own).limit(1).scalar_subquery().label("seq"),
             literal_column(f"({self._dialect.read_only_condition})", Boolean).label("is_read_only"),
         )
         self._unacknowledged: list[ClaimedMessage] = []
@@ -140,9 +143,10 @@ class OutboxStore:
         choice: ClaimOrder = ClaimOrder.OLDEST,
         topic: str | None = None,
         excluded: Collection[str] = (),
+        only_sagas: bool = False,
     ) -> list[ClaimedMessage]:
         """Leases up to `count` messages that are due, either of one `topic` or of all topics that are not `excluded`."""
-        due, lease_ms = self._select_due(choice, topic is not None, bool(excluded)), round(lease_s * 1000)
+        due, lease_ms = self._select_due(choice, topic is not None, bool(excluded), only_sagas), round(lease_s * 1000)
         await self.settle([], [ReturnedMessage(each, is_tried=False) for each in self._unacknowledged])
         self._unacknowledged = []
         claimed: list[ClaimedMessage] = []
@@ -181,7 +185,7 @@ class OutboxStore:
             else_=0,
         )
         wrong = select(columns.seq, columns.due_at, columns.attempts, columns.lease_token, left_ms.label("left_ms"), total_ms.label("ms"))
-        wrong = wrong.where(columns.due_at > self._now, delay_ms != 0, left_ms > total_ms).order_by(columns.due_at.desc())
+        wrong = wrong.where(columns.due_at > self._now, delay_ms != 0, left_ms > total_ms, *self._is_own).order_by(columns.due_at.desc())
         corrected_count = 0
         async with self.transaction() as connection:
             for row in (await connection.execute(wrong.limit(CORRECTED_MAX))).all():
@@ -198,16 +202,29 @@ class OutboxStore:
                 corrected_count += 1
         return corrected_count == CORRECTED_MAX
 
+    async def has_start(self, id_suffix: str) -> bool:
+        """Returns True if the outbox holds the start of a durable saga whose message id has this suffix."""
+        found = select(OUTBOX.c.seq).where(OUTBOX.c.topic == START_TOPIC, OUTBOX.c.id.like(f"%{id_suffix}")).limit(1)
+        async with self._connections.control() as connection:
+            return await connection.scalar(found) is not None
+
+    async def saga_keys(self) -> list[str | None]:
+        """Returns the runs for which signals are waiting in the outbox, and also None if a start is waiting."""
+        async with self._connections.control() as connection:
+            return list(await connection.scalars(select(OUTBOX.c.ordering_key).where(OUTBOX.c.topic.in_(SAGA_TOPICS)).distinct()))
+
     async def lock_claims(self, connection: AsyncConnection) -> None:
         """Prevents other relays from claiming messages until the end of the transaction."""
         await connection.execute(select(CLAIMS.c.singleton).with_for_update())
 
-    def _due(self, choice: ClaimOrder, has_topic: bool, has_excluded: bool) -> Select[tuple[object, ...]]:
+    def _due(self, choice: ClaimOrder, has_topic: bool, has_excluded: bool, only_sagas: bool = False) -> Select[tuple[object, ...]]:
         # `+ 0` disables the index on due_at. Most messages are due, but planners would use the index and then sort the whole backlog.
         # A new message without a delay is due whatever the clock said when it was written.
         is_due = or_(OUTBOX.c.due_at + 0 <= self._now, and_(OUTBOX.c.due_at == OUTBOX.c.created_at, OUTBOX.c.attempts == 0))
         if has_topic:
             is_due &= OUTBOX.c.topic == bindparam("only")
+        if only_sagas or self._is_own:
+            is_due &= OUTBOX.c.topic.in_(SAGA_TOPICS)
         if has_excluded:
             is_due &= OUTBOX.c.topic.not_in(bindparam("excluded", expanding=True))
         first = select(OUTBOX.c.seq, OUTBOX.c.topic, OUTBOX.c.ordering_key, OUTBOX.c.attempts).where(is_due).order_by(OUTBOX.c.seq)
@@ -305,7 +322,7 @@ class OutboxStore:
 
 def outbox_row(database: str, dialect: Dialect, message: OutboxMessage, delay_s: float) -> dict[str, Any]:
     """Returns the columns of a new message. `delay_ms` stands in for the two times, which the database's clock determines."""
-    headers = encode_headers(message.headers)
+    headers = "null" if message.topic in SAGA_TOPICS else encode_headers(message.headers)  # See the invariants of sagas.py.
     if len(headers) > MYSQL_HEADERS_BYTES_MAX and is_mysql(dialect):
         raise BadRequest(f"database {database}: headers must be at most {MYSQL_HEADERS_BYTES_MAX:,} bytes as JSON, got {len(headers):,}")
     return {

@@ -4,22 +4,25 @@ Invariant: writing a message needs only the database. The statement runs on the 
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ParamSpec
 
 from sqlalchemy import Connection, Engine, Table, event
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, scoped_session
 
+from quorate.inputs.arguments import require
 from quorate.primitives.decorators import ASYNC_KINDS, kind_of
 from quorate.sync.bridge.calls import run
 from quorate.sync.bridge.wrappers import documented_like
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.sync.transactions.lifetime import Declared, Lifetime
+from quorate.sync.transactions.sagas import Saga, SagaRun
 from quorate.transactions.outbox import outbox as aio
 from quorate.transactions.outbox import publisher as publishers
+from quorate.transactions.outbox import sagas
 from quorate.transactions.outbox.administration import OutboxStatus
 from quorate.transactions.outbox.message import OutboxMessage
 from quorate.transactions.outbox.privileges import is_missing_privilege, with_privilege_advice
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
     from sqlalchemy.pool import ConnectionPoolEntry
 
+P = ParamSpec("P")
 SessionOrConnection = Session | scoped_session[Any] | Connection
 
 
@@ -84,7 +88,7 @@ def for_relay(publisher: AnyPublisher) -> publishers.Publisher | publishers.Publ
 class Outbox(Declared[aio.Outbox]):
     """A transactional outbox. Create it with `Database.outbox`. See `quorate.transactions.Outbox`.
 
-    The first `send` starts the coordinator in the background, and with it the relay.
+    The first message starts the coordinator in the background, and with it the relay.
 
     Example:
         ```python
@@ -126,17 +130,44 @@ class Outbox(Declared[aio.Outbox]):
         delay: float = 0.0,
     ) -> str:
         with aio.new_message(topic, body, key, headers, delay) as message:
-            outbox = self._inner
-            connections, store = outbox._connections, outbox._store
-            connection = own_connection(connections, self._engine, session)
-            self._lifetime.start_in_background()
-            if not outbox._is_created and connections.dialect.has_one_writer:
-                create_now(connection, connections.dialect, OUTBOX)  # Another connection would block on the caller's transaction.
-            elif not outbox._is_created:
-                run(outbox._create)
-            with privilege_advice(connections, OUTBOX_TABLES):
-                connection.execute(store.insert, store.row(message, delay))
-            connection.info[aio.HAS_SENT] = True
+            return self._write(session, message, delay)
+
+    def start(self, session: SessionOrConnection, saga: Saga[P, Any], id: str, /, *args: P.args, **kwargs: P.kwargs) -> str:
+        """Writes the start of a durable saga's run to the outbox. The run starts if and only if the session's transaction commits.
+
+        This call needs only the database. A relay starts the run afterwards, unless a run with this id exists.
+
+        Args:
+            session: A session or connection of this outbox's engine.
+            saga: The saga.
+            id: A text that identifies the run, as for `Saga.start`.
+            *args: The arguments that the saga's function receives after its `SagaContext`.
+            **kwargs: The function's keyword arguments.
+
+        Returns:
+            The id of the message. The run's handle is `saga.get(id)`, whose methods raise `UnknownRun` until the run has started.
+
+        Raises:
+            BadRequest: If an argument is invalid or cannot be stored, or the session belongs to another engine.
+        """
+        return self._write(session, start_message(saga, id, args, kwargs))
+
+    @documented_like(aio.Outbox.signal)
+    def signal(self, session: SessionOrConnection, run: SagaRun[Any], name: str, value: object = None, *, id: str | None = None) -> str:
+        return self._write(session, signal_message(run, name, value, id))
+
+    def _write(self, session: SessionOrConnection, message: OutboxMessage, delay_s: float = 0.0) -> str:
+        outbox = self._inner
+        connections, store = outbox._connections, outbox._store
+        connection = own_connection(connections, self._engine, session)
+        self._lifetime.start_in_background()
+        if not outbox._is_created and connections.dialect.has_one_writer:
+            create_now(connection, connections.dialect, OUTBOX)  # Another connection would block on the caller's transaction.
+        elif not outbox._is_created:
+            run(outbox._create)
+        with privilege_advice(connections, OUTBOX_TABLES):
+            connection.execute(store.insert, store.row(message, delay_s))
+        connection.info[aio.HAS_SENT] = True
         return message.id
 
     @documented_like(aio.Outbox.status)
@@ -163,6 +194,16 @@ class Outbox(Declared[aio.Outbox]):
     def _on_checkin(self, _: object, entry: "ConnectionPoolEntry") -> None:
         if entry.info.pop(aio.HAS_SENT, False) and not self._runtime.is_inherited:
             self._runtime.loop.call_soon_threadsafe(self._object._wake)
+
+
+def start_message(saga: Saga[..., Any], id: str, args: Sequence[object], kwargs: Mapping[str, object]) -> OutboxMessage:
+    require(isinstance(saga, Saga), "saga", "a saga that was declared with the synchronous API", saga)
+    return sagas.start_message(saga._inner, id, args, kwargs)
+
+
+def signal_message(run: SagaRun[Any], name: str, value: object, id: str | None) -> OutboxMessage:
+    require(isinstance(run, SagaRun), "run", "the result of `get` on a saga of the synchronous API", run)
+    return sagas.signal_message(run._inner, name, value, id)
 
 
 def own_connection(connections: Connections, engine: Engine, session: SessionOrConnection) -> Connection:

@@ -41,6 +41,29 @@ def test_a_worker_waits_for_the_cluster_and_hands_its_run_over_on_sigterm(projec
         wait_until(lambda: ["slow step", "debit a"] == entries(), "the next worker continues")
 
 
+@only("postgresql")
+def test_a_start_outlasts_its_writer_and_an_outage_that_does_not_delay_other_messages(project: Project, cluster: LocalCluster) -> None:
+    project.quorate["OUTBOX"] = {"PUBLISHER": "shop.publishing.record", "ATTEMPTS": 1, "BACKOFF": 0.2}
+    cluster.kill(cluster.wait_leader())
+    project.manage("migrate")
+    program = """
+        import os
+        from orders.actions import order
+
+        with transaction.atomic():
+            transaction.on_commit(lambda: os._exit(9))
+            outbox.start(order, "a")
+            outbox.signal(order.get("a"), "paid")
+            outbox.send("orders", 7)
+    """
+    project.python(program, code=9)
+    with project.worker():
+        wait_until(lambda: [(2, 2)] == project.sql("SELECT count(*), count(last_error) FROM quorate_outbox"), "the message is published")
+        cluster.start()
+        wait_until(lambda: ("debit a",) in project.sql("SELECT text FROM shop_entry"), "the run ends")
+    assert [] == project.sql("SELECT * FROM quorate_dead_letters")
+
+
 def test_only_sagas_need_the_second_migration_and_old_results_are_deleted(project: Project, cluster: LocalCluster) -> None:
     program = """
         from django.core.management import call_command

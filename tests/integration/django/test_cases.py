@@ -38,7 +38,16 @@ def test_the_central_cases_pass(project: Project) -> None:
 @only("sqlite", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("postgresql", "mariadb")))
 def test_the_cases_of_durable_sagas_pass(project: Project) -> None:
     project.add_sagas()
+    del project.quorate["OUTBOX"]  # Starts and signals need no publisher.
     run_cases(project, "orders.cases")
+
+
+@pytest.mark.full
+@only("sqlite")
+def test_a_test_database_in_a_file_can_relay_starts_beside_a_publisher(project: Project) -> None:
+    project.add_sagas()
+    project.database["TEST"] = {"NAME": "test.db"}
+    assert "skipped" not in project.manage("test", "--noinput", "orders.cases.ThroughTheOutbox")
 
 
 @pytest.mark.full

@@ -12,7 +12,7 @@ from shop.actions import hooks
 from shop.models import Entry, entries
 
 from orders.actions import order, seating
-from quorate.django import coordinator, outbox
+from quorate.django import coordinator, outbox, run_worker
 from quorate.sync import BadRequest
 from quorate.sync.transactions import Outcome, UnknownRun
 from quorate.testing import ClusterMixin
@@ -125,7 +125,7 @@ class Runs(ClusterMixin, TransactionTestCase):
     def test_an_atomic_block_must_defer_its_calls(self):
         run = order.get("a")
         for call in (partial(order.start, "a"), partial(run.signal, "paid"), run.cancel):
-            with transaction.atomic(), self.assertRaisesRegex(BadRequest, "on_commit.*outbox"):
+            with transaction.atomic(), self.assertRaisesRegex(BadRequest, "atomic block.*`outbox.s"):
                 call()
         with suppress(ValueError), transaction.atomic():
             transaction.on_commit(partial(order.start, "a"))
@@ -144,3 +144,35 @@ class InTestCase(ClusterMixin, TestCase):
         assert "ready" == order.get("a").status().state
         with self.assertRaisesMessage(BadRequest, "TransactionTestCase"), coordinator.run_sagas():
             pass
+
+    def test_pending_shows_starts_and_signals(self):
+        outbox.start(order, "a")
+        outbox.signal(order.get("a"), "paid", 7, id="event")
+        expected = [{"run": "shop/order/a", "args": [], "kwargs": {}}, {"run": "shop/order/a", "name": "paid", "value": 7}]
+        assert expected == [message.body for message in outbox.pending()]
+
+
+@skipIf(connection.vendor == "sqlite" and not connection.settings_dict["TEST"]["NAME"], "a worker needs a database in a file")
+class ThroughTheOutbox(ClusterMixin, TransactionTestCase):
+    def test_a_start_and_a_signal_commit_with_their_atomic_block(self):
+        with run_worker():
+            with suppress(ValueError), transaction.atomic():
+                outbox.start(order, "b")
+                raise ValueError
+            with transaction.atomic():
+                outbox.signal(order.get("a"), "paid", using="default")
+                outbox.start(order, "a", using="default")
+            self.quorate_cluster.wait_for_sagas()
+            assert ["try a", "confirm a", "debit a"] == entries()
+            self.assertRaises(UnknownRun, order.get("b").status)
+
+    def test_an_action_starts_other_runs(self):
+        def fan_out():
+            hooks.clear()
+            outbox.start(order, "child")
+
+        hooks["try"] = fan_out
+        with run_worker():
+            outbox.start(order, "a")
+            self.quorate_cluster.wait_for_sagas()
+            assert ["try a", "try child"] == entries()

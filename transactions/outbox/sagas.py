@@ -1,0 +1,105 @@
+"""The outbox messages that start and signal durable sagas, and their delivery to the coordinator.
+
+Invariants:
+
+- Such a message never reaches a publisher. Its stored headers are not a JSON object, so the relay of a release that does not know its topic
+  makes it a dead letter.
+- Its body is a command of the coordinator. Those commands are idempotent, so a redelivery has no further effect.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from hashlib import sha256
+from typing import Any, get_args
+
+from msgpack import unpackb
+
+from quorate import tracing
+from quorate.errors import BadRequest, Overloaded, QuorateError, Unavailable
+from quorate.inputs.arguments import require
+from quorate.transactions.encoding import MALFORMED, Refusal
+from quorate.transactions.errors import Closed, UnknownRun
+from quorate.transactions.log import unfinished_upgrade
+from quorate.transactions.outbox.message import SIGNAL_TOPIC, START_TOPIC, MessageRejected, OutboxMessage, new_id
+from quorate.transactions.records import pack
+from quorate.transactions.sagas.api import Saga, SagaRun
+from quorate.transactions.sagas.commands import SendSignal, SignalRun, StartRun
+from quorate.transactions.sagas.log import SagaLog
+from quorate.transactions.sagas.values import decode, is_equal
+
+CONTENT_TYPE = "application/vnd.quorate.command"
+SagaCommand = StartRun | SignalRun | SendSignal
+OpenedLog = Callable[[], SagaLog]
+"""Returns the log of this process's coordinator, or raises a QuorateError while that coordinator is not running."""
+
+
+class SagaMessage(OutboxMessage):
+    """A start or a signal in the outbox."""
+
+    @cached_property
+    def command(self) -> SagaCommand:
+        """The stored command. Accessing it raises `MessageRejected` if the stored bytes are not such a command."""
+        try:
+            tag, *fields = unpackb(self.data)
+            command: SagaCommand = {kind.tag: kind for kind in get_args(SagaCommand)}[tag].checked(fields)
+        except (*MALFORMED, KeyError, Refusal):
+            raise MessageRejected(f"message {self.id} is neither a start nor a signal that this release can read") from None
+        return command
+
+    @cached_property
+    def body(self) -> object:
+        """The run, and either the arguments of the start or the name and value of the signal."""
+        if isinstance(command := self.command, StartRun):
+            args, kwargs = decode(command.arguments)
+            return {"run": command.key, "args": args, "kwargs": kwargs}
+        return {"run": command.run, "name": command.name, "value": decode(command.value)}
+
+
+def start_message(saga: Saga[..., Any], id: str, args: Sequence[object], kwargs: Mapping[str, object]) -> SagaMessage:
+    """Validates a start. It has no ordering key, so no signal can hold it back."""
+    require(isinstance(saga, Saga), "saga", "a saga that was declared with quorate.transactions.Coordinator.saga", saga)
+    command = saga._start_command(id, args, kwargs)  # noqa: SLF001
+    with tracing.span(f"start {saga.name}", {"quorate.saga.run": command.key}) as span:
+        command.trace = span.carried
+    return SagaMessage(new_id(start_suffix(command.key)), START_TOPIC, pack(command.row), CONTENT_TYPE)
+
+
+def signal_message(run: SagaRun[Any], name: str, value: object, id: str | None) -> SagaMessage:
+    """Validates a signal. Its ordering key is the key of its run."""
+    require(isinstance(run, SagaRun), "run", "the result of `get` on a saga of quorate.transactions", run)
+    command = run._signal_command(name, value, id)  # noqa: SLF001
+    return SagaMessage(new_id(), SIGNAL_TOPIC, pack(command.row), CONTENT_TYPE, command.run)
+
+
+def start_suffix(run: str) -> str:
+    """Returns the last digits of the id of every message that starts a run. A signal finds its waiting start by them."""
+    return sha256(run.encode()).hexdigest()[:10]
+
+
+def without_coordinator() -> SagaLog:
+    raise Unavailable("this process has no coordinator for durable sagas")
+
+
+async def deliver(opened: OpenedLog, message: OutboxMessage) -> None:
+    """Sends a start or a signal to the coordinator. Raises Unavailable unless the failure is caused by the message or by its run."""
+    command = SagaMessage(message.id, message.topic, message.data).command
+    try:
+        log = opened()
+    except QuorateError:
+        raise Unavailable("the coordinator of this process is not running") from None
+    try:
+        if isinstance(command, StartRun):
+            command.gid = log.log.new_gid()
+            await log.write(command)
+        else:
+            await log.signal(command, is_equal)
+    except (Closed, UnknownRun):
+        raise
+    except QuorateError as error:
+        if isinstance(command, StartRun):  # A start was validated when it was written, so only the cluster's state can be the cause.
+            raise Unavailable(f"cannot start run {command.key}: {error}") from None
+        if isinstance(error, Overloaded) and not error.is_over_quota:  # The run has too many unread signals.
+            raise
+        if isinstance(error, BadRequest) and not error.message.endswith(unfinished_upgrade("").message):
+            raise
+        raise Unavailable(f"cannot signal run {command.run}: {error}") from None
