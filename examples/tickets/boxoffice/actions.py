@@ -5,26 +5,39 @@ from django.db.models import F
 from boxoffice import payments
 from boxoffice.models import Concert, Ticket
 from quorate.django import action, coordinator, outbox
+from quorate.sync import Unavailable
 from quorate.sync.transactions import Closed, Refused, SagaContext, UnknownRun, branch_key, detached
 
 
-@action
-def reserve(ticket: str, customer: str) -> None:
+def take_seat(ticket: str, customer: str) -> None:
     if not Concert.objects.filter(seats_left__gt=0).update(seats_left=F("seats_left") - 1):
         raise Refused("the concert is sold out")
     Ticket.objects.create(id=ticket, customer=customer)
 
 
-@reserve.confirm
-def issue(ticket: str, customer: str) -> None:
+def sell_seat(ticket: str) -> None:
     Ticket.objects.filter(id=ticket).update(is_paid=True)
     outbox.send("sold", {"ticket": ticket})  # The message commits together with the update.
 
 
-@reserve.cancel
-def release(ticket: str, customer: str) -> None:
+def free_seat(ticket: str) -> None:
     Ticket.objects.filter(id=ticket).delete()
     Concert.objects.update(seats_left=F("seats_left") + 1)
+
+
+@action
+def reserve(ticket: str, customer: str) -> None:
+    take_seat(ticket, customer)
+
+
+@reserve.confirm
+def issue(ticket: str, customer: str) -> None:
+    sell_seat(ticket)
+
+
+@reserve.cancel
+def release(ticket: str, customer: str) -> None:
+    free_seat(ticket)
 
 
 @coordinator.action
@@ -38,14 +51,26 @@ def refund(card: str) -> None:
     payments.refund(idempotency_key=branch_key())
 
 
+@action
+def complete(ticket: str) -> None:
+    sell_seat(ticket)
+
+
+@action
+def expire(ticket: str) -> None:
+    free_seat(ticket)
+
+
 @coordinator.saga("reservation", version=1)
-def reservation(saga: SagaContext, customer: str, seconds: int) -> None:
-    """Holds a seat until it is paid for or expires. The run's id is the ticket. Returning commits, so `issue` runs."""
-    reserve(saga.id, customer)
+def reservation(saga: SagaContext, seconds: int) -> None:
+    """Sells or frees a seat that the view has taken. The run's id is the ticket."""
+    saga.commit()  # There is nothing to roll back, so the following actions need no compensations.
     try:
         saga.wait("paid", timeout=seconds)
     except TimeoutError:
-        raise Refused("the reservation has expired") from None  # This rolls back, so `release` runs.
+        expire(saga.id)
+    else:
+        complete(saga.id)
 
 
 @coordinator.saga("payment", version=1)
@@ -58,10 +83,15 @@ def payment(saga: SagaContext, ticket: str, card: str) -> None:
 
 @coordinator.action
 def report_payment(ticket: str) -> bool:
+    """Signals the run directly. `outbox.signal` could not report that the payment came too late and must be refunded."""
     try:
         with detached():  # A retry sends the same value, and succeeds. A second payment sends another.
             reservation.get(ticket).signal("paid", branch_key())
-    except (Closed, UnknownRun):
+    except Closed:
+        return False
+    except UnknownRun:
+        if Ticket.objects.filter(id=ticket, is_paid=False).exists():
+            raise Unavailable("the start of the reservation is still in the outbox") from None  # The step is retried.
         return False
     return True
 

@@ -4,21 +4,22 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from uuid import uuid4
 
+from django.db import transaction
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 from django.views.decorators.http import require_POST
 
 from boxoffice import payments
-from boxoffice.actions import charge, payment, reservation, reserve
+from boxoffice.actions import charge, payment, reservation, reserve, take_seat
 from boxoffice.models import Concert, Receipt, SalesReport, Ticket
-from quorate.django import client, coordinator, rate_limit
-from quorate.sync import DistributedRateLimiter, Lock, QuorateError, Refused, Unavailable
+from quorate.django import client, coordinator, outbox, rate_limit
+from quorate.sync import DistributedRateLimiter, Lock, QuorateError, Refused
 from quorate.sync.transactions import RolledBack, SagaRun
 
 TICKETS_PER_CUSTOMER = 2
 RESERVATION_S = 30 * 60
-WAIT_S, POLL_S = 10, 0.05
-"""How long a request waits for a durable saga, and how often it looks for the reserved seat."""
+WAIT_S = 10
+"""How long a request waits for a durable saga."""
 
 purchases = DistributedRateLimiter("purchases", rate="5/min", on=client, mode="strict")
 
@@ -72,13 +73,10 @@ def hold(request: HttpRequest, customer: str) -> JsonResponse:
     seconds = request.POST.get("seconds", str(RESERVATION_S))
     if not seconds.isdecimal() or not 1 <= float(seconds) <= RESERVATION_S:
         return JsonResponse({"error": f"seconds must be between 1 and {RESERVATION_S}"}, status=400)
-    with another_ticket(customer) as ticket:
-        run = reservation.start(ticket, customer, int(seconds))
-        for _ in range(round(WAIT_S / POLL_S)):  # The customer learns the ticket, and can pay, only once it has a seat.
-            if has_ended(run, timeout=POLL_S) or Ticket.objects.filter(id=ticket).exists():
-                return JsonResponse({"ticket": ticket}, status=201)
-        run.cancel("no worker reserved the seat in time")
-    raise Unavailable("the seat could not be reserved in time; try again")
+    with another_ticket(customer) as ticket, transaction.atomic():
+        take_seat(ticket, customer)
+        outbox.start(reservation, ticket, int(seconds))  # No crash can leave a taken seat without the run that frees it.
+    return JsonResponse({"ticket": ticket}, status=201)
 
 
 @sale

@@ -104,7 +104,9 @@ def test_the_readme_is_true_and_the_limits_and_reservations_hold_across_processe
 
         assert {201: 2, 409: 3, 429: 7} == statuses
         assert 3 == wait_until(shop.settled, "the records agree")["sold"]
-        kept, expiring = shop.reserve("bob"), shop.reserve("eve", seconds=5)
+        kept = shop.reserve("bob")
+        os.kill(shop.pid("worker"), signal.SIGKILL)  # A reservation needs no worker.
+        expiring = shop.reserve("eve", seconds=5)
 
     with running_shop(tmp_path) as shop:
         assert 409 == shop.buy("alan", "declined").status_code
