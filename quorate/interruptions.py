@@ -12,8 +12,8 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from types import FrameType, TracebackType
 
 from quorate.tasks import cancellation_count
@@ -57,6 +57,20 @@ def is_meant_for_program(error: BaseException) -> bool:
     """
     may_be_ctrl_c = isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler
     return isinstance(error, GeneratorExit) or is_interruption(error) or (may_be_ctrl_c and _is_main_thread())
+
+
+@contextmanager
+def exits_as_errors() -> Iterator[None]:
+    """Turns the `SystemExit` or similar exception of a function that runs in the background into a RuntimeError."""
+    earlier_count = cancellation_count()
+    try:
+        with InterruptionWatch(SHUTDOWN_SIGNALS):
+            yield
+    except BaseException as error:
+        is_cancelled = isinstance(error, asyncio.CancelledError) and is_requested(error, earlier_count)
+        if isinstance(error, Exception) or is_cancelled or is_meant_for_program(error):
+            raise
+        raise RuntimeError(f"the function raised {error!r}") from error
 
 
 def as_interruption(error: BaseException) -> BaseException:

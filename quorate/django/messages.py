@@ -72,7 +72,7 @@ class Outbox:
         with new_message(topic, body, key, headers, delay) as message:
             return _write(connection, message, delay)
 
-    def start(self, saga: Saga[..., Any], id: str, /, *args: object, using: str = DEFAULT_DB_ALIAS, **kwargs: object) -> str:
+    def start_run(self, saga: Saga[..., Any], id: str, /, *args: object, using: str = DEFAULT_DB_ALIAS, **kwargs: object) -> str:
         """Writes the start of a durable saga's run to the outbox. The run starts if and only if the enclosing atomic block commits.
 
         This call needs only the database. A relay starts the run afterwards, unless a run with this id exists.
@@ -94,7 +94,9 @@ class Outbox:
         """
         return _write(_connection(using), start_message(saga, id, args, kwargs))
 
-    def signal(self, run: SagaRun[Any], name: str, value: object = None, *, id: str | None = None, using: str = DEFAULT_DB_ALIAS) -> str:
+    def signal_run(
+        self, run: SagaRun[Any], name: str, value: object = None, *, id: str | None = None, using: str = DEFAULT_DB_ALIAS
+    ) -> str:
         """Writes a signal for a durable saga's run to the outbox. It is sent if and only if the enclosing atomic block commits.
 
         This call needs only the database. The signals of one run are sent in order. A signal whose run does not exist yet is retried, and

@@ -82,11 +82,11 @@ class _ProjectLifetime(Lifetime):
     def check_changing_run(self, operation: str) -> None:
         # In an action, the coordinator refuses the call with its own advice.
         if owning_transaction() is None and (connection := _connection_in_transaction()) is not None:
-            remedy = f"use `outbox.{operation}`, which commits with the block, or call it after the block"
+            remedy = f"use `outbox.{operation}_run`, which commits with the block, or call it after the block"
             if operation not in ("start", "signal"):
                 remedy = (
                     f"call it after the block or in `transaction.on_commit(..., using={connection.alias!r})`. If a crash after the commit "
-                    "must not lose the call, use `outbox.signal`, and let the saga raise `Refused`"
+                    "must not lose the call, use `outbox.signal_run`, and let the saga raise `Refused`"
                 )
             raise BadRequest(
                 f"`{operation}` cannot be called inside an atomic block of database {connection.alias!r}, because a rollback would not "

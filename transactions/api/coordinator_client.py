@@ -123,7 +123,7 @@ class Coordinator:
         self._participants = Participants(check_service(os.environ.get(SERVICE_VARIABLE) or None if service is None else service))
         self._messages = TopicsResource()
         self._participants.add_resource(self._messages)
-        self._sagas = self._participants.sagas = SagaRegistry(self._participants, self._opened)
+        self._sagas = SagaRegistry(self._participants, self._opened)
         self._log: CoordinatorLog | None = None
         self._worker: Worker
         self._cluster: Client | None = None
@@ -175,7 +175,16 @@ class Coordinator:
         from quorate.transactions.api.declared_database import Database
 
         self._check_declaring(f"database {name!r}")
-        return Database(check_name(name, "database"), url, mode, self._participants, self._current, self._check_declaring, sessionmaker)
+        return Database(
+            check_name(name, "database"),
+            url,
+            mode,
+            self._participants,
+            self._current,
+            self._check_declaring,
+            sessionmaker,
+            sagas=self._sagas,
+        )
 
     def finish_branches_in(self, name: str, url: "str | AsyncEngine") -> None:
         """Declares a database for recovery only. This process finishes the branches that other processes have left unfinished in the

@@ -24,6 +24,7 @@ from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.publisher import Publish, Publisher
 from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.resources import check_name
+from quorate.transactions.sagas.registry import SagaRegistry
 from quorate.transactions.sql.connections import replace_inherited_connections
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.session_writes import holding
@@ -69,7 +70,10 @@ class Database(RenamedMembers, Generic[S]):
         current: Callable[[], ActionHost],
         check_declaring: Callable[[str], None],
         sessionmaker: Callable[..., S] | None = None,
+        *,
+        sagas: SagaRegistry | None = None,
     ) -> None:
+        self._sagas = sagas
         self.name = name
         self.mode = mode
         if isinstance(url, MAKERS):
@@ -211,7 +215,8 @@ class Database(RenamedMembers, Generic[S]):
             raise BadRequest(
                 f"database {self.name} already has an outbox; use the existing outbox, and let its publisher route messages by topic"
             )
-        sagas = self._participants.sagas
+        sagas = self._sagas
+        assert sagas is not None, "`Coordinator.database` passes its sagas"
         self._outbox = Outbox(self._resource.connections, publisher, RelaySettings(attempts, lease, backoff), lambda: sagas.log)
         sagas.companions.append(self._outbox._relaying_sagas)  # noqa: SLF001
         self._participants.services.append(self._outbox)

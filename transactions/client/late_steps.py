@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from quorate.backoff import Backoff
 from quorate.errors import QuorateError
+from quorate.interruptions import exits_as_errors
 from quorate.logs import application_logger
 from quorate.tasks import BackgroundTasks, timeout_after
 from quorate.transactions.commands import AlreadyDecided, ShowResult
@@ -131,7 +132,8 @@ class LateSteps:
     async def _attempt(self, log: CoordinatorLog, gid: str, repeat: Repeat, compensate: Compensate) -> None:
         try:
             for step in reversed(repeat.steps):
-                await compensate(step)
+                with exits_as_errors():
+                    await compensate(step)
         except Exception as error:
             application_logger().warning("a second compensation will be retried", gid=gid, reason=error_text(error))
         await self.end_attempt(log, gid, repeat)

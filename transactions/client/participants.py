@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 from itertools import combinations
-from typing import TYPE_CHECKING
 
 from msgpack import unpackb
 
@@ -28,9 +27,6 @@ from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.owners import AGAIN, Claims, gid_suffix, owner_of, plain_name, qualified
 from quorate.transactions.records import Branch, BranchState, Mode, capability
 from quorate.transactions.resources import BranchId, BranchResult, DatabaseResource, ResourceManager, UndoingResource
-
-if TYPE_CHECKING:
-    from quorate.transactions.sagas.registry import SagaRegistry
 
 STATES = {
     BranchResult.COMMITTED: BranchState.COMMITTED,
@@ -99,7 +95,6 @@ class Participants:
         """The branches that this process is currently committing or rolling back."""
         self.transactions = OpenTransactions()
         self.late_steps = LateSteps()
-        self.sagas: SagaRegistry
 
     def add_resource(self, resource: ResourceManager) -> None:
         if self.resources.setdefault(resource.name, resource) is not resource:

@@ -12,10 +12,9 @@ from msgpack import unpackb
 from quorate import tracing
 from quorate.cluster.client import Subscription
 from quorate.errors import BadRequest, QuorateError
-from quorate.interruptions import SHUTDOWN_SIGNALS, InterruptionWatch
+from quorate.interruptions import exits_as_errors
 from quorate.logs import application_logger, warn_once
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_set
-from quorate.transactions.actions.failures import Failure, failure_of
 from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import Closed, error_text
@@ -199,12 +198,10 @@ class Worker:
         name = f"{'commit' if commit else 'rollback'} {branch.participant_name}"
         try:
             attributes = {"quorate.transaction.id": gid, "quorate.branch.id": branch.id}
-            with tracing.span(name, attributes, branch.trace) as span, InterruptionWatch(SHUTDOWN_SIGNALS):
+            with tracing.span(name, attributes, branch.trace) as span, exits_as_errors():
                 state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit, is_own=False)
                 span.end("heuristic" if state is BranchState.HEURISTIC else None)
-        except BaseException as error:
-            if failure_of(error, 0, is_clean=False, is_in_worker=True) is Failure.STOPPED:
-                raise
+        except Exception as error:
             application_logger().warning("could not finish a branch yet", gid=gid, branch=branch.id, reason=error_text(error))
             await self._log.failed(gid, branch.id, f"{type(error).__name__}: {error_text(error)}")
         else:

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, ParamSpec, overload
+from typing import TYPE_CHECKING, Any, ParamSpec
 
 from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
@@ -121,19 +121,12 @@ class Outbox(BackgroundService, RenamedMembers):
         with new_message(topic, body, key, headers, delay) as message:
             return await self._write(session, message, delay)
 
-    @overload
-    async def start(
+    async def start_run(
         self, session: AsyncSession | AsyncConnection, saga: Saga[P, Any], id: str, /, *args: P.args, **kwargs: P.kwargs
-    ) -> str: ...
-
-    @overload
-    async def start(self, /) -> None: ...
-
-    async def start(self, session: Any = None, saga: Any = None, id: str = "", /, *args: object, **kwargs: object) -> str | None:
+    ) -> str:
         """Writes the start of a durable saga's run to the outbox. The run starts if and only if the session's transaction commits.
 
-        This call needs only the database. A relay starts the run afterwards, unless a run with this id exists. The form without
-        arguments is reserved for the coordinator, which starts the outbox's background work with it.
+        This call needs only the database. A relay starts the run afterwards, unless a run with this id exists.
 
         Args:
             session: A session or connection of this outbox's engine.
@@ -148,12 +141,9 @@ class Outbox(BackgroundService, RenamedMembers):
         Raises:
             BadRequest: If an argument is invalid or cannot be stored, or the session belongs to another engine.
         """
-        if session is None and saga is None and not kwargs:
-            await self._start()
-            return None
         return await self._write(session, start_message(saga, id, args, kwargs))
 
-    async def signal(
+    async def signal_run(
         self, session: AsyncSession | AsyncConnection, run: SagaRun[Any], name: str, value: object = None, *, id: str | None = None
     ) -> str:
         """Writes a signal for a durable saga's run to the outbox. It is sent if and only if the session's transaction commits.
@@ -221,8 +211,11 @@ class Outbox(BackgroundService, RenamedMembers):
                 await self._store.create()
                 self._is_created = True
 
-    async def _start(self) -> None:
-        """Creates the tables, and starts the relay if there is a publisher."""
+    async def start(self) -> None:
+        """Creates the tables, and starts the relay if there is a publisher. The coordinator calls this method when it is entered.
+
+        :meta private:
+        """
         self._has_sent = asyncio.Event()  # An event is bound to one event loop.
         try:
             await self._create()
@@ -298,7 +291,7 @@ def new_message(topic: str, body: object, key: str | None, headers: Mapping[str,
     """Validates the arguments of `Outbox.send` before the caller's transaction is used, and yields a new message inside its span."""
     check_column_text(topic, "topic", NAME_LENGTH_MAX)
     if topic.rstrip() in SAGA_TOPICS:  # MariaDB ignores trailing spaces.
-        raise BadRequest(f"the topic {topic!r} is reserved for durable sagas; use `outbox.start`, `outbox.signal` or another topic")
+        raise BadRequest(f"the topic {topic!r} is reserved for durable sagas; use `outbox.start_run`, `outbox.signal_run` or another topic")
     if key is not None:
         check_column_text(key, "key", NAME_LENGTH_MAX)
     check_number(delay, "delay")

@@ -75,7 +75,7 @@ class SagaRegistry:
         if (owner := owning_transaction()) is not None:
             raise BadRequest(
                 f"`{operation}` cannot be called in transaction {owner.life.gid}, because a rollback would not undo it; call it "
-                "afterwards, from the consumer of a message, or inside `with detached():`"
+                "afterwards or inside `with detached():`, or use `outbox.start_run` or `outbox.signal_run` in a database's session"
             )
         return self.log
 

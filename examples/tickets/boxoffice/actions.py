@@ -83,7 +83,7 @@ def payment(saga: SagaContext, ticket: str, card: str) -> None:
 
 @coordinator.action
 def report_payment(ticket: str) -> bool:
-    """Signals the run directly. `outbox.signal` could not report that the payment came too late and must be refunded."""
+    """Signals the run directly. `outbox.signal_run` could not report that the payment came too late and must be refunded."""
     try:
         with detached():  # A retry sends the same value, and succeeds. A second payment sends another.
             reservation.get(ticket).signal("paid", branch_key())

@@ -75,7 +75,7 @@ def hold(request: HttpRequest, customer: str) -> JsonResponse:
         return JsonResponse({"error": f"seconds must be between 1 and {RESERVATION_S}"}, status=400)
     with another_ticket(customer) as ticket, transaction.atomic():
         take_seat(ticket, customer)
-        outbox.start(reservation, ticket, int(seconds))  # No crash can leave a taken seat without the run that frees it.
+        outbox.start_run(reservation, ticket, int(seconds))  # No crash can leave a taken seat without the run that frees it.
     return JsonResponse({"ticket": ticket}, status=201)
 
 

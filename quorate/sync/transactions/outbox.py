@@ -132,28 +132,12 @@ class Outbox(Declared[aio.Outbox]):
         with aio.new_message(topic, body, key, headers, delay) as message:
             return self._write(session, message, delay)
 
-    def start(self, session: SessionOrConnection, saga: Saga[P, Any], id: str, /, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Writes the start of a durable saga's run to the outbox. The run starts if and only if the session's transaction commits.
-
-        This call needs only the database. A relay starts the run afterwards, unless a run with this id exists.
-
-        Args:
-            session: A session or connection of this outbox's engine.
-            saga: The saga.
-            id: A text that identifies the run, as for `Saga.start`.
-            *args: The arguments that the saga's function receives after its `SagaContext`.
-            **kwargs: The function's keyword arguments.
-
-        Returns:
-            The id of the message. The run's handle is `saga.get(id)`, whose methods raise `UnknownRun` until the run has started.
-
-        Raises:
-            BadRequest: If an argument is invalid or cannot be stored, or the session belongs to another engine.
-        """
+    @documented_like(aio.Outbox.start_run)
+    def start_run(self, session: SessionOrConnection, saga: Saga[P, Any], id: str, /, *args: P.args, **kwargs: P.kwargs) -> str:
         return self._write(session, start_message(saga, id, args, kwargs))
 
-    @documented_like(aio.Outbox.signal)
-    def signal(self, session: SessionOrConnection, run: SagaRun[Any], name: str, value: object = None, *, id: str | None = None) -> str:
+    @documented_like(aio.Outbox.signal_run)
+    def signal_run(self, session: SessionOrConnection, run: SagaRun[Any], name: str, value: object = None, *, id: str | None = None) -> str:
         return self._write(session, signal_message(run, name, value, id))
 
     def _write(self, session: SessionOrConnection, message: OutboxMessage, delay_s: float = 0.0) -> str:

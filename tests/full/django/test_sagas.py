@@ -52,8 +52,8 @@ def test_a_start_outlasts_its_writer_and_an_outage_that_does_not_delay_other_mes
 
         with transaction.atomic():
             transaction.on_commit(lambda: os._exit(9))
-            outbox.start(order, "a")
-            outbox.signal(order.get("a"), "paid")
+            outbox.start_run(order, "a")
+            outbox.signal_run(order.get("a"), "paid")
             outbox.send("orders", 7)
     """
     project.python(program, code=9)

@@ -20,8 +20,8 @@ def test_a_committed_start_fans_out_before_wait_for_sagas_returns(store: Store, 
     @bank.action
     def spawn(session, amount):
         for account in (1, 2):
-            outbox.start(session, credit, f"to {account}", account=account)
-            outbox.signal(session, credit.get(f"to {account}"), "amount", amount, id="first")
+            outbox.start_run(session, credit, f"to {account}", account=account)
+            outbox.signal_run(session, credit.get(f"to {account}"), "amount", amount, id="first")
 
     deposit = bank.action(add)
 
@@ -37,11 +37,11 @@ def test_a_committed_start_fans_out_before_wait_for_sagas_returns(store: Store, 
 
     with InProcessCluster() as cluster, coordinator, coordinator.run_sagas():
         with suppress(Stop), Session(bank.engine) as session, session.begin():
-            outbox.start(session, payroll, "rolled back", 9)
+            outbox.start_run(session, payroll, "rolled back", 9)
             raise Stop
         with Session(bank.engine) as session, session.begin():
-            outbox.start(session, payroll, "may", 5)
-            outbox.signal(session, payroll.get("never started"), "ignored")
+            outbox.start_run(session, payroll, "may", 5)
+            outbox.signal_run(session, payroll.get("never started"), "ignored")
         cluster.wait_for_sagas()
 
         assert [100, 105, 105, 100] == store.balances()

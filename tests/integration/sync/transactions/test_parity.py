@@ -17,7 +17,6 @@ EXCEPTIONS = {
     "Coordinator.aiohttp": "aiohttp has no synchronous API.",
     "Coordinator.aiohttp_client": "See Coordinator.aiohttp.",
     "Coordinator.requests": "requests has no asyncio API.",
-    "Outbox.start": "The asyncio method also has a form without arguments, which starts the relay. See test_outbox_sagas.py.",
     "TransactionMiddleware.__call__": "It implements WSGI instead of ASGI.",
     **{
         f"Broker.{name}": "The built-in publishers are the same classes in both APIs. Only the relay calls them."
@@ -39,7 +38,8 @@ TESTED_BY_BEHAVIOR = {
     "Database.action": "test_actions.py",
     "Database.is_first_delivery": "test_outbox.py",
     "Outbox.send": "test_outbox.py",
-    "Outbox.signal": "test_outbox_sagas.py",
+    "Outbox.start_run": "test_outbox_sagas.py",
+    "Outbox.signal_run": "test_outbox_sagas.py",
     "Publisher.publish": "test_outbox.py",
     "TransactionMiddleware.__init__": "the tests of the WSGI middleware",
 }

@@ -44,8 +44,8 @@ class Application:
 
     async def start_and_pay(self, id: str) -> None:
         async with self.begin() as connection:
-            await self.outbox.signal(connection, self.order.get(id), "paid", 7, id="event")
-            await self.outbox.start(connection, self.order, id, "book", count=2)
+            await self.outbox.signal_run(connection, self.order.get(id), "paid", 7, id="event")
+            await self.outbox.start_run(connection, self.order, id, "book", count=2)
 
     async def result(self, id: str) -> object:
         await self.drained()
@@ -94,7 +94,7 @@ async def test_only_a_committed_start_takes_effect_even_if_its_writer_is_gone(sh
     with suppress(ZeroDivisionError):
         async with writer.begin() as connection:
             await writer.outbox.send(connection, "orders", 0)
-            await writer.outbox.start(connection, writer.order, "rolled back", "pen")
+            await writer.outbox.start_run(connection, writer.order, "rolled back", "pen")
             raise ZeroDivisionError
     async with writer.begin() as connection:
         await writer.outbox.send(connection, "orders", 1)
@@ -121,8 +121,8 @@ async def test_a_database_action_fans_out(shop: Connections, tmp_path: Path) -> 
     @application.database.action
     async def spawn(session, ids):
         for id in ids:
-            await application.outbox.start(session, application.order, id, id)
-            await application.outbox.signal(session, application.order.get(id), "paid")
+            await application.outbox.start_run(session, application.order, id, id)
+            await application.outbox.signal_run(session, application.order.get(id), "paid")
 
     @application.coordinator.saga("parent", version=1)
     async def parent(saga):
@@ -156,18 +156,18 @@ async def test_a_redelivery_has_no_further_effect(running: Application, monkeypa
 async def test_an_early_signal_can_be_retried_and_a_late_one_is_dead_at_once(running: Application, shop: Connections) -> None:
     run = running.order.get("a")
     async with running.begin() as connection:
-        await running.outbox.signal(connection, run, "paid", 7)
+        await running.outbox.signal_run(connection, run, "paid", 7)
     [error] = await running.drained()
     assert error.startswith("UnknownRun: there is no run shop/order/a")
     assert [2] == [letter.attempts for letter in (await running.outbox.status()).dead_letters]
 
     assert 1 == await OutboxAdministration(shop).retry([])
     async with running.begin() as connection:
-        await running.outbox.start(connection, running.order, "a", "book")
+        await running.outbox.start_run(connection, running.order, "a", "book")
     assert ["book", 1, 7] == await running.result("a")
 
     async with running.begin() as connection:
-        await running.outbox.signal(connection, run, "shipped")
+        await running.outbox.signal_run(connection, run, "shipped")
     [error] = await running.drained()
     [letter] = (await running.outbox.status()).dead_letters
     assert (1, "shop/order/a", True) == (letter.attempts, letter.key, error.startswith("Closed: ") and "it has ended" in error)
@@ -184,7 +184,7 @@ async def test_the_limit_of_runs_holds_back_a_start_and_its_signal_but_no_other_
     await until(lambda: min(map(failed.count, SAGA_TOPICS)) > 3, "both have failed more often than their attempts allow")
 
     async with running.begin() as connection:
-        await running.outbox.signal(connection, first, "paid")
+        await running.outbox.signal_run(connection, first, "paid")
 
     assert (["book", 2, 7], []) == (await running.result("a"), await running.drained())
 
@@ -266,10 +266,10 @@ async def test_mistakes_are_refused_and_unreadable_rows_become_dead_letters(shop
         async with application.begin() as connection:
             for problem, call in {
                 "reserved": outbox.send(connection, SAGA_TOPICS[0], b""),
-                "saga must be": outbox.start(connection, "order", "a"),
-                "id must be": outbox.start(connection, order, "", "book"),
-                "cannot be stored": outbox.start(connection, order, "a", object()),
-                "run must be": outbox.signal(connection, order, "paid"),
+                "saga must be": outbox.start_run(connection, "order", "a"),
+                "id must be": outbox.start_run(connection, order, "", "book"),
+                "cannot be stored": outbox.start_run(connection, order, "a", object()),
+                "run must be": outbox.signal_run(connection, order, "paid"),
             }.items():
                 with pytest.raises(BadRequest, match=problem):
                     await call

@@ -146,8 +146,8 @@ class InTestCase(ClusterMixin, TestCase):
             pass
 
     def test_pending_shows_starts_and_signals(self):
-        outbox.start(order, "a")
-        outbox.signal(order.get("a"), "paid", 7, id="event")
+        outbox.start_run(order, "a")
+        outbox.signal_run(order.get("a"), "paid", 7, id="event")
         expected = [{"run": "shop/order/a", "args": [], "kwargs": {}}, {"run": "shop/order/a", "name": "paid", "value": 7}]
         assert expected == [message.body for message in outbox.pending()]
 
@@ -157,11 +157,11 @@ class ThroughTheOutbox(ClusterMixin, TransactionTestCase):
     def test_a_start_and_a_signal_commit_with_their_atomic_block(self):
         with run_worker():
             with suppress(ValueError), transaction.atomic():
-                outbox.start(order, "b")
+                outbox.start_run(order, "b")
                 raise ValueError
             with transaction.atomic():
-                outbox.signal(order.get("a"), "paid", using="default")
-                outbox.start(order, "a", using="default")
+                outbox.signal_run(order.get("a"), "paid", using="default")
+                outbox.start_run(order, "a", using="default")
             self.quorate_cluster.wait_for_sagas()
             assert ["try a", "confirm a", "debit a"] == entries()
             self.assertRaises(UnknownRun, order.get("b").status)
@@ -169,10 +169,10 @@ class ThroughTheOutbox(ClusterMixin, TransactionTestCase):
     def test_an_action_starts_other_runs(self):
         def fan_out():
             hooks.clear()
-            outbox.start(order, "child")
+            outbox.start_run(order, "child")
 
         hooks["try"] = fan_out
         with run_worker():
-            outbox.start(order, "a")
+            outbox.start_run(order, "a")
             self.quorate_cluster.wait_for_sagas()
             assert ["try a", "try child"] == entries()
