@@ -124,11 +124,12 @@ class SagaContext:
             Refused: If the action has raised it, and has had no effect or has been compensated.
             StepFailed: If the action has used up its attempts, has violated a constraint, or was refused but cannot be compensated.
         """
-        with self._handling():
+        with self._handling(action):
             return await action(*args, **kwargs)
 
     @contextmanager
-    def _handling(self) -> Iterator[None]:
+    def _handling(self, action: object) -> Iterator[None]:
+        require(callable(action), "action", "the action itself, followed by its arguments, as in `saga.attempt(charge, order)`", action)
         before, self._execution.is_handling = self._execution.is_handling, True
         try:
             yield

@@ -44,7 +44,7 @@ class SagaContext(Handle[aio.SagaContext]):
 
     @documented_like(aio.SagaContext.attempt)
     def attempt(self, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        with self._inner._handling():
+        with self._inner._handling(action):
             return action(*args, **kwargs)
 
     @documented_like(aio.SagaContext.record)

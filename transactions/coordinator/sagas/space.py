@@ -7,7 +7,7 @@ Invariants:
 """
 
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgpack import unpackb
 
@@ -24,6 +24,8 @@ OVERDRAFT_BYTES = 4 << 20
 """How much runs may grow in total beyond the quota. After that, one run at a time goes on as a last resort, up to twice this size."""
 STALLED_MS = 60_000
 """How long the last resort can wait for a timer, a signal or a runner before another run takes its place."""
+APPLIED_MS = 5_000
+"""The time within which an admitted signal is expected to have been applied."""
 LARGE_STEPS_MAX = 10_000
 """The maximum number of remembered names. The name of a recorded value can differ in each run."""
 
@@ -31,13 +33,19 @@ _read_event = row_reader(Event)
 _SIGNALS = Command.SIGNAL_RUN, Command.SEND_SIGNAL
 
 
+class Grant(NamedTuple):
+    first_bytes: int
+    """The size of the run when it began to use the overdraft."""
+    at_ms: int
+
+
 class Space:
     def __init__(self) -> None:
         self._large_steps: set[tuple[str, str]] = set()
         """The sagas and names of the steps that have returned a large result while storage was short."""
         self._exceeded_count = 0
-        self._first_bytes: dict[str, int] = {}
-        """For each gid that uses the overdraft, the size of the run when it began to."""
+        self._grants: dict[str, Grant] = {}
+        """The gids that use the overdraft."""
         self._last_resort = ""
 
     def is_needed(self, runs: RunTable, row: Any) -> bool:
@@ -67,24 +75,25 @@ class Space:
         if run is None:
             return False
         if exceeded_count != self._exceeded_count:
-            self._exceeded_count, self._first_bytes = exceeded_count, {}
+            self._exceeded_count, self._grants = exceeded_count, {}
         # Half of the overdraft is kept for the runs that already use it, because they are closer to their end.
-        if (used_bytes := self._used_bytes(runs)) >= OVERDRAFT_BYTES // (1 if run.gid in self._first_bytes else 2):
-            holder = runs.get(self._last_resort) if self._last_resort in self._first_bytes else None
+        if (used_bytes := self._used_bytes(runs, unix_ms)) >= OVERDRAFT_BYTES // (1 if run.gid in self._grants else 2):
+            holder = runs.get(self._last_resort) if self._last_resort in self._grants else None
             if holder is not None and holder is not run and (used_bytes >= 2 * OVERDRAFT_BYTES or not _is_stalled(holder, unix_ms)):
                 return False
             self._last_resort = run.gid
-        self._first_bytes.setdefault(run.gid, memory_bytes(run))
+        self._grants.setdefault(run.gid, Grant(memory_bytes(run), unix_ms))
         return True
 
-    def _used_bytes(self, runs: RunTable) -> int:
+    def _used_bytes(self, runs: RunTable, unix_ms: int) -> int:
         """Drops the runs that have given their space back. Each of the others counts with at least one value, which may be on its way."""
         used_bytes = 0
-        for gid, first_bytes in list(self._first_bytes.items()):
+        for gid, grant in list(self._grants.items()):
             run = runs.get(gid)
-            growth_bytes = 0 if run is None else memory_bytes(run) - first_bytes
-            if run is None or (growth_bytes <= SMALL_BYTES and run.state != RunState.RUNNING):
-                del self._first_bytes[gid]
+            growth_bytes = 0 if run is None else memory_bytes(run) - grant.first_bytes
+            may_grow = run is not None and (run.is_held or (run.state != RunState.ENDED and abs(unix_ms - grant.at_ms) < APPLIED_MS))
+            if growth_bytes <= SMALL_BYTES and not may_grow:
+                del self._grants[gid]
             else:
                 used_bytes += max(growth_bytes, BRANCH_BYTES_MAX)
         return used_bytes

@@ -12,7 +12,7 @@ from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.coordinator.sagas import queues, space
 from quorate.transactions.coordinator.sagas.scheduler import Scheduler
 from quorate.transactions.encoding import stamped
-from quorate.transactions.sagas.commands import AdvanceRun, ClaimLimitedRun, ClaimRun, Event, EventKind, Offer, ReportResult
+from quorate.transactions.sagas.commands import AdvanceRun, ClaimLimitedRun, ClaimRun, Event, EventKind, Offer, ReportResult, SignalRun
 from quorate.transactions.sagas.records import RunState
 from tests.deterministic.transactions.sagas.commands import NOW_MS, apply, start
 from tests.deterministic.transactions.sagas.service import Service, fail, reached, shop
@@ -186,6 +186,14 @@ def test_the_overdraft_is_bounded_and_its_last_resort_passes_on_from_a_stalled_r
         counts.append(grow())
 
     assert ([3, 0, 1, 1, 1, 1, 1, 0, 0], 3) == (counts, grow(exceeded_count=2))
+
+
+def test_signals_that_have_not_been_applied_yet_count_towards_the_overdraft(monkeypatch):
+    monkeypatch.setattr(space, "OVERDRAFT_BYTES", 4 * 65_536)
+    (leader := Leader()).start(*range(9))
+    entries = [stamped(NOW_MS, packb(SignalRun(start(number).gid, "a", bytes(9_000)).row)) for number in range(9)]
+
+    assert 3 == sum(leader.machine.space.grants_overdraft(leader.machine.runs, entry, 1, NOW_MS) for entry in entries)
 
 
 def test_only_the_first_result_of_the_same_pending_call_is_accepted_late():

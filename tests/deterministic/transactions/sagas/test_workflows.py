@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from quorate.errors import BadRequest, Overloaded
+from quorate.errors import Overloaded
 from quorate.transactions import Closed, Mixed, Refused, RolledBack, StepFailed
 from quorate.transactions.actions.writes import current_step
 from quorate.transactions.coordinator.sagas import transitions
 from quorate.transactions.records import GROUP
 from quorate.transactions.sagas.commands import Intervention
-from tests.deterministic.transactions.sagas.service import Service, fail, in_turn, reached, shop, with_runner, with_steps
+from tests.deterministic.transactions.sagas.service import fail, in_turn, reached, shop, with_runner, with_steps
 from tests.support.transactions.simulated_shop import has_warned, simulated
 from tests.support.waiting import until
 
@@ -333,12 +333,6 @@ async def test_an_attempt_that_exceeds_its_timeout_is_retried(shop, is_durable):
     shop.step = lambda _: asyncio.sleep(1.9 if len(shop.calls) == 2 else 2.1, len(shop.calls))
 
     assert 2 == await in_either(shop, is_durable, shop.book)
-
-
-@pytest.mark.parametrize("timeout", [0, -1, "5", True, float("inf"), float("nan")])
-def test_an_invalid_timeout_is_refused(timeout):
-    with pytest.raises(BadRequest, match="timeout must be a positive number"):
-        Service(None, timeout=timeout)
 
 
 # Operators

@@ -40,6 +40,7 @@ DECLARING: dict[str, dict[str, tuple]] = {
         "backoff": (1, -1, nan),
         "backoff_max": (1, -1, nan),
         "retry_on": (OSError, "OSError", [OSError]),
+        "timeout": (None, 0, -1, nan, inf, "1", True),
     },
     "Coordinator.database": {"name": NAME, "url": (URL, None, "shop"), "mode": ("local", "tcc", None), "sessionmaker": (None, "Session")},
     "Coordinator.finish_branches_in": {"name": NAME, "url": (URL, None)},
@@ -99,19 +100,40 @@ RUNNING: dict[str, dict[str, tuple]] = {
 }
 DELAY = (0, nan, inf, "1", None)
 SAGAS: dict[str, dict[str, tuple]] = {
-    "Coordinator.saga": {"name": NAME, "version": (1, 0, "1", 1.5, True), "timeout": (1, *DELAY), "retention": (60, *DELAY)},
+    "Coordinator.saga": {
+        "name": NAME,
+        "version": (1, 0, "1", 1.5, True),
+        "timeout": (1, *DELAY),
+        "retention": (60, *DELAY),
+        "concurrency": (None, 0, 1.5, "1", True),
+    },
     "Coordinator.run_sagas": {"concurrency": (1, 0, nan, "1", 10_000), "shutdown_timeout": (0, -1, nan, "1", None)},
     "Saga.start": {"id": NAME, "args": ((), (object(),)), "kwargs": ({}, {"a": object()})},
     "Saga.get": {"id": NAME},
-    "SagaRun.signal": {"name": NAME, "value": (1, object())},
+    "SagaRun.signal": {"name": NAME, "value": (1, object()), "id": (None, 7, "", "a\nb")},
     "SagaRun.cancel": {"reason": ("a", None, OSError())},
     "SagaRun.result": {"timeout": (0, nan, "1")},
     "SagaContext.sleep": {"seconds": DELAY},
     "SagaContext.wait": {"name": NAME, "timeout": (60, *DELAY[1:])},
+    "SagaContext.receive": {"names": (("a",), (), ("",), (["a", "b"],)), "timeout": (60, *DELAY[1:])},
+    "SagaContext.attempt": {"action": ("the step", None, "step"), "args": ((), (object(),)), "kwargs": ({}, {"a": object()})},
+    "Saga.restart": {"saga": ("the context", None, "a"), "args": ((1,), (object(),)), "kwargs": ({}, {"a": object()})},
+    "Outbox.start_run": {
+        "session": SESSION,
+        "saga": ("the saga", None, "order"),
+        "id": NAME,
+        "args": ((), (object(),)),
+        "kwargs": ({}, {"a": object()}),
+    },
+    "Outbox.signal_run": {"session": SESSION, "run": ("the run", None, "a"), "name": NAME, "value": (1, object()), "id": (None, 7, "")},
     "SagaContext.record": {"name": NAME, "function": (int, "int", 7)},
 }
 """The operations of a `SagaContext` refuse a value by making the run stuck."""
 CALLED_BY_QUORATE = {"aiohttp_client", "described", "publish"}
+
+
+def list_arguments(*args: object, **kwargs: object) -> list[object]:
+    return [*args, *kwargs]
 
 
 def test_the_tables_have_every_public_argument() -> None:
@@ -209,15 +231,25 @@ def test_each_wrong_value_is_refused_or_logged(api: Any, tmp_path: Path, monkeyp
 def test_each_wrong_value_for_a_durable_saga_is_refused(api: Any, tmp_path: Path) -> None:
     cases, coordinator = list(calls(SAGAS)), api.Coordinator(data=tmp_path, service="shop")
 
-    def operate(saga: Any, *args: object, **kwargs: object) -> Any:
-        label, given, _ = cases[int(saga.id)]
-        return getattr(saga, label.partition(".")[2])(**given)
+    def call(owner: Any, label: str, given: dict[str, Any], **objects: object) -> Any:
+        """Passes the arguments by position as far as the signature demands it."""
+        given = {name: objects.get(value[4:], value) if isinstance(value, str) else value for name, value in given.items()}
+        method = getattr(owner, label.partition(".")[2])
+        bound = inspect.BoundArguments(inspect.signature(method), given)
+        return method(*bound.args, **bound.kwargs)
 
-    async def operate_async(saga: Any, *args: object, **kwargs: object) -> None:
-        await operate(saga)
+    def operate(context: Any, *args: object, **kwargs: object) -> Any:
+        label, given, _ = cases[int(context.id)]
+        is_restart = label == "Saga.restart"
+        return context.commit() if args else call(saga if is_restart else context, label, given, context=context, step=step)
+
+    async def operate_async(context: Any, *args: object, **kwargs: object) -> None:
+        await operate(context, *args)
 
     function = operate if api is sync else operate_async
-    saga = coordinator.saga("order", version=1)(function)
+    saga, step = coordinator.saga("order", version=1)(function), coordinator.action(list_arguments)
+    shop = coordinator.database("shop", f"sqlite:///{tmp_path}/shop.db", mode="local")
+    outbox = shop.outbox()
 
     def is_accepted(index: int, label: str, given: dict[str, Any]) -> bool:
         with suppress(BadRequest):
@@ -227,7 +259,10 @@ def test_each_wrong_value_for_a_durable_saga_is_refused(api: Any, tmp_path: Path
                 case "Coordinator", _:
                     with entered(coordinator.run_sagas(**given)):
                         pass
-                case "Saga", member:
+                case "Outbox", _:
+                    with entered(shop.engine.connect()) as session:
+                        completed(call(outbox, label, given, session=session, saga=saga, run=saga.get("a")))
+                case "Saga", "start" | "get" as member:
                     completed(getattr(saga, member)(given["id"], *given.get("args", ()), **given.get("kwargs", {})))
                 case "SagaRun", member:
                     with suppress(TimeoutError):
