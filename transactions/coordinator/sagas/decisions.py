@@ -137,6 +137,7 @@ class SagaDecisions(Decisions):
             run = self._update(now_ms, run)
             if successor is not None:
                 self.runs.put(successor)
+                self.runs.evict(self.outcomes.clock.steady_ms, 2)
         return Accepted(run.state == RunState.RUNNING)
 
     def _successor(self, now_ms: int, run: Run, events: list[commands.Event]) -> Run:

@@ -119,14 +119,17 @@ class DeclinedRuns:
         """Continues the runner's pass over the runs, and yields those that it should try. `Suspects` offers the others."""
         if not runner.unexamined:
             runner.unexamined = list(self.runners)
+        bit = 1 << runner.number
         for _ in range(min(len(runner.unexamined), EXAMINED_MAX)):
-            if (gid := runner.unexamined.pop()) in self.runners and gid not in being_claimed:
-                run = self._runs.unfinished[gid]
-                if run.state == RunState.STUCK and run.lost_count < SUSPECT_COUNT and self.is_untried(run, runner):
-                    yield gid
+            if self.runners.get(gid := runner.unexamined.pop(), bit) & bit or gid in being_claimed:
+                continue
+            if (run := self._runs.unfinished[gid]).saga not in runner.sagas:
+                self.runners[gid] |= bit  # The next passes skip the run faster.
+            elif run.state == RunState.STUCK and run.lost_count < SUSPECT_COUNT and self.is_untried(run, runner):
+                yield gid
 
     def is_untried(self, run: Run, runner: ConnectedRunner) -> bool:
-        return run.saga in runner.sagas and run.runner != runner.id and not self.runners[run.gid] >> runner.number & 1
+        return run.runner != runner.id and not self.runners[run.gid] >> runner.number & 1
 
 
 class Suspects:

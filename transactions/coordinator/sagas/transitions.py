@@ -37,7 +37,7 @@ UNREAD_MAX = 1_000
 CARRIED_IDS_MAX = 200
 """The number of read signals whose IDs a restart passes on, so that their senders can still retry."""
 PREDECESSOR_RETENTION_MS_MAX = 3_600_000
-"""How long a restarted run is retained. It has no result and no key, and a loop can leave thousands of them."""
+"""How long a restarted run is retained for late attempts, and never for longer than it has lived, so that a loop leaves only one or two."""
 RESTORED = "it was restored from a backup, and may have continued or been rolled back after the backup was taken"
 
 SURVIVALS = {EventKind.FAILED, EventKind.COMMIT, *TIMED}
@@ -116,7 +116,7 @@ def _after_event(run: Run, event: Event, now_ms: int) -> Run:
             return become(run, FINISHING, now_ms, decision=COMMITTED, result=event.data)
         case EventKind.RESTART if run.decision == COMMITTED:
             _check_next(run, event)
-            retention_ms = min(run.retention_ms, PREDECESSOR_RETENTION_MS_MAX)
+            retention_ms = max(0, min(now_ms - run.began_ms, run.retention_ms, PREDECESSOR_RETENTION_MS_MAX))
             return become(run, FINISHING, now_ms, reason=RESTARTED, is_restarted=True, retention_ms=retention_ms, signals=())
         case EventKind.GIVE_UP | EventKind.FORGIVE if run.pending is None or event.step_index != len(run.steps) - 1:
             return run  # See `_after_attempt`.

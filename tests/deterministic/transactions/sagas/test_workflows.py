@@ -161,6 +161,14 @@ async def test_a_restarted_run_can_roll_back_and_outlives_the_record_of_its_pred
     assert ["book", "book", "cancel second"] == shop.calls
 
 
+@with_runner
+async def test_a_loop_of_restarts_does_not_fill_the_storage(shop):
+    run = await shop.start(lambda saga: shop.order.restart(saga) if len(shop.notes) < 30 else saga.wait("end"))
+    await reached(run, "waiting")
+
+    assert len(next(shop.cluster.replicas(GROUP)).machine.runs) <= 4
+
+
 @simulated
 async def test_a_run_can_restart_as_another_version_but_not_as_another_saga(shop):
     async def newer(saga, count):
