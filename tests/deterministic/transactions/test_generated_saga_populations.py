@@ -70,8 +70,8 @@ TWO_RELEASES = with_releases(orders(QUICK, SLEEP, QUICK, count=5, slots=(1, 2)),
 BLOCKER = orders(QUICK, count=0, first=flawed(Flaw.BLOCKS), slots=(1, 1))
 LIMITED = with_saga(orders(SLOW, count=4, slots=(2, 2)), concurrency=1)
 RESTARTED = with_saga(orders(Step(Kind.RECEIVE, is_early=True), SLOW, count=1), round_count=2)
-STUCK_IN_OVERDRAFT = orders(SLEEP, *[FETCH._replace(argument_bytes=VALUE_BYTES_MAX)] * 4, QUICK, count=0, **QUOTA)._replace(
-    runs=(flawed(Flaw.KILLS, 5), Run("healthy", "order", 3))
+STUCK_IN_OVERDRAFT = orders(SLEEP, *[FETCH._replace(argument_bytes=VALUE_BYTES_MAX)] * 5, QUICK, count=0, **QUOTA)._replace(
+    runs=(flawed(Flaw.KILLS, 6), Run("healthy", "order", 3)), overdraft_bytes=72 * KIB
 )
 POPULATIONS = {
     "runs fill the quota": FULL_QUOTA,
@@ -81,6 +81,9 @@ POPULATIONS = {
     "a step blocks its worker": BLOCKER,
     "a saga limits its concurrency": LIMITED,
     "signals arrive before a restart": RESTARTED,
+    "large signals arrive at once": orders(
+        FETCH, Step(Kind.WAIT, 4, value_bytes=VALUE_BYTES_MAX, is_early=True), count=16, slots=(1,), **QUOTA
+    ),
     "a run becomes stuck in the overdraft": STUCK_IN_OVERDRAFT,
     "an old worker declines a run that kills the new ones": with_releases(
         orders(QUICK, count=0, first=flawed(Flaw.KILLS), slots=(1, 1)), Release.NEW, Release.DEFECTIVE

@@ -38,8 +38,10 @@ class Stress(Enum):
 
 
 KIB = 1 << 10
-QUOTA_BYTES, OVERDRAFT_BYTES, LARGE_BYTES = (128 * KIB, 192 * KIB), (16 * KIB, 128 * KIB), (2 * KIB, 12 * KIB, VALUE_BYTES_MAX)
+QUOTA_BYTES, LARGE_BYTES = (128 * KIB, 192 * KIB), (2 * KIB, 12 * KIB, VALUE_BYTES_MAX)
 """About ten large values fill the quota."""
+OVERDRAFT_BYTES, TINY_OVERDRAFT_BYTES = 128 * KIB, 16 * KIB
+"""Stuck runs that hold twice the overdraft need an operator, so the tiny one is only for populations in which no run can be stuck."""
 KINDS = {Kind.CALL: 8, Kind.ATTEMPT: 2, Kind.SLEEP: 2, Kind.WAIT: 2, Kind.RECEIVE: 1}
 CALL_SECONDS = {0: 6, 0.2: 8, 1: 4, 2.5: 1, 7: 0.3}
 """The slow calls outlast a shutdown's timeout, and the heartbeat timeout."""
@@ -80,6 +82,9 @@ class _Generator:
         fault_count = rng.randint(1, 4) if Stress.FAULTS in stresses else 0
         faults = [Fault(pick(rng, FAULTS), round(rng.uniform(0.1, 12), 3), rng.randrange(len(workers))) for _ in range(fault_count)]
         has_quota = Stress.QUOTA in stresses
+        may_be_stuck = set(stresses) - {Stress.QUOTA, Stress.BACKLOG} or any(
+            step.kind is Kind.COMMIT for saga in sagas for step in saga.steps
+        )
         return Population(
             seed,
             CONSENSUS[seed % len(CONSENSUS)],
@@ -89,7 +94,7 @@ class _Generator:
             tuple(sorted(faults, key=lambda each: each.time_s)),
             node_count=3 if fault_count and rng.random() < 0.25 else 1,  # Three nodes cost three times as much.
             quota_bytes=rng.choice(QUOTA_BYTES) * has_quota,
-            overdraft_bytes=rng.choice(OVERDRAFT_BYTES) * has_quota,
+            overdraft_bytes=(OVERDRAFT_BYTES if may_be_stuck else TINY_OVERDRAFT_BYTES) * has_quota,
             block_s=rng.choice((7, 12)),
         )
 
