@@ -299,4 +299,6 @@ def storage_bound_bytes(population: Population) -> int:
         run_bytes = max(run_bytes, sum(each.argument_bytes + each.value_bytes * (1 + (each.kind is Kind.RECEIVE)) for each in saga.steps))
         unforeseen_bytes += sum(each.value_bytes for each in saga.steps if each.kind in CALLS)
     # The result of a step that has begun is accepted, and each slot may have begun a step before its results were known to be large.
-    return population.quota_bytes + population.overdraft_bytes + small_bytes + 2 * run_bytes + population.slot_count * unforeseen_bytes
+    excess_bytes = population.overdraft_bytes + 2 * run_bytes + population.slot_count * unforeseen_bytes
+    leader_count = 1 + sum(each.kind is FaultKind.KILL_LEADER for each in population.faults)  # Each has an overdraft of its own.
+    return population.quota_bytes + small_bytes + leader_count * excess_bytes

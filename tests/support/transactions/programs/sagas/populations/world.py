@@ -15,7 +15,7 @@ from quorate.errors import QuorateError
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.actions import values
-from quorate.transactions.coordinator.sagas.table import RunTable
+from quorate.transactions.coordinator.sagas.table import RunTable, memory_bytes
 from quorate.transactions.records import GROUP
 from quorate.transactions.sagas import records
 from quorate.transactions.sagas.records import RunState
@@ -235,6 +235,15 @@ class World:
             return False
         return self._now_s >= STUCK_S + max(change.time_s, self._progress_s, *(each.until_s for each in self.history.disturbances))
 
+    def _has_come_to_rest(self) -> bool:
+        """Returns True if only stuck runs are left, and those that cannot be started because the stuck runs alone fill the quota."""
+        if not all(self._needs_operator(id) for id in self._unfinished if id in self.states):
+            return False
+        if self._unfinished <= self.states.keys():
+            return True
+        stuck_bytes = (sum(map(memory_bytes, each.machine.runs.unfinished.values())) for each in self.cluster.replicas(GROUP))
+        return 0 < self.population.quota_bytes <= max(stuck_bytes, default=0) and not self._unfinished.isdisjoint(self.states)
+
     async def run(self) -> None:
         population = self.population
         await self.outsider.process.spawn(insist(self.outsider.coordinator.__aenter__))
@@ -247,14 +256,17 @@ class World:
         faults = [self._spawn(self._strike(each)) for each in (*population.faults, *upgrades)]
         for customer in self._customers.values():
             self._spawn(customer.run())
-        if await self._until(lambda: all(each.done() for each in faults) and all(map(self._needs_operator, self._unfinished))):
-            for id in sorted(self._unfinished):
+        await self._until(lambda: all(each.done() for each in faults))
+        while self._unfinished and await self._until(self._has_come_to_rest):
+            stuck = set(filter(self._needs_operator, self._unfinished))
+            for id in sorted(stuck):
                 self._spawn(self._customers[id].end_as_operator())
-            if await self._until(lambda: not self._unfinished):
-                await self._until(lambda: not any(self._leftovers()))
-                self.history.leftovers += self._leftovers()
+            if not await self._until(partial(self._unfinished.isdisjoint, stuck)):
+                break
         if self._unfinished:
             self.history.leftovers.append(f"runs do not come to rest: {' '.join(sorted(self._unfinished))}")
+        elif not await self._until(lambda: not any(self._leftovers())):
+            self.history.leftovers += self._leftovers()
         errors = [task.exception() for task in self._tasks if task.done()] + self.cluster.loop.problems
         errors += [host.failure or self.cluster.failure(host) for host in self.cluster.hosts.values()]
         self.history.leftovers += [f"an error was not handled: {each!r}" for each in errors if each]
