@@ -143,7 +143,8 @@ class _Worker:
 
     def _report_start(self, coordinator: "Coordinator") -> None:
         participants = coordinator._participants
-        work = {"outboxes": sorted(participants.relays), "actions": sorted(participants.actions), "sagas": _sagas(coordinator)}
+        outboxes = coordinator._sagas.companions if _sagas(coordinator) else participants.relays
+        work = {"outboxes": sorted(outboxes), "actions": sorted(participants.actions), "sagas": _sagas(coordinator)}
         text = " ".join(f"{kind.capitalize()}: {', '.join(names) or 'none'}." for kind, names in work.items())
         self._invocation.report({"event": "started", **work}, f"The worker has started. {text}")
 

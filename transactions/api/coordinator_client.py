@@ -250,8 +250,8 @@ class Coordinator:
             function: The function. A synchronous function runs in a worker thread. Omit it to get a decorator.
             **retries: The retry policy. `attempts` is the maximum number of calls (5). `backoff` is the first delay in seconds (0.2), which
                 doubles up to `backoff_max` (2). `retry_on` is the exception class, or a tuple of classes, that is retried (`Exception`).
-                In a durable saga, the attempts are unlimited by default, and `backoff_max` is 60. `timeout` limits each attempt, in
-                seconds, which is then retried. A thread cannot be interrupted, so only a durable saga can go on without it.
+                In a durable saga, the attempts are unlimited by default, `backoff_max` is 60, and most crashes do not count.
+                `timeout` limits each attempt, in seconds. A thread cannot be interrupted, so only a durable saga can go on without it.
 
         Returns:
             The step. Await it inside a transaction, even if `function` is synchronous.

@@ -218,7 +218,7 @@ class Database(RenamedMembers, Generic[S]):
         sagas = self._sagas
         assert sagas is not None, "`Coordinator.database` passes its sagas"
         self._outbox = Outbox(self._resource.connections, publisher, RelaySettings(attempts, lease, backoff), lambda: sagas.log)
-        sagas.companions.append(self._outbox._relaying_sagas)  # noqa: SLF001
+        sagas.companions[self.name] = self._outbox._relaying_sagas  # noqa: SLF001
         self._participants.services.append(self._outbox)
         if publisher is not None:
             self._participants.relays[self.name] = _kind_of(publisher)

@@ -260,6 +260,7 @@ class Relay:
         outage = self._outages.get(self._scope(topic))
         failed_count = outage.count if outage else 0
         try:
+            await asyncio.sleep(0)  # The whole batch must read `failed_count` first, even if its attempts fail without waiting.
             await self._destination.publish(claimed.message, timeout_s=self._settings.lease_s / 2)
         except (Exception, asyncio.CancelledError) as error:
             if _is_cancelled():  # Otherwise the CancelledError comes from something that the publisher awaited.
@@ -288,6 +289,7 @@ class Relay:
         message, is_before_start = claimed.message, False
         failed_count = self._outages.get(message.topic, _Outage()).count
         try:
+            await asyncio.sleep(0)  # See `_attempt`.
             async with timeout_after(self._settings.lease_s / 2):
                 # A signal gets further attempts while its start is held back. If this query came last, it could miss a delivered start.
                 if message.key is not None and claimed.attempts >= self._settings.attempts:

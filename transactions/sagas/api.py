@@ -7,6 +7,7 @@ from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, over
 from quorate import tracing
 from quorate.inputs.arguments import check_number, require
 from quorate.tasks import timeout_after
+from quorate.transactions.actions.actions import CompensableAction
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.errors import Mixed, RolledBack
 from quorate.transactions.log import TEXT_LENGTH_MAX, check_tag
@@ -101,7 +102,7 @@ class SagaContext:
 
         def operation() -> Awaitable[Step]:
             joined = SEPARATOR.join(sorted({check_tag(name, "the name of a signal") for name in names}))
-            require(0 < len(joined) <= TEXT_LENGTH_MAX, "names", f"at least one name, with {TEXT_LENGTH_MAX} characters at most", names)
+            require(0 < len(joined) <= TEXT_LENGTH_MAX, "names", f"one or more names of up to {TEXT_LENGTH_MAX} characters in total", names)
             return self._execution.suspend(StepKind.RECEIVE, joined, _delay_s("timeout", timeout))
 
         received: tuple[str, Any] = await self._execution.operate(operation)
@@ -124,12 +125,15 @@ class SagaContext:
             Refused: If the action has raised it, and has had no effect or has been compensated.
             StepFailed: If the action has used up its attempts, has violated a constraint, or was refused but cannot be compensated.
         """
-        with self._handling(action):
+        with self._handling(action, CompensableAction):
             return await action(*args, **kwargs)
 
     @contextmanager
-    def _handling(self, action: object) -> Iterator[None]:
-        require(callable(action), "action", "the action itself, followed by its arguments, as in `saga.attempt(charge, order)`", action)
+    def _handling(self, action: object, kind: type) -> Iterator[None]:
+        if not isinstance(action, kind):  # Any other function would run again in each replay.
+            self._execution.refuse(
+                f"`saga.attempt` takes a declared action and its arguments, as in `saga.attempt(charge, order)`, got {action!r:.80}"
+            )
         before, self._execution.is_handling = self._execution.is_handling, True
         try:
             yield
@@ -217,7 +221,7 @@ class SagaRun(Generic[T]):
             reason: The text that `status` and `RolledBack` report.
 
         Raises:
-            Closed: If the run has committed.
+            Closed: If the run has committed. If it has committed only in order to restart, its successor is cancelled instead.
             BadRequest: If the call is inside a transaction.
         """
         require(isinstance(reason, str), "reason", "a string", reason)

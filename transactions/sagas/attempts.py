@@ -6,7 +6,7 @@ Invariant: an attempt is in the log before it begins, so crashes can count, and 
 import asyncio
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple
@@ -32,6 +32,8 @@ from quorate.transactions.sagas.values import decode, encode
 
 DATABASE_BACKOFF_S = Backoff(0.2, DURABLE_BACKOFF_S_MAX, jitter=0.9)
 """The backoff of a database action. Without jitter, transactions that have conflicted would meet again."""
+Abandon = Callable[[Callable[[], Awaitable[None]]], Coroutine[object, object, None]]
+"""Frees the slot of a step that is overdue in a thread, after its argument has released the run, unless too many threads hang."""
 
 
 def _summary(error: BaseException) -> str:
@@ -141,7 +143,7 @@ class Call(NamedTuple):
     """False after the run's commit, when no rollback can compensate the action."""
     is_handled: bool
     """True if the function wants to learn of a failure, as with `saga.attempt`."""
-    on_abandoned: Callable[[], object]
+    abandon: Abandon
 
 
 class ActionAttempt(Attempt):
@@ -197,14 +199,13 @@ class ExternalAttempt(ActionAttempt):
     def _on_overdue(self, message: str) -> None:
         """Lets another thread continue the run. If no attempt is left, that thread finds out."""
 
-        async def abandon() -> None:
+        async def release_run() -> None:
             journal, text = self._journal, f"TimeoutError: {message}"
             delay_s = self._retries.delay_s(self._number) if self._number < self._retries.attempts else 0
             release = journal.event(EventKind.RELEASE, f"{self._subject} failed: {text}", delay_s=min(delay_s, TIMEOUT_MS_MAX / 1000))
             await journal.abandon(journal.event(EventKind.FAILED, text), release)
-            self._circumstances.on_abandoned()
 
-        self._abandoning = asyncio.create_task(abandon())
+        self._abandoning = asyncio.create_task(self._circumstances.abandon(release_run))
 
     def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure:
         is_clean = self._step.attempt_count == 0 and self._writes.is_clean(error)

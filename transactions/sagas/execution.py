@@ -26,12 +26,12 @@ from quorate.transactions.client.participants import BranchFinisher, Participant
 from quorate.transactions.errors import StepFailed, UnknownRun, error_text
 from quorate.transactions.owners import handlers_of, owner_of, plain_name
 from quorate.transactions.records import TIMEOUT_MS_MAX, Branch, pack
-from quorate.transactions.sagas.attempts import Call, CompensationAttempt, DatabaseAttempt, ExternalAttempt, RecordAttempt
+from quorate.transactions.sagas.attempts import Abandon, Call, CompensationAttempt, DatabaseAttempt, ExternalAttempt, RecordAttempt
 from quorate.transactions.sagas.commands import EventKind, StartRun
 from quorate.transactions.sagas.failures import exception_of, unpack_failure
 from quorate.transactions.sagas.journal import Journal, Suspended
 from quorate.transactions.sagas.log import SagaLog
-from quorate.transactions.sagas.records import Run, Step, StepKind, StepState
+from quorate.transactions.sagas.records import RESTARTING, Run, Step, StepKind, StepState
 from quorate.transactions.sagas.values import decode, encode, is_equal
 
 UNREACHABLE_DELAY_S = 5.0
@@ -52,14 +52,14 @@ SagaFunction = Callable[["Execution", Sequence[object], Mapping[str, object]], A
 class Execution(ActionHost):
     """One epoch of a run in this process. It is the host of the function and of its steps."""
 
-    def __init__(self, log: SagaLog, participants: Participants, run: Run, on_abandoned: Callable[[], object]) -> None:
+    def __init__(self, log: SagaLog, participants: Participants, run: Run, abandon: Abandon) -> None:
         super().__init__(LifeCycle(log.log, run.gid), participants)
         self.run = run
         self.is_leaving = False
         """True if the run must be given up before its next operation."""
         self.is_handling = False
         """True inside `saga.attempt`."""
-        self._on_abandoned = on_abandoned
+        self._abandon = abandon
         self._journal = Journal(log, run)
         self.life.scopes.gid, self.life.scopes.holder = run.gid, asyncio.current_task()
         self.life.become(Status.ACTIVE)
@@ -173,6 +173,9 @@ class Execution(ActionHost):
         self.life.fail(refusal := BadRequest(CANNOT_JOIN))
         raise refusal
 
+    def refuse(self, mistake: str) -> NoReturn:
+        raise self._journal.stop(EventKind.HALT, mistake)
+
     async def call(self, action: HostedAction, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
         assert isinstance(action, CompensableAction), action
         return await self.operate(partial(self._action, action, args, kwargs))
@@ -199,7 +202,7 @@ class Execution(ActionHost):
         return step
 
     def _call_of(self, action: CompensableAction[..., Any], step: Step, step_index: int) -> tuple[Call, Branch]:
-        call = Call(action, not self._has_committed, self.is_handling, self._on_abandoned)
+        call = Call(action, not self._has_committed, self.is_handling, self._abandon)
         return call, step.as_branch(step_index, self.life.log.worker, self.run.trace)
 
     async def _compensate(self, action: CompensableAction[..., Any], failed: Step) -> None:
@@ -241,9 +244,9 @@ class Execution(ActionHost):
             raise BadRequest(f"a sleep of {delay_s:g} s exceeds the saga's timeout of {self.run.timeout_ms / 1000:g} s; commit before it")
         raise self._journal.stop(EventKind(kind), name, delay_s=delay_s)
 
-    async def commit(self) -> Step:
-        if not self._has_committed and self._journal.next_step(StepKind.COMMIT, "") is None:
-            await self._journal.write(self._journal.event(EventKind.COMMIT))
+    async def commit(self, name: str = "") -> Step:
+        if not self._has_committed and self._journal.next_step(StepKind.COMMIT, name) is None:
+            await self._journal.write(self._journal.event(EventKind.COMMIT, name))
         self._has_committed = True
         return Step(StepKind.COMMIT, "", 0, state=StepState.DONE)
 
@@ -253,7 +256,7 @@ class Execution(ActionHost):
             raise BadRequest(
                 f"run {self.run.key} can restart only as a version of its own saga, got {start.key}; start another run instead"
             )
-        await self.commit()
+        await self.commit(RESTARTING)
         self._journal.check_end()
         start.gid = self.life.log.new_gid()
         raise self._journal.stop(EventKind.RESTART, data=pack(start.row))

@@ -39,6 +39,8 @@ SUSPECT_COUNT, ISOLATED_COUNT = 2, 3
 """The values of `Run.lost_count` from which a run shares its runner with no other suspect, and with no other run at all."""
 RESTARTED = "it was restarted with a new journal"
 """The `reason` of a committed run whose key has passed to its successor."""
+RESTARTING = "restart"
+"""The name of a commit that only prepares a restart."""
 SEPARATOR = "\n"
 """Separates a signal's name from its ID, and the names that a step receives. Names and IDs are printable, so they do not contain it."""
 HISTORY_ERROR_LENGTH_MAX = 200
@@ -180,6 +182,8 @@ class Run(NamedTuple):
     is_declined: bool = False
     """True if the run is stuck for a reason that might not apply in another runner."""
     is_restarted: bool = False
+    successor_cancellation: str = ""
+    """The reason of a cancellation that arrived between the commit and the restart."""
 
     @property
     def saga(self) -> str:
@@ -195,6 +199,10 @@ class Run(NamedTuple):
     def is_held(self) -> bool:
         """True while the runner's commands are accepted."""
         return self.state in (RunState.RUNNING, RunState.CANCELLING)
+
+    @property
+    def is_restarting(self) -> bool:
+        return self.state < RunState.FINISHING and bool(self.steps) and self.steps[-1][:2] == (StepKind.COMMIT, RESTARTING)
 
     @property
     def next_lost_count(self) -> int:

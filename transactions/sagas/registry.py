@@ -42,8 +42,8 @@ class SagaRegistry:
         self._opened = opened
         self.functions: dict[str, Declaration] = {}
         self.runner: Runner | None = None
-        self.companions: list[Callable[[], AbstractAsyncContextManager[None]]] = []
-        """The background work that lasts as long as the runner does."""
+        self.companions: dict[str, Callable[[], AbstractAsyncContextManager[None]]] = {}
+        """The relays of outboxes, which last as long as the runner does, by the name of their database."""
         self._accompanying = AsyncExitStack()
         self._runner_count = 0
         self._shutdown_timeout_s = 0.0
@@ -97,7 +97,7 @@ class SagaRegistry:
         runner = self.runner = Runner(f"{log.log.worker}.{self._runner_count}", log, self._participants, self.functions, concurrency)
         try:
             self._accompanying.enter_context(InterruptionWatch(SHUTDOWN_SIGNALS))  # It tells a signal's SystemExit from a step's.
-            for companion in self.companions:
+            for companion in self.companions.values():
                 await self._accompanying.enter_async_context(companion())
             yield
         finally:

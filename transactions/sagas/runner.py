@@ -5,12 +5,13 @@ polls are also its heartbeats, and continue until its last run has been handed o
 """
 
 import asyncio
-from collections.abc import Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from itertools import starmap
+from operator import countOf
 from typing import NamedTuple
 
 from quorate.errors import QuorateError
@@ -32,6 +33,8 @@ HANDOVER_S = 2.0
 """How long a cancelled execution is given to hand its run over. Otherwise, the leader takes the run back when the polls have stopped."""
 REVOKED_TIMEOUT_S = 30.0
 """How long a step can continue after its run has been cancelled or taken over. Interrupting it leaves its outcome unknown."""
+ABANDONED_MAX, ABANDONED_PER_RUN_MAX = 100, 5
+"""The maximum number of threads that are left behind after their timeouts. Further ones keep their slots, as they would without a timeout."""
 
 
 class Declaration(NamedTuple):
@@ -61,8 +64,8 @@ class Runner:
         self._concurrency = concurrency
         """The maximum number of slots, which is 0 once the runner is stopping."""
         self._slots: dict[str, Slot] = {}
-        self._abandoned: set[Slot] = set()
-        """The slots whose steps have timed out, but are still running in their threads."""
+        self._abandoned: dict[Slot, str] = {}
+        """The slots whose steps have timed out, but are still running in their threads, with their gids."""
         self._has_backlog = True
         """True if runs may be waiting for a slot, which new runs must not overtake. It is also True until a poll has been answered."""
         self._context = copy_context()
@@ -72,8 +75,7 @@ class Runner:
 
     @property
     def _free_count(self) -> int:
-        # Hanging threads take slots only once there are as many of them, which bounds their number.
-        return max(0, self._concurrency - len(self._slots) - max(0, len(self._abandoned) - self._concurrency))
+        return max(0, self._concurrency - len(self._slots))
 
     async def start(self, start: StartRun) -> str:
         """Starts a run and returns its gid. If a slot is free, the same log entry assigns the run to this runner."""
@@ -141,15 +143,21 @@ class Runner:
         # A run must behave the same in the process that started it as in any other, so it does not inherit the caller's context.
         slot.task = self._context.run(self._tasks.start, occupy())
 
-    def _abandon(self, gid: str, slot: Slot) -> None:
-        self._free(gid, slot)
-        self._abandoned.add(slot)
+    async def _abandon(self, gid: str, slot: Slot, release_run: Callable[[], Awaitable[None]]) -> None:
+        if len(self._abandoned) >= ABANDONED_MAX or countOf(self._abandoned.values(), gid) >= ABANDONED_PER_RUN_MAX:
+            application_logger().error("too many threads hang, so a step keeps its slot; give its calls timeouts of their own", gid=gid)
+            return
+        self._abandoned[slot] = gid
+        await release_run()
+        self._vacate(gid, slot)
         self.should_poll.set()
 
     def _free(self, gid: str, slot: Slot) -> None:
-        if slot in self._abandoned:
-            self._abandoned.remove(slot)
-        else:
+        self._abandoned.pop(slot, None)
+        self._vacate(gid, slot)
+
+    def _vacate(self, gid: str, slot: Slot) -> None:
+        if self._slots.get(gid) is slot:
             del self._slots[gid]
         if slot.interruption is not None:
             slot.interruption.cancel()

@@ -14,6 +14,7 @@ from quorate.sync.bridge.calls import Block, contains_exits, run
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.bridge.statements import GuardedBlock
 from quorate.sync.bridge.wrappers import Attribute, Handle, Wrapper, documented_like
+from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.transaction import in_transaction
@@ -44,7 +45,7 @@ class SagaContext(Handle[aio.SagaContext]):
 
     @documented_like(aio.SagaContext.attempt)
     def attempt(self, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        with self._inner._handling(action):
+        with self._inner._handling(action, Action):
             return action(*args, **kwargs)
 
     @documented_like(aio.SagaContext.record)

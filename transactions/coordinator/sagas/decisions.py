@@ -137,6 +137,8 @@ class SagaDecisions(Decisions):
             run = self._update(now_ms, run)
             if successor is not None:
                 self.runs.put(successor)
+                if run.successor_cancellation:
+                    self._update(now_ms, transitions.cancelled(successor, run.successor_cancellation, now_ms))
                 self.runs.evict(self.outcomes.clock.steady_ms, 2)
         return Accepted(run.state == RunState.RUNNING)
 
@@ -209,6 +211,8 @@ class SagaDecisions(Decisions):
         match Intervention(command.intervention):
             case Intervention.FORCE if not self.has_workflows:
                 raise Refusal("--force cannot be used until `quorate upgrade finish` has been run")
+            case Intervention.CANCEL if run.is_restarting:
+                self._update(now_ms, run._replace(successor_cancellation=reason or "it was cancelled"))
             case Intervention.CANCEL if run.decision == COMMITTED:
                 return Denied("it has committed")
             case Intervention.CANCEL:

@@ -90,11 +90,11 @@ def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool)
                 is_harmless = run.pending is None or (run.sequence == len(events) == 1)
                 run = _stuck(run, event.text, now_ms, is_declined=has_workflows and is_harmless)
             else:
-                run = _after_event(run, event, now_ms)
+                run = _after_event(run, event, now_ms, has_workflows=has_workflows)
     return become(run, ROLLING_BACK, now_ms) if run.state == CANCELLING else run
 
 
-def _after_event(run: Run, event: Event, now_ms: int) -> Run:
+def _after_event(run: Run, event: Event, now_ms: int, *, has_workflows: bool) -> Run:
     match EventKind(event.kind):
         case EventKind.ACTION | EventKind.RECORD | EventKind.COMPENSATE:
             if run.pending is not None and event.step_index == len(run.steps) - 1:
@@ -106,7 +106,9 @@ def _after_event(run: Run, event: Event, now_ms: int) -> Run:
             run = _with_step(run, event, Step(event.kind, event.text, now_ms))
             return _after_signals(become(run, WAITING, now_ms, due_ms=now_ms + event.delay_ms), now_ms)
         case EventKind.COMMIT:
-            run = _with_step(run, event, Step(event.kind, "", now_ms, state=StepState.DONE))._replace(decision=COMMITTED)
+            run = _with_step(run, event, Step(event.kind, event.text if has_workflows else "", now_ms, state=StepState.DONE))._replace(
+                decision=COMMITTED
+            )
             return become(run, CONFIRMING, now_ms) if run.as_transaction().branches else run
         case EventKind.RELEASE:
             run = run._replace(backoff_count=run.backoff_count + bool(event.text))

@@ -73,13 +73,14 @@ Example:
 
     def _work(self) -> None:
         configuration = current_configuration()
-        outboxes = list(configuration.databases) if configuration.publisher_factory() is not None else []
+        has_publisher = configuration.publisher_factory() is not None
         connections.close_all()  # The system checks may have connected, and this thread never uses a database again.
         worker = run_worker(concurrency=self._options["concurrency"], shutdown_timeout=self._options["shutdown_timeout"])
         with worker, suppress(KeyboardInterrupt):
             actions = sorted(lifetime.coordinator._participants.actions) if configuration.has_cluster else []
-            text = f"The worker has started. Outboxes: {', '.join(outboxes) or 'none'}. Actions: {', '.join(actions) or 'none'}."
             sagas = sorted(lifetime.coordinator._sagas.functions) if configuration.has_cluster else []
+            outboxes = list(configuration.databases) if has_publisher or sagas else []
+            text = f"The worker has started. Outboxes: {', '.join(outboxes) or 'none'}. Actions: {', '.join(actions) or 'none'}."
             text += f" Sagas: {', '.join(sagas)}." if sagas else ""
             self._report(text, event="started", outboxes=outboxes, actions=actions, sagas=sagas)
             while True:

@@ -162,6 +162,18 @@ async def test_a_restarted_run_can_roll_back_and_outlives_the_record_of_its_pred
 
 
 @with_runner
+async def test_a_cancellation_during_a_restart_applies_to_the_successor(shop):
+    shop.handle = lambda: asyncio.sleep(2)
+    run = await shop.start(in_turn(lambda _: shop.hold(1), shop.order.restart))
+    await reached(run, "confirming")
+    await run.cancel("enough")
+
+    with pytest.raises(RolledBack, match="enough"):
+        await run.result(timeout=5)
+    assert ["hold", "confirm 1"] == shop.calls
+
+
+@with_runner
 async def test_a_loop_of_restarts_does_not_fill_the_storage(shop):
     run = await shop.start(lambda saga: shop.order.restart(saga) if len(shop.notes) < 30 else saga.wait("end"))
     await reached(run, "waiting")

@@ -253,3 +253,21 @@ def test_a_run_continues_without_a_thread_that_has_timed_out(coordinator: Coordi
             wait_until(lambda: calls == ["hang", "cancel", "cancel"], "the late step is compensated again")
         else:
             assert result is True
+
+
+def test_a_step_that_always_hangs_leaves_few_threads_and_takes_one_slot(coordinator: Coordinator, caplog) -> None:
+    calls, may_return = [], threading.Event()
+
+    @coordinator.action(timeout=0.01, backoff=0)
+    def hang():
+        calls.append(may_return.is_set())
+        may_return.wait(PATIENCE_S)
+
+    order = coordinator.saga("order", version=1)(lambda saga: hang() if saga.id == "hanging" else "done")
+    with coordinator.run_sagas(concurrency=2):
+        try:
+            order.start("hanging")
+            wait_until(lambda: "too many threads hang" in caplog.text)
+            assert ("done", runner.ABANDONED_PER_RUN_MAX + 1) == (order.start("other").result(timeout=PATIENCE_S), len(calls))
+        finally:
+            may_return.set()

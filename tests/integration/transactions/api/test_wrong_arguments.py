@@ -116,7 +116,7 @@ SAGAS: dict[str, dict[str, tuple]] = {
     "SagaContext.sleep": {"seconds": DELAY},
     "SagaContext.wait": {"name": NAME, "timeout": (60, *DELAY[1:])},
     "SagaContext.receive": {"names": (("a",), (), ("",), (["a", "b"],)), "timeout": (60, *DELAY[1:])},
-    "SagaContext.attempt": {"action": ("the step", None, "step"), "args": ((), (object(),)), "kwargs": ({}, {"a": object()})},
+    "SagaContext.attempt": {"action": ("the step", None, "step", print), "args": ((), (object(),)), "kwargs": ({}, {"a": object()})},
     "Saga.restart": {"saga": ("the context", None, "a"), "args": ((1,), (object(),)), "kwargs": ({}, {"a": object()})},
     "Outbox.start_run": {
         "session": SESSION,

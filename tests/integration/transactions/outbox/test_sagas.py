@@ -280,3 +280,22 @@ async def test_mistakes_are_refused_and_unreadable_rows_become_dead_letters(shop
             await connection.execute(update(OUTBOX).values(body=b"\x91\x00"))
         async with application.coordinator.run_sagas():
             assert [True, True] == ["that this release can read" in error for error in await application.drained()]
+
+
+@on_sqlite
+@pytest.mark.parametrize("topic", ["orders", SAGA_TOPICS[0]])
+async def test_a_batch_that_fails_without_waiting_counts_as_one_failure(shop: Connections, tmp_path: Path, monkeypatch, topic: str) -> None:
+    async def refuse(*_):
+        raise Unavailable("not yet")
+
+    monkeypatch.setattr(relay, "deliver", refuse)
+    monkeypatch.setattr(relay, "BACKOFF_S_MIN", 60)
+    application = Application(shop, tmp_path, refuse, backoff=600)
+    async with application.coordinator:
+        async with application.begin() as connection:
+            for id in map(str, range(20)):
+                outbox = application.outbox
+                await (outbox.send(connection, topic, id) if topic == "orders" else outbox.start_run(connection, application.order, id, id))
+        outage = await until(lambda: application.outbox._relay._outages.get(topic))
+
+        assert 1 == outage.count
