@@ -331,8 +331,8 @@ class Saga(Generic[P, T]):
     async def restart(self, saga: SagaContext, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
         """Commits the calling run, and starts it again as this version, with an empty journal. Other systems call this continue-as-new.
 
-        The new run has the same id, a new transaction and a new timeout. It inherits the unread signals, and the IDs of the last 200
-        that were read.
+        The new run has the same id, a new transaction and a new timeout. It inherits the unread signals, and still recognizes retries
+        of the last 200 that were read.
 
         Args:
             saga: The `SagaContext` of the calling run, which must belong to a version of this saga.

@@ -108,6 +108,4 @@ def _check(result: object, run: str, verb: str) -> None:
 
 
 def _unknown(run: str) -> UnknownRun:
-    return UnknownRun(
-        f"there is no run {run:.300}; it has not been started, its start is still in an outbox, or it has ended and its retention has expired"
-    )
+    return UnknownRun(f"there is no run {run:.300}; it has not been started, its start is still in an outbox, or its retention has expired")

@@ -34,7 +34,7 @@ HANDOVER_S = 2.0
 REVOKED_TIMEOUT_S = 30.0
 """How long a step can continue after its run has been cancelled or taken over. Interrupting it leaves its outcome unknown."""
 ABANDONED_MAX, ABANDONED_PER_RUN_MAX = 100, 5
-"""The maximum number of threads that are left behind after their timeouts. Further ones keep their slots, as they would without a timeout."""
+"""The maximum number of threads that are left behind after their timeouts. Further ones keep their slots."""
 
 
 class Declaration(NamedTuple):

@@ -34,8 +34,8 @@ LOST_COUNT_MAX = 10
 """The number of consecutive lost runners after which a run is stuck, because the run itself probably kills them."""
 UNREAD_MAX = 1_000
 """The maximum number of unread signals with an ID. They can take half of the journal's size, so that a sender cannot make a run stuck."""
-CARRIED_IDS_MAX = 200
-"""The number of read signals whose IDs a restart passes on, so that their senders can still retry."""
+CARRIED_MAX, CARRIED_BYTES_MAX = 200, 1_024
+"""How many read signals a restart passes on, so that a retry is not received again, and the size to which their values are cut."""
 PREDECESSOR_RETENTION_MS_MAX = 3_600_000
 """How long a restarted run is retained for late attempts, and never for longer than it has lived, so that a loop leaves only one or two."""
 RESTORED = "it was restored from a backup, and may have continued or been rolled back after the backup was taken"
@@ -158,8 +158,11 @@ def with_late_result(run: Run, value: bytes, now_ms: int) -> Run:
 
 def carried_signals(run: Run) -> tuple[Signal, ...]:
     """Returns the signals that the successor of a restarted run inherits."""
-    read = [each for each in run.signals if each.is_read and each.has_id]
-    return (*read[-CARRIED_IDS_MAX:], *(each for each in run.signals if not each.is_read))
+    read = [each for each in run.signals if each.is_read and each.value is not None][-CARRIED_MAX:]
+    return (
+        *(each._replace(value=each.value and each.value[:CARRIED_BYTES_MAX]) for each in read),
+        *(each for each in run.signals if not each.is_read),
+    )
 
 
 def has_room_for(run: Run, name: str, value: bytes) -> bool:

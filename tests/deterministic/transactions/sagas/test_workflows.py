@@ -162,6 +162,18 @@ async def test_a_restarted_run_can_roll_back_and_outlives_the_record_of_its_pred
 
 
 @with_runner
+async def test_the_retry_of_a_signal_without_an_id_is_not_received_again_after_a_restart(shop):
+    run = await shop.start(in_turn(lambda saga: saga.receive("paid"), lambda saga: shop.order.restart(saga, "again")))
+    await run.signal("paid", 1)
+    await until(lambda: "again" in shop.notes)
+    await run.signal("paid", 1)
+    with pytest.raises(Closed, match="give each signal an `id`"):
+        await run.signal("paid", 2)
+
+    assert ["receive pending"] == steps_of(await reached(run, "waiting"))
+
+
+@with_runner
 async def test_a_cancellation_during_a_restart_applies_to_the_successor(shop):
     shop.handle = lambda: asyncio.sleep(2)
     run = await shop.start(in_turn(lambda _: shop.hold(1), shop.order.restart))
