@@ -146,6 +146,8 @@ class _Worker:
         outboxes = coordinator._sagas.companions if _sagas(coordinator) else participants.relays
         work = {"outboxes": sorted(outboxes), "actions": sorted(participants.actions), "sagas": _sagas(coordinator)}
         text = " ".join(f"{kind.capitalize()}: {', '.join(names) or 'none'}." for kind, names in work.items())
+        if coordinator._endpoints is None:
+            output.error_line("warning: the Coordinator has no endpoints, so it is embedded, and gets no runs from other processes")
         self._invocation.report({"event": "started", **work}, f"The worker has started. {text}")
 
 

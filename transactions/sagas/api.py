@@ -254,7 +254,9 @@ class SagaRun(Generic[T]):
             run = await self._registry.log.get(self._key, with_values=True)
             if not run.is_settled:
                 state = status_of(run).state + (f": {run.reason}" if run.reason else "")
-                advice = "; a process with this version of the saga must call `run_sagas`" if run.state == RunState.READY else ""
+                advice = (
+                    "; it needs a free slot in a process that has its version and calls `run_sagas`" if run.state == RunState.READY else ""
+                )
                 raise TimeoutError(f"run {run.key} did not end within {timeout:g} s, and is {state}{advice}") from None
         if run.is_mixed:
             cause = "was ended by an operator" if run.decision == COMMITTED else "was rolled back, but not all of its actions were undone"

@@ -25,7 +25,7 @@ from quorate.transactions.errors import error_text
 from quorate.transactions.records import TIMEOUT_MS_MAX, Branch
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sagas.commands import EventKind
-from quorate.transactions.sagas.failures import is_plain, pack_failure
+from quorate.transactions.sagas.failures import pack_failure, pack_refusal
 from quorate.transactions.sagas.journal import Journal, describe
 from quorate.transactions.sagas.records import ISOLATED_COUNT, Step, StepState
 from quorate.transactions.sagas.values import decode, encode
@@ -101,8 +101,7 @@ class Attempt(ABC):
     def _on_failed(self, error: BaseException, failure: Failure) -> Step:
         journal, text = self._journal, _summary(error)
         if failure is Failure.NO_EFFECT and self._life.scopes.failure is None:
-            details = b"" if is_plain(error) or not journal.log.has_workflows else pack_failure(error)
-            return self._end(EventKind.REFUSED, StepState.REFUSED, error_text(error), details)
+            return self._end(EventKind.REFUSED, StepState.REFUSED, error_text(error), pack_refusal(error))
         journal.queue(journal.event(EventKind.FAILED, text))
         delay_s = None if failure in (Failure.NO_EFFECT, Failure.DECLINED) else self._delay_s(error)
         if not is_application_refusal(error):

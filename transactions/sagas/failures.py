@@ -13,7 +13,7 @@ from quorate.transactions.sagas.records import Step, StepState
 from quorate.transactions.sagas.values import decode, encode
 
 PREFIX = TYPED * 2
-"""No release can decode a value with this prefix, so an older one declines the run instead of misreading the step."""
+"""The prefix of a failed step's value. An older release cannot decode it, and so declines the run instead of taking it for a result."""
 
 
 class StoredFailure(NamedTuple):
@@ -25,14 +25,21 @@ class StoredFailure(NamedTuple):
     attributes: dict[str, object] | None = None
 
 
-def pack_failure(refusal: BaseException | None, *, needs_compensation: bool = False) -> bytes:
+def pack_failure(refusal: BaseException | None, *, needs_compensation: bool) -> bytes:
+    return PREFIX + (encode("a failure", [needs_compensation]) if refusal is None else _encode(refusal, needs_compensation))
+
+
+def pack_refusal(refusal: BaseException) -> bytes:
+    """Returns the value of a refused step. A plain `Refused` needs only the step's error message."""
+    return b"" if type(refusal) is Refused and vars(refusal) == {"details": {}} else _encode(refusal, False)
+
+
+def _encode(refusal: BaseException, needs_compensation: bool) -> bytes:
     """Attributes that cannot be stored, such as an HTTP response, are left out with a warning."""
-    if refusal is None:
-        return PREFIX + encode("a failure", [needs_compensation])
     classes = [(each.__module__, each.__name__) for each in type(refusal).__mro__ if issubclass(each, Refused) and each is not Refused]
     attributes = {name: value for name, value in vars(refusal).items() if name != "__notes__" and _is_storable(refusal, name, value)}
     args = refusal.args if _is_storable(refusal, "args", refusal.args) else (str(refusal)[:1_000],)
-    return PREFIX + encode(f"the refusal {type(refusal).__name__}", [needs_compensation, classes, args, attributes])
+    return encode(f"the refusal {type(refusal).__name__}", [needs_compensation, classes, args, attributes])
 
 
 def _is_storable(refusal: BaseException, name: str, value: object) -> bool:
@@ -41,11 +48,6 @@ def _is_storable(refusal: BaseException, name: str, value: object) -> bool:
         return True
     warn_once(f"a durable saga's function gets {type(refusal).__name__} without its attribute `{name}`, which cannot be stored")
     return False
-
-
-def is_plain(refusal: BaseException) -> bool:
-    """Returns True if the step's error message is all that there is to store."""
-    return type(refusal) is Refused and vars(refusal) == {"details": {}}
 
 
 def unpack_failure(step: Step) -> StoredFailure:

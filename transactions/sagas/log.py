@@ -68,7 +68,8 @@ class SagaLog:
                 if is_equal(result.value, command.value):
                     return
             result = Denied("it has already received this signal with another value; to repeat a name, give each signal an `id`")
-        _check(result, command.run, f"send the signal {command.name!r} to")
+        id = f" with the ID {command.id!r}" if isinstance(command, SendSignal) else ""
+        _check(result, command.run, f"send the signal {command.name!r}{id} to")
 
     async def intervene(self, run: str, intervention: Intervention, reason: str = "") -> None:
         """Cancels, retries or resolves a run. Raises Closed if its state does not allow that. A needless retry does nothing."""

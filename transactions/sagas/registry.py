@@ -115,13 +115,11 @@ class SagaRegistry:
     async def final(self, key: str, gid: str) -> Run:
         """Waits for the result of a run, or of its last successor. Without a gid, it begins with the run that has the key."""
         while True:
-            try:
-                run = await self._settled(gid or await self._gid_of(key))
+            gid = gid or await self._gid_of(key)
+            with suppress(UnknownRun):  # A restarted run is soon evicted.
+                run = await self._settled(gid)
                 if (run.reason, run.decision, run.is_mixed) != (RESTARTED, COMMITTED, False):
                     return run
-            except UnknownRun:
-                if not gid:  # Otherwise, the run may have been restarted long ago.
-                    raise
             gid = ""
 
     async def _gid_of(self, key: str) -> str:

@@ -182,18 +182,24 @@ async def test_sagas_are_refused_until_the_upgrade_is_finished_and_older_clients
 
 APPROVALS = """
 import asyncio, os, sys
-from quorate.transactions import Coordinator
+from quorate.transactions import Coordinator, Refused
 
 coordinator = Coordinator(os.environ["QUORATE_ENDPOINTS"], service="shop")
 
+class SoldOut(Refused): pass
+
 @coordinator.action
-async def book(id): return id
+async def book(id):
+    if not id: raise SoldOut("sold out", count=1)
+    return id
 
 @book.cancel
 async def unbook(id): pass
 
 @coordinator.saga("approval", version=1)
-async def approval(saga): return await book(saga.id), await saga.wait("approved")
+async def approval(saga):
+    try: await book("")
+    except Refused: return await book(saga.id), await saga.wait("approved")
 
 async def main(finished, started):
     async with coordinator, coordinator.run_sagas(), asyncio.timeout(60):
@@ -225,5 +231,5 @@ async def test_workers_of_the_latest_release_and_of_this_one_finish_the_runs_of_
     await asyncio.to_thread(operator.restart_each)
     await take_turns(0)
     await run(operator, "quorate upgrade finish")
-    await take_turns(2)
+    await take_turns(3)
     assert "shop/approval/6" in await run(operator, f"{pythons[0]} -m quorate.cli.main sagas")

@@ -144,7 +144,7 @@ async def test_a_run_waits_for_its_own_version_and_survives_the_renaming_of_an_a
 
     async with newer.coordinator, newer.coordinator.run_sagas():
         run = await newer.start(lambda _: newer.ship())
-        with pytest.raises(TimeoutError, match="this version of the saga must call `run_sagas`"):
+        with pytest.raises(TimeoutError, match="has its version and calls `run_sagas`"):
             await run.result(timeout=8)
         assert [1, 0] == [each.ownerless_count for each in await newer.log.summaries()]
         async with renamed.coordinator, renamed.coordinator.run_sagas():
