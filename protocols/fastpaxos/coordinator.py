@@ -142,7 +142,7 @@ class Coordinator:
         if self.open:
             self._watch(me)
         if self.open:
-            if not self._should_use_fast_round(me) or self._is_exhausted(me):
+            if not self._should_use_fast_round(me) or self._is_exhausted(me) or self._has_classic_proposal(me):
                 self._close(me)
         elif self.closing is None:
             if self._should_use_fast_round(me) and self._may_begin(me):
@@ -183,6 +183,11 @@ class Coordinator:
             and state.fast_rules.may_begin(me.opened, me.phase.end)
             and self.proposals.is_within_reach(me, me.opened + 1)
         )
+
+    def _has_classic_proposal(self, me: Leader) -> bool:
+        """Returns True if one of this node's own values was kept out of the open round, and so cannot be chosen before its end."""
+        own = self.proposals.never_sent_fast
+        return bool(own) and any(token in own for token, _ in me.waiting)
 
     def _is_exhausted(self, me: Leader) -> bool:
         assert self.message is not None, self.state

@@ -59,3 +59,15 @@ def test_a_proposer_that_keeps_colliding_is_temporarily_redirected_to_the_leader
 
     assert not refused[0] and refused[-1]
     assert leader.name == made[1].leader
+
+
+def test_a_value_that_is_bulk_only_together_with_another_does_not_wait_for_the_end_of_the_round() -> None:
+    rig = Harness(load("fastpaxos"), OPTIONS, frame_bytes, 1, latencies=Latencies())
+    leader = rig.boot()
+    rig.advance(SECOND)
+    command = rig.command
+    rig.command = lambda: command() + b"0" * 12_000
+    made = rig.submit_many(leader, 2)
+    rig.advance(50 * MILLISECOND)
+
+    assert [True, True] == [request.done for request in made]
