@@ -90,6 +90,11 @@ def test_a_handle_that_knows_only_the_id_waits_for_the_result_through_an_outage(
     require_no_violation([run(struck(saga(STEP), FaultKind.KILL_CLUSTER, "after START_RUN", delay_s=0.0003))])
 
 
+@pytest.mark.full
+def test_a_handle_that_knows_only_the_id_follows_a_restart_that_it_has_missed() -> None:
+    require_no_violation(sweep(saga(STEP, is_restarted=True), [FaultKind.KILL_CLUSTER]))
+
+
 def stale_runners_are_not_fenced(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SagaDecisions, "_is_fenced", lambda *arguments: False)
 

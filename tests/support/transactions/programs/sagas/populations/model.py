@@ -217,7 +217,8 @@ class RunModel:
 
     def _check_compensation(self, position: int, round_index: int, step: Step) -> Findings:
         compensations, seen = self._events[position, What.COMPENSATED], self._events[position, What.SAW]
-        is_undone = round_index == len(self._rounds) - 1 and self._outcome.value is Outcome.ROLLED_BACK
+        restart_count = sum(each.state is RunState.ENDED for each in self.stays) - 1
+        is_undone = round_index == restart_count and self._outcome.value is Outcome.ROLLED_BACK
         has_failed = step.kind is Kind.ATTEMPT and self._seen(position) & {FAILED, REFUSED}
         if compensations and not is_undone and not has_failed and (seen or self._outcome.value is not Outcome.MIXED):
             yield Rule.EFFECT, "a step that stands is compensated"
