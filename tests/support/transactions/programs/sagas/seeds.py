@@ -1,5 +1,6 @@
 """Durable sagas as a generator of the seed runner. A seed is either a scenario with a few runs under many faults, or a population."""
 
+import gc
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -25,9 +26,17 @@ class Sagas(ProgramGenerator[Verdict]):
 
     only: str | None = option(None, "make every seed one of these, instead of letting the seed choose", choices=(SCENARIOS, POPULATIONS))
     sweep: bool = option(False, "instead of random faults, inject each fault at each point of one saga")
+    _is_in_worker = False
+
+    def prepare_worker(self) -> None:
+        super().prepare_worker()
+        self._is_in_worker = True
 
     def run(self, seeds: Sequence[int]) -> Iterator[Verdict]:
         for seed in seeds:
+            if self._is_in_worker:
+                # The greenlets of a killed process keep its world alive, and each later seed's collections would visit all such worlds.
+                gc.freeze()
             if self.sweep:
                 yield from scenarios.sweep(scenarios.first_saga(seed))
             elif self.only == SCENARIOS or (self.only is None and seed % SCENARIO_INTERVAL == 1):
