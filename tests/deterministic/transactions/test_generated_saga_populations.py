@@ -84,6 +84,9 @@ POPULATIONS = {
     "large signals arrive at once": orders(
         FETCH, Step(Kind.WAIT, 4, value_bytes=VALUE_BYTES_MAX, is_early=True), count=16, slots=(1,), **QUOTA
     ),
+    "two steps with large arguments begin at once on Fast Paxos": orders(Step(Kind.CALL, argument_bytes=12 * KIB), count=2)._replace(
+        engine="fastpaxos"
+    ),
     "a run becomes stuck in the overdraft": STUCK_IN_OVERDRAFT,
     "an old worker declines a run that kills the new ones": with_releases(
         orders(QUICK, count=0, first=flawed(Flaw.KILLS), slots=(1, 1)), Release.NEW, Release.DEFECTIVE

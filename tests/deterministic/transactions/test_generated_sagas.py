@@ -92,7 +92,9 @@ def test_a_handle_that_knows_only_the_id_waits_for_the_result_through_an_outage(
 
 @pytest.mark.full
 def test_a_handle_that_knows_only_the_id_follows_a_restart_that_it_has_missed() -> None:
-    require_no_violation(sweep(saga(STEP, is_restarted=True), [FaultKind.KILL_CLUSTER]))
+    # After the outage, the wakeup of the sleeping run evicts the predecessor before the handle asks for it again.
+    scenario = Scenario(0, "raft", (Program("order", (STEP,), is_restarted=True), Program("other", (Operation(1, Kind.SLEEP, 0.5),))))
+    require_no_violation([run(struck(scenario, FaultKind.KILL_CLUSTER, "after ADVANCE_RUN", 2))])
 
 
 def stale_runners_are_not_fenced(patch: pytest.MonkeyPatch) -> None:
