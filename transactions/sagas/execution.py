@@ -238,10 +238,13 @@ class Execution(ActionHost):
             signal = self.run.signal(name) if kind == StepKind.WAIT and not step.arguments else None
             return step._replace(value=signal.value) if signal is not None and signal.value else step
         self._check_reversible()
-        if kind == StepKind.RECEIVE or delay_s * 1000 > TIMEOUT_MS_MAX:
+        is_long = delay_s * 1000 > TIMEOUT_MS_MAX  # A shorter wait may only be the default, which the deadline is meant to end.
+        if kind == StepKind.RECEIVE or is_long:
             self._journal.log.check_workflows("`saga.receive`" if kind == StepKind.RECEIVE else "a wait of more than 30 days")
-        if kind == StepKind.SLEEP and not self._has_committed and delay_s * 1000 >= self.run.timeout_ms:
-            raise BadRequest(f"a sleep of {delay_s:g} s exceeds the saga's timeout of {self.run.timeout_ms / 1000:g} s; commit before it")
+        if (kind == StepKind.SLEEP or is_long) and not self._has_committed and delay_s * 1000 >= self.run.timeout_ms:
+            raise BadRequest(
+                f"waiting for {delay_s:.10g} s exceeds the saga's timeout of {self.run.timeout_ms / 1000:.10g} s; commit before it"
+            )
         raise self._journal.stop(EventKind(kind), name, delay_s=delay_s)
 
     async def commit(self, name: str = "") -> Step:

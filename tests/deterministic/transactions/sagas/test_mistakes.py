@@ -52,6 +52,7 @@ MISTAKES = {
     "called function": (lambda shop, saga: saga.record("now", 5), "not its result"),
     "forgotten task": (lambda shop, saga: forget(shop.book()), "one after another"),
     "long sleep": (lambda shop, saga: saga.sleep(1e9), "between 0 s and 366 days"),
+    "long wait past the deadline": (lambda shop, saga: saga.receive("a", timeout=31 * 86_400), "exceeds the saga's timeout"),
     "sleep past the deadline": (lambda shop, saga: saga.sleep(100), "exceeds the saga's timeout"),
     "wait after the last step": (lambda shop, saga: in_turn(lambda _: shop.ship(), lambda _: saga.wait("a"))(saga), "no cancel handler"),
     "action after the last step": (lambda shop, saga: repeat(2, shop.ship), "no cancel handler"),
