@@ -150,6 +150,8 @@ class Delivery:
             self._query = self._loop.create_task(self._compare())
         if is_unheard or is_overdue:  # A fault proxy can drop single frames.
             self.ask(is_unheard=is_unheard)
+        elif max(self._group_ends.values(), default=0) > self._asked_bytes:
+            self.ask()  # Otherwise, the last frames of a backlog would count as in transit until heartbeats had filled the next interval.
         self._due_bytes = self._asked_bytes
 
     def _end_stall(self) -> None:

@@ -117,11 +117,14 @@ class Channel:
         self._interval = self._retry_min
         self._due = now + self._interval
 
+    def is_due(self, now: int) -> bool:
+        return now >= self._due and bool(self._unconfirmed)
+
     def overdue(self, now: int) -> list[Frame]:
         """Returns the oldest unacknowledged frames if they are due for retransmission. Each retransmission doubles the interval, up to
         `retry_ticks_max`.
         """
-        if not self._unconfirmed or now < self._due:
+        if not self.is_due(now):
             return []
         self._interval = min(2 * self._interval, self._retry_max)
         self._due = now + self._interval

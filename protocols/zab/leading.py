@@ -196,8 +196,8 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
         for name, peer in me.peers.items():
             if peer.channel is None:
                 continue
-            for frame in peer.channel.overdue(state.timer):
-                if not state.is_in_transit(name):
+            if peer.channel.is_due(state.timer) and not state.is_in_transit(name):  # Waiting for a transit must not raise the backoff.
+                for frame in peer.channel.overdue(state.timer):
                     state.send(name, frame.message)
             if me.phase != DISCOVERY:
                 self._feed(me, name, peer, shared, votes=name in voters)
