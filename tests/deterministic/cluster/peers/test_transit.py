@@ -13,7 +13,7 @@ async def test_the_small_frames_at_the_end_of_a_backlog_are_reported_without_fur
     def report(frame):
         asyncio.get_running_loop().call_later(0.01, delivery.on_report, unpackb(frame)[2][0])
 
-    delivery = Delivery(SimpleNamespace(received_bytes=count().__next__), report, patience_s=10)
+    delivery = Delivery(SimpleNamespace(received_bytes=count(1).__next__), report, patience_s=10)
     for size in 2 * BACKLOG_BYTES, 20:
         delivery.sent_bytes += size
         delivery.on_sent("default")
