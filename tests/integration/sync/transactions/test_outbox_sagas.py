@@ -2,13 +2,22 @@
 
 from contextlib import suppress
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 import pytest
 from sqlalchemy.orm import Session
 
+from quorate import isolation
 from quorate.sync.transactions import Coordinator, UnknownRun
 from quorate.testing import InProcessCluster
 from tests.support.sync.bank import KINDS, Stop, Store, add
+
+
+@pytest.fixture(autouse=True)
+def without_earlier_objects(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An in-process cluster takes over every client of the process, which includes those that other tests have left behind."""
+    for registry in "_tracked", "_resettable":
+        monkeypatch.setattr(isolation, registry, WeakValueDictionary())
 
 
 @pytest.mark.parametrize("store", KINDS, indirect=True)

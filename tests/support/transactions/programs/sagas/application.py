@@ -18,8 +18,8 @@ from tests.support.transactions.programs.sagas.syntax import (
     Ending,
     Kind,
     Operation,
+    OutOfSeats,
     Program,
-    SoldOut,
     walk,
 )
 from tests.support.transactions.programs.simulated.processes import ServiceProcess
@@ -79,7 +79,7 @@ class Member(ServiceProcess):
             except (StepFailed, TimeoutError) as error:
                 values.append(FAILED if isinstance(error, StepFailed) else TIMED_OUT)
             except Refused as error:
-                values.append(REFUSED if type(error) is SoldOut and error.details == {"item": operation.id} else DAMAGED)
+                values.append(REFUSED if type(error) is OutOfSeats and error.details == {"item": operation.id} else DAMAGED)
             self.record(saga.id, operation.id, What.SAW, values[-1])
             if values[-1] in ERRORS and not operation.is_caught:
                 raise Refused("the function gives up")
@@ -97,7 +97,7 @@ class Member(ServiceProcess):
             case Kind.COMMIT:
                 return saga.commit()
             case Kind.REFUSE:
-                raise SoldOut("the function refuses", item=operation.id)
+                raise OutOfSeats("the function refuses", item=operation.id)
         action = self._actions[operation.kind]
         return (partial(saga.attempt, action) if operation.is_attempted else action)(saga.id, operation.id, argument=argument)
 
@@ -165,7 +165,7 @@ class Member(ServiceProcess):
             self.record(saga, id, What.ENDED, value, ending)
         if ending is Ending.RETURNS:
             return value
-        raise {Ending.REFUSES: SoldOut("sold out", item=id), Ending.EXITS: SystemExit(1)}.get(ending, Unavailable("try again"))
+        raise {Ending.REFUSES: OutOfSeats("sold out", item=id), Ending.EXITS: SystemExit(1)}.get(ending, Unavailable("try again"))
 
     async def _compensate(self, session, saga, id, argument, result) -> None:
         self.record(saga, id, What.COMPENSATING, result, argument)

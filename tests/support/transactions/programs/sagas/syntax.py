@@ -13,7 +13,7 @@ ATTEMPT_TIMEOUT_S = 2.0
 SHUTDOWN_TIMEOUT_S = 2.0
 
 
-class SoldOut(Refused):
+class OutOfSeats(Refused):
     """The refusal of the generated actions. The function must see its class and its details."""
 
 

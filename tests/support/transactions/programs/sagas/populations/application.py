@@ -20,7 +20,7 @@ from tests.support.transactions.programs.sagas.populations.syntax import (
     Saga,
     Step,
 )
-from tests.support.transactions.programs.sagas.syntax import Ending, SoldOut
+from tests.support.transactions.programs.sagas.syntax import Ending, OutOfSeats
 from tests.support.transactions.programs.simulated.processes import ServiceProcess
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class Member(ServiceProcess):
         except StepFailed:
             value = FAILED
         except Refused as error:
-            value = REFUSED if type(error) is SoldOut and error.details == {"item": position} else DAMAGED
+            value = REFUSED if type(error) is OutOfSeats and error.details == {"item": position} else DAMAGED
         except TimeoutError:
             value = TIMED_OUT
         self.record(run, position, What.SAW, value)
@@ -163,4 +163,4 @@ class Member(ServiceProcess):
             self.record(run, position, What.ENDED, value, ending)
         if ending is Ending.RETURNS:
             return value
-        raise {Flaw.REFUSES: SoldOut("sold out", item=position), Flaw.EXITS: SystemExit(1)}.get(flaw, Unavailable("try again"))
+        raise {Flaw.REFUSES: OutOfSeats("sold out", item=position), Flaw.EXITS: SystemExit(1)}.get(flaw, Unavailable("try again"))
