@@ -369,7 +369,7 @@ class SagaStep(CompensableAction[P, T]):
             scope.compensated_action = "" if self._cancel is None else self.name
             try:
                 with life.work_span("action", self.name, "saga"), with_branch_key(branch), running_step(writes):
-                    return await (self.function(*args, **kwargs) if self._retries.timeout_s is None else self.call_once(args, kwargs))
+                    return await self.call_once(args, kwargs)
             except BaseException as error:
                 # The caller can continue after a refusal, unless it is the transaction's own or an earlier attempt may have succeeded.
                 can_continue = attempt == 1 and not isinstance(error, Closed | NotJoined) and life.scopes.failure is not error

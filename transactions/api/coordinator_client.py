@@ -251,7 +251,7 @@ class Coordinator:
             **retries: The retry policy. `attempts` is the maximum number of calls (5). `backoff` is the first delay in seconds (0.2), which
                 doubles up to `backoff_max` (2). `retry_on` is the exception class, or a tuple of classes, that is retried (`Exception`).
                 In a durable saga, the attempts are unlimited by default, `backoff_max` is 60, and most crashes do not count.
-                `timeout` limits each attempt, in seconds. A thread cannot be interrupted, so only a durable saga can go on without it.
+                `timeout` limits each attempt, in seconds. A thread cannot be interrupted, so only a durable saga can continue without it.
 
         Returns:
             The step. Await it inside a transaction, even if `function` is synchronous.

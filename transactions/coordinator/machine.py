@@ -260,11 +260,8 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
             return len(command) > SMALL_COMMAND_BYTES
         try:
             row = unpackb(command[STAMP.size :])
-            return self.space.is_needed(self.runs, row) or (row[-1] if row[0] == Command.START else row)[0] in (
-                Command.BEGIN,
-                Command.LOCK,
-                Command.START_RUN,
-            )
+            tag = (row[-1] if row[0] == Command.START else row)[0]
+            return tag in (Command.BEGIN, Command.LOCK, Command.START_RUN) or self.space.is_needed(self.runs, row)
         except (*MALFORMED, LookupError, Refusal):
             return True
 

@@ -203,7 +203,7 @@ class SagaRun(Generic[T]):
                 `id` the run has already accepted does nothing. Without an `id`, a run accepts each name only once.
 
         Raises:
-            Closed: If the run will never see the value, because its `wait` for the name is over, the name already has another value, or
+            Closed: If the run will never see the value, because its `wait` for the name has ended, the name already has another value, or
                 the run has ended or been rolled back.
             Overloaded: If the run or the cluster has no room for the signal yet.
             BadRequest: If the value cannot be stored, or the call is inside a transaction.

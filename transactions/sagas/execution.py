@@ -87,7 +87,7 @@ class Execution(ActionHost):
         with suppress(UnknownRun):
             steps = (await self._journal.log.get(self.run.gid)).steps
             return any(step.state in (StepState.FAILED, StepState.COMPENSATED) for step in steps[step_index : step_index + 1])
-        application_logger().warning("a step has outlived its run; if the run went on without it, undo it by hand", run=self.run.key)
+        application_logger().warning("a step has outlived its run; if the run continued without it, undo it by hand", run=self.run.key)
         return False
 
     def forget_unreported(self) -> None:

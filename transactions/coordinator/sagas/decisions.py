@@ -200,7 +200,7 @@ class SagaDecisions(Decisions):
         if run.state >= RunState.FINISHING:
             return Denied(f"it was rolled back: {run.reason}" if run.decision == ROLLED_BACK else "it has ended")
         if run.has_waited_for(name):
-            return Denied("its wait for this signal is over")
+            return Denied("its wait for this signal has ended")
         self._update(now_ms, transitions.signalled(run, name, key, value, now_ms))
         return Done()
 

@@ -3,7 +3,7 @@
 Invariants:
 
 - A step's result is never refused, because its work has been done. A step that is likely to need space is refused before it begins.
-- Runs free their space only by ending, and may need more in order to end. A bounded overdraft therefore lets some of them go on.
+- Runs free their space only by ending, and may need more in order to end. A bounded overdraft therefore lets some of them continue.
 """
 
 from contextlib import suppress
@@ -21,7 +21,7 @@ from quorate.transactions.sagas.records import Run, RunState
 SMALL_BYTES = 1_024
 """The size up to which a value is accepted while storage is full, so that runs with ordinary values are not held up."""
 OVERDRAFT_BYTES = 4 << 20
-"""How much runs may grow in total beyond the quota. After that, one run at a time goes on as a last resort, up to twice this size."""
+"""How much runs may grow in total beyond the quota. After that, one run at a time continues as a last resort, up to twice this size."""
 STALLED_MS = 60_000
 """How long the last resort can wait for a timer, a signal or a runner before another run takes its place."""
 APPLIED_MS = 5_000

@@ -106,9 +106,8 @@ def _after_event(run: Run, event: Event, now_ms: int, *, has_workflows: bool) ->
             run = _with_step(run, event, Step(event.kind, event.text, now_ms))
             return _after_signals(become(run, WAITING, now_ms, due_ms=now_ms + event.delay_ms), now_ms)
         case EventKind.COMMIT:
-            run = _with_step(run, event, Step(event.kind, event.text if has_workflows else "", now_ms, state=StepState.DONE))._replace(
-                decision=COMMITTED
-            )
+            step = Step(event.kind, event.text if has_workflows else "", now_ms, state=StepState.DONE)
+            run = _with_step(run, event, step)._replace(decision=COMMITTED)
             return become(run, CONFIRMING, now_ms) if run.as_transaction().branches else run
         case EventKind.RELEASE:
             run = run._replace(backoff_count=run.backoff_count + bool(event.text))

@@ -88,7 +88,7 @@ async def test_a_wait_takes_a_signal_with_an_id_and_closes_its_name(shop):
     await until(lambda: has_steps(run, 2))
     await run.signal("paid", 1, id="a")
     for id in "b", None:
-        with pytest.raises(Closed, match="its wait for this signal is over"):
+        with pytest.raises(Closed, match="its wait for this signal has ended"):
             await run.signal("paid", 2, id=id)
     await run.signal("go")
 
