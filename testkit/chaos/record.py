@@ -90,6 +90,10 @@ class FaultBand:
     """The end time, or None if the fault lasted until the end of the run."""
     touched: Mapping[str, int] = field(default_factory=dict)
     """Counts of the fault's effects, such as {"frames dropped": 812} or {"processes": 1}. If all are zero, the run is inconclusive."""
+    ended_early: str = ""
+    """A sentence that says how the fault ended before the run ended it, on all or some of its nodes. It is empty if the fault did not."""
+    planned_end_ms: Ms | None = None
+    """The time until which the fault should have lasted, if it ended early everywhere. `end_ms` is then when it was last seen in force."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,6 +259,8 @@ class RunRecord:
     """The reasons for the verdict, most important first."""
     phases: tuple[Phase, ...] = ()
     faults: tuple[FaultBand, ...] = ()
+    foreign_faults: tuple[FaultBand, ...] = ()
+    """The faults that the run observed but did not inject."""
     left_out: tuple[str, ...] = ()
     """Sentences that state which planned faults were skipped and why."""
     buckets: tuple[Bucket, ...] = ()
@@ -386,6 +392,8 @@ def _contradictions(record: RunRecord) -> Iterator[str]:
 def _named_links(record: RunRecord) -> Iterator[tuple[str, str]]:
     for at, band in enumerate(record.faults):
         yield from ((f"faults.{at}.links", link) for link in band.links)
+    for at, band in enumerate(record.foreign_faults):
+        yield from ((f"foreign_faults.{at}.links", link) for link in band.links)
     for at, moment in enumerate(record.reachability):
         yield from ((f"reachability.{at}.links", link) for link in moment.links)
     yield from ((f"frames.{at}.link", flight.link) for at, flight in enumerate(record.frames))
@@ -398,6 +406,8 @@ def _ordering_problems(record: RunRecord) -> Iterator[str]:
     intervals: list[tuple[str, Ms, Ms | None]] = []
     intervals += [(f"phases.{at}", each.start_ms, each.end_ms) for at, each in enumerate(record.phases)]
     intervals += [(f"faults.{at}", each.start_ms, each.end_ms) for at, each in enumerate(record.faults)]
+    intervals += [(f"faults.{at}.planned_end_ms", each.start_ms, each.planned_end_ms) for at, each in enumerate(record.faults)]
+    intervals += [(f"foreign_faults.{at}", each.start_ms, each.end_ms) for at, each in enumerate(record.foreign_faults)]
     intervals += [(f"frames.{at}", each.sent_ms, each.arrived_ms) for at, each in enumerate(record.frames)]
     for name, spans in record.roles.items():
         intervals += [(f"roles.{name}.{at}", each.start_ms, each.end_ms) for at, each in enumerate(spans)]
