@@ -8,6 +8,10 @@ NODE = "node"
 """The kind of the faults that a node cannot report itself, such as a kill. Only a local cluster records them."""
 PROXY_TIMEOUT_S = 1.0
 """How long a node waits for the fault proxy. A caller adds this time to its own timeout."""
+PERIODS_MAX = 100
+"""The number of ended faults that the proxy, and each device of a node, remember for the dashboard's charts."""
+CUT, IMPAIRED = "cut", "impaired"
+"""The states of a link with a fault. An impaired link still delivers some messages, or delivers them some of the time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,3 +39,35 @@ class FaultReport:
     """A sentence for each lookup that failed."""
     proxy: str = ""
     """The address of the fault proxy's control API, if there is one."""
+
+
+@dataclass(frozen=True, slots=True)
+class LinkFault:
+    """The fault that is in force on one direction of a link."""
+
+    source: str = ""
+    """The name of the sending node, or "client"."""
+    destination: str = ""
+    state: str = ""
+    """`CUT` or `IMPAIRED`."""
+    text: str = ""
+    """What the fault does, such as "drop 10%"."""
+
+
+@dataclass(frozen=True, slots=True)
+class FaultPeriod:
+    """The time span of an active or recently ended fault. Its bounds are ages, so that clocks need not agree."""
+
+    kind: str = ""
+    text: str = ""
+    began_ms_ago: int = 0
+    ended_ms_ago: int | None = None
+    """None if the fault is active."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFaultReport(FaultReport):
+    """A node's whole response, which adds what the dashboard draws. Earlier releases omit these fields."""
+
+    links: tuple[LinkFault, ...] = ()
+    periods: tuple[FaultPeriod, ...] = ()

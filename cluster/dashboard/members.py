@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 
 from quorate.cluster.client import probe
 from quorate.cluster.client.connection import Connection
-from quorate.cluster.client.faults import FAULTS_METHOD, PROXY_TIMEOUT_S, FaultReport
+from quorate.cluster.client.faults import FAULTS_METHOD, PROXY_TIMEOUT_S, NodeFaultReport
 from quorate.cluster.client.status import MemberStatus, NodeIdentity, decode, decode_status
 from quorate.cluster.node.monitoring.activity import METHOD, Activity
 from quorate.cluster.node.services import HostingNode
@@ -46,7 +46,7 @@ async def query_members(node: HostingNode, members: Iterable[Member]) -> tuple[V
                 activities[member.name] = Activity.decode(await call(METHOD))
             if view.reported.reports_faults:
                 with suppress(TimeoutError, QuorateError):  # `View.faults` names a node whose report is missing.
-                    view.faults = decode(FaultReport, await call(FAULTS_METHOD))
+                    view.faults = decode(NodeFaultReport, await call(FAULTS_METHOD))
 
     waiting: dict[str, Member | MemberStatus] = {member.name: member for member in members}
     while waiting and len(views) < ENDPOINTS_MAX:

@@ -246,6 +246,7 @@ class WiredNode(ServingNode):
             failed_handshake_count=self.security.failed_handshakes.count,
             refusal_count=access.audit.refusal_count if access is not None else 0,
             store_bytes=self.quota.used_bytes,
+            links={peer: not problem for peer, problem in self.opened.network.link_problems().items()},
         )
 
     # The interface for services.

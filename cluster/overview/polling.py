@@ -84,7 +84,7 @@ def _members_at(address: str, members: "Collection[MemberStatus]") -> list[str]:
 
 
 def _query_node(credentials: "Credentials | None", address: str, relayed_to: str = "") -> NodeView:
-    from quorate.cluster.client.faults import FAULTS_METHOD, PROXY_TIMEOUT_S, FaultReport
+    from quorate.cluster.client.faults import FAULTS_METHOD, PROXY_TIMEOUT_S, NodeFaultReport
     from quorate.cluster.client.probe import call
     from quorate.cluster.client.status import decode, decode_status
 
@@ -99,7 +99,7 @@ def _query_node(credentials: "Credentials | None", address: str, relayed_to: str
     if reported.reports_faults:
         with suppress(QuorateError):  # `View.faults` names a node whose report is missing.
             response = ask(FAULTS_METHOD, timeout_s=STATUS_TIMEOUT_S + PROXY_TIMEOUT_S)
-            view.faults = decode(FaultReport, response)
+            view.faults = decode(NodeFaultReport, response)
     return view
 
 

@@ -12,7 +12,7 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import QuorateError
 
 if TYPE_CHECKING:
-    from quorate.cluster.client.faults import ActiveFault, FaultReport
+    from quorate.cluster.client.faults import ActiveFault, FaultReport, NodeFaultReport
     from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 
 LAG_MAX = 1_000
@@ -33,7 +33,7 @@ class NodeView:
     group_name: str = DEFAULT_GROUP
     """The name of the group that `group`, `role` and `leads` refer to."""
     refusal: QuorateError | None = None
-    faults: "FaultReport | None" = None
+    faults: "NodeFaultReport | None" = None
     is_relayed: bool = False
     """True if the node could be queried only through another node."""
 
@@ -94,6 +94,13 @@ class View:
         return ", ".join(sorted({node.reported.engine for node in self.nodes if node.reported} - {""}))
 
     @property
+    def proxy_report(self) -> "NodeFaultReport | None":
+        """The report of a node that has reached the fault proxy. All nodes query the same proxy, so one is enough."""
+        from quorate.cluster.client.faults import LINK
+
+        return next((node.faults for node in self.nodes if node.faults and LINK in node.faults.checked), None)
+
+    @property
     def faults(self) -> "FaultReport | None":
         """The injected faults of the whole cluster, or None if no responding node is set up to report any."""
         from quorate.cluster.client.faults import KINDS, LINK, FaultReport
@@ -101,8 +108,7 @@ class View:
         if not (reporting := [node for node in self.nodes if node.reported and node.reported.reports_faults]):
             return FaultReport(self.recorded_faults) if self.recorded_faults else None
         reports = [node.faults for node in reporting if node.faults]
-        # All nodes query the same proxy, so one that has reached it is enough.
-        links = next((report for report in reports if LINK in report.checked), None)
+        links = self.proxy_report
         active = [fault for report in reports for fault in report.active if fault.kind != LINK or report is links]
         checked = tuple(kind for kind in KINDS if any(kind in report.checked for report in reports))
         problems = [] if links else list(dict.fromkeys(problem for report in reports for problem in report.problems))

@@ -12,7 +12,7 @@ from contextlib import closing
 from typing import Any
 
 from quorate.clock import NS_PER_MS, SkewedClock
-from quorate.cluster.client.faults import LINK, PROXY_TIMEOUT_S, ActiveFault, FaultReport
+from quorate.cluster.client.faults import CUT, IMPAIRED, LINK, PROXY_TIMEOUT_S, ActiveFault, FaultPeriod, LinkFault, NodeFaultReport
 from quorate.cluster.wire.tcp import connect_socket, resolve, split_address
 from quorate.tasks import timeout_after
 from quorate.testkit.node_faults.faulty_files import Faults
@@ -24,22 +24,33 @@ Document = Mapping[str, Any]
 RESPONSE_BYTES_MAX = 8 << 20
 """The limit for a response from the proxy. It leaves room for the maximum number of faults on every link."""
 PPM_PER_PERCENT = 10_000
+LINKS_LISTED_MAX = 3
+"""The number of links above which a partition is described by its sides."""
 CLIENT = "client"
 FLAGS = {"cut": "cut", "refuse": "refuse connections", "black_hole": "black hole", "half_open": "half-open connections"}
 SHARES = {"drop_ppm": "drop", "duplicate_ppm": "duplicate", "corrupt_ppm": "corrupt", "tear_ppm": "tear"}
 
 
-async def query_proxy(address: str) -> FaultReport:
+async def query_proxy(address: str) -> NodeFaultReport:
     """Returns the link faults of the proxy with the given control address, or the reason why they are unknown."""
     try:
         async with timeout_after(PROXY_TIMEOUT_S):
-            transactions, links = await _get(address, "/faults"), await _get(address, "/links")
-        return FaultReport(tuple(link_faults(transactions, links["links"])), (LINK,))
+            transactions, links = await _get(address, "/faults"), (await _get(address, "/links"))["links"]
+            try:
+                history = await _get(address, "/faults/history")
+            except json.JSONDecodeError:  # The proxy of an earlier release does not have this route.
+                history = []
+        return NodeFaultReport(
+            active=tuple(link_faults(transactions, links)),
+            checked=(LINK,),
+            links=tuple(_faulty_links(transactions, links)),
+            periods=tuple(_periods(history, links)),
+        )
     except OSError:
         reason = f"the fault proxy at {address} is not responding"
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError):
         reason = f"the server at {address} is not the control API of a fault proxy; check the setting faults.proxy"
-    return FaultReport(problems=(f"Link faults are unknown, because {reason}.",))
+    return NodeFaultReport(problems=(f"Link faults are unknown, because {reason}.",))
 
 
 async def _get(address: str, path: str) -> Any:
@@ -58,13 +69,9 @@ async def _get(address: str, path: str) -> Any:
 
 def link_faults(transactions: Sequence[Document], links: Sequence[Document]) -> Iterator[ActiveFault]:
     """Yields a fault for each of the proxy's fault transactions, which are given oldest first, and one for all Toxiproxy toxics."""
-    peer_links = {link["link"] for link in links if CLIENT not in link["link"].split(">")}
+    peer_links = _peer_links(links)
     for index, transaction in enumerate(transactions):
-        by_effect: dict[str, list[str]] = {}
-        for name, fault in transaction["links"].items():
-            intermittently = " intermittently" if name in transaction.get("intermittent", ()) else ""
-            by_effect.setdefault(", ".join(_effects(fault)) + _frames(fault) + intermittently, []).append(name)
-        parts = [f"{effect} on {_links(names, peer_links)}" for effect, names in by_effect.items()]
+        parts = [_describe(transaction, peer_links)]
         newer = {name for each in transactions[index + 1 :] for name in each["links"] if name not in each["resting"]}
         if overridden := newer & transaction["links"].keys():
             where = "" if len(overridden) == len(transaction["links"]) else f" on {_links(overridden, peer_links)}"
@@ -72,6 +79,44 @@ def link_faults(transactions: Sequence[Document], links: Sequence[Document]) -> 
         yield ActiveFault(LINK, str(transaction["id"]), "; ".join(parts), round(transaction["ends_in_s"] * 1000))
     if toxic := [link["link"] for link in links if link["toxics"]]:
         yield ActiveFault(LINK, text=f"Toxiproxy toxics on {_links(toxic, peer_links)}")
+
+
+def _faulty_links(transactions: Sequence[Document], links: Sequence[Document]) -> Iterator[LinkFault]:
+    """Yields the fault that is in force on each link. A link that is open between two cuts of an intermittent fault counts as impaired."""
+    resting = {name: each for each in transactions for name in each["resting"]}
+    in_force = resting | {name: each for each in transactions for name in each["links"] if name not in each["resting"]}
+    for link in links:
+        name = link["link"]
+        source, destination = name.split(">")
+        if transaction := in_force.get(name):
+            fault = transaction["links"][name]
+            is_cut = FLAGS.keys() & fault.keys() and not _frames(fault) and name not in transaction.get("intermittent", ())
+            yield LinkFault(source, destination, CUT if is_cut else IMPAIRED, _effect_on(name, transaction))
+        elif link["toxics"]:
+            yield LinkFault(source, destination, IMPAIRED, "Toxiproxy toxics")
+
+
+def _periods(history: Sequence[Document], links: Sequence[Document]) -> Iterator[FaultPeriod]:
+    peer_links = _peer_links(links)
+    for each in history:
+        ended_ms_ago = None if each["ended_s_ago"] is None else round(each["ended_s_ago"] * 1000)
+        yield FaultPeriod(LINK, _describe(each, peer_links), round(each["began_s_ago"] * 1000), ended_ms_ago)
+
+
+def _peer_links(links: Sequence[Document]) -> set[str]:
+    return {link["link"] for link in links if CLIENT not in link["link"].split(">")}
+
+
+def _describe(transaction: Document, peer_links: set[str]) -> str:
+    by_effect: dict[str, list[str]] = {}
+    for name in transaction["links"]:
+        by_effect.setdefault(_effect_on(name, transaction), []).append(name)
+    return "; ".join(f"{effect} on {_links(names, peer_links)}" for effect, names in by_effect.items())
+
+
+def _effect_on(link: str, transaction: Document) -> str:
+    fault = transaction["links"][link]
+    return ", ".join(_effects(fault)) + _frames(fault) + (" intermittently" if link in transaction.get("intermittent", ()) else "")
 
 
 def _effects(fault: Document) -> Iterator[str]:
@@ -113,6 +158,14 @@ def _links(names: Collection[str], peer_links: set[str]) -> str:
     for node in min(names).split(">"):
         if set(names) == {name for name in peer_links if node in name.split(">")}:
             return f"the links between {node} and the other nodes"
+    sources, destinations = (sorted({name.split(">")[end] for name in names}) for end in (0, 1))
+    if len(names) > LINKS_LISTED_MAX:
+        if set(names) == {f"{source}>{destination}" for source in sources for destination in destinations}:
+            return f"the links from {', '.join(sources)} to {', '.join(destinations)}"
+        left = [node for node in sources if f"{sources[0]}>{node}" not in names]
+        right = [node for node in sources if node not in left]
+        if set(names) == {link for one in left for other in right for link in (f"{one}>{other}", f"{other}>{one}")}:
+            return f"the links between {', '.join(left)} and {', '.join(right)}"
     return ", ".join(sorted(names))
 
 

@@ -7,13 +7,13 @@ accident.
 """
 
 import asyncio
-from collections import Counter
-from collections.abc import Callable
-from dataclasses import asdict, fields
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import asdict, fields, replace
 from random import Random
 
 from quorate.clock import SkewedClock
-from quorate.cluster.client.faults import CLOCK, DISK, FAULTS_METHOD, ActiveFault, FaultReport
+from quorate.cluster.client.faults import CLOCK, DISK, FAULTS_METHOD, PERIODS_MAX, ActiveFault, FaultPeriod, NodeFaultReport
 from quorate.cluster.node.process.termination import kill_self
 from quorate.cluster.node.wiring import WiredNode
 from quorate.cluster.storage.files import RealFiles
@@ -43,9 +43,10 @@ def fault_injection(node: WiredNode) -> tuple[FaultyFiles | None, dict[str, Meth
     service = FaultService(node.clock, files)
 
     async def report() -> object:
-        links = await query_proxy(node.fault_proxy) if node.fault_proxy else FaultReport()
-        own = service.report(node.name) if settings.admin else FaultReport()
-        return asdict(FaultReport(links.active + own.active, links.checked + own.checked, links.problems, node.fault_proxy or ""))
+        links = await query_proxy(node.fault_proxy) if node.fault_proxy else NodeFaultReport()
+        own = service.report(node.name) if settings.admin else NodeFaultReport()
+        active, checked, periods = links.active + own.active, links.checked + own.checked, links.periods + own.periods
+        return asdict(replace(links, active=active, checked=checked, periods=periods, proxy=node.fault_proxy or ""))
 
     methods = {FAULTS_METHOD: Method(lambda connection, id: node.answer(connection, id, report()), (), OPERATOR)}
     return files, methods | service.methods() | state_fault_methods(node.replica) if settings.admin else methods
@@ -54,7 +55,11 @@ def fault_injection(node: WiredNode) -> tuple[FaultyFiles | None, dict[str, Meth
 class _Expiry:
     """Heals a device's fault when its TTL expires, and records the fault's effects whenever it expires, is healed or is replaced."""
 
-    def __init__(self) -> None:
+    def __init__(self, describe: Callable[[], Iterable[str]]) -> None:
+        self._describe = describe
+        self._began_s = 0.0
+        self._past: deque[tuple[str, float, float]] = deque(maxlen=PERIODS_MAX)
+        """The description, the start and the end of each recently ended fault."""
         self._timer: asyncio.TimerHandle | None = None
         self.fault_id = ""
         """The ID of the most recently injected fault."""
@@ -70,12 +75,29 @@ class _Expiry:
             raise BadRequest(f"ttl_ms must be from 0 (no expiry) to {TTL_MS_MAX}, got {ttl_ms}")
         if self._timer is not None:
             self._timer.cancel()
+        now_s = asyncio.get_running_loop().time()
+        if self.text:
+            self._past.append((self.text, self._began_s, now_s))
+        self._began_s = now_s
         if self._measure is not None:
             self.effects[self.fault_id] = self._measure()
             if len(self.effects) > ENDED_KEPT:
                 del self.effects[next(iter(self.effects))]
         self.fault_id, self._measure = fault_id, measure
         self._timer = asyncio.get_running_loop().call_later(ttl_ms / 1000, self.end_now, end) if ttl_ms else None
+
+    @property
+    def text(self) -> str:
+        """What the device's fault does, or an empty string if it has none."""
+        return " and ".join(self._describe())
+
+    def periods(self, kind: str, subject: str) -> Iterator[FaultPeriod]:
+        """Yields the recently ended faults and the active one. `subject` names the device."""
+        now_s = asyncio.get_running_loop().time()
+        for text, began_s, ended_s in self._past:
+            yield FaultPeriod(kind, f"{subject} {text}", round((now_s - began_s) * 1000), round((now_s - ended_s) * 1000))
+        if self.text:
+            yield FaultPeriod(kind, f"{subject} {self.text}", round((now_s - self._began_s) * 1000))
 
     def effects_of(self, fault_id: str) -> dict[str, int]:
         return self._measure() if self._measure is not None and fault_id == self.fault_id else self.effects.get(fault_id, {})
@@ -103,7 +125,8 @@ class FaultService:
         self._skewed_clock = clock
         self._faulty_files = files
         self._kill = kill
-        self._disk_expiry, self._clock_expiry = _Expiry(), _Expiry()
+        self._disk_expiry = _Expiry(lambda: disk_effects(files.faults) if files is not None else ())
+        self._clock_expiry = _Expiry(lambda: clock_effects(clock))
 
     def methods(self) -> dict[str, Method]:
         return {
@@ -115,17 +138,16 @@ class FaultService:
             "fault_crash": Method(self._crash, (bool, int, int), audited("fault: crash")),
         }
 
-    def report(self, node: str) -> FaultReport:
+    def report(self, node: str) -> NodeFaultReport:
         """Describes the active disk and clock faults of this node, whose name is `node`."""
-        devices = {CLOCK: (self._clock_expiry, clock_effects(self._skewed_clock))}
-        if self._faulty_files is not None:
-            devices[DISK] = self._disk_expiry, disk_effects(self._faulty_files.faults)
+        devices = {CLOCK: self._clock_expiry} | ({DISK: self._disk_expiry} if self._faulty_files is not None else {})
         active = [
-            ActiveFault(kind, expiry.fault_id, f"the {kind} of {node} {text}", expiry.left_ms or None)
-            for kind, (expiry, effects) in devices.items()
-            if (text := " and ".join(effects))
+            ActiveFault(kind, expiry.fault_id, f"the {kind} of {node} {expiry.text}", expiry.left_ms or None)
+            for kind, expiry in devices.items()
+            if expiry.text
         ]
-        return FaultReport(tuple(active), tuple(devices))
+        periods = [period for kind, expiry in devices.items() for period in expiry.periods(kind, f"the {kind} of {node}")]
+        return NodeFaultReport(tuple(active), tuple(devices), periods=tuple(periods))
 
     @property
     def _files(self) -> FaultyFiles:

@@ -9,11 +9,12 @@
 """
 
 import asyncio
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from quorate.clock import NS_PER_S, Cancellable
+from quorate.cluster.client.faults import PERIODS_MAX
 from quorate.errors import BadRequest, Overloaded
 from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
 from quorate.testkit.proxy.api.payloads import TransactionPayload
@@ -40,6 +41,8 @@ class FaultTransaction:
     faults: dict[Pair, Fault]
     began_ns: int
     until_ns: int
+    since_ns: int
+    """The time since which these faults have been set. Unlike `began_ns`, it is kept when the transaction is renewed."""
     resting: set[Pair] = field(default_factory=set)
     """The links that are temporarily open because a time-varying partition, such as `flapping`, is between two cuts."""
     intermittent: frozenset[Pair] = frozenset()
@@ -66,6 +69,8 @@ class FaultTransactions:
         self.active: dict[str, FaultTransaction] = {}
         """The active transactions by ID, oldest first."""
         self._ended: OrderedDict[str, _Ended] = OrderedDict()
+        self.past: deque[tuple[FaultTransaction, int]] = deque(maxlen=PERIODS_MAX)
+        """The transactions that ended or were replaced most recently, each with the time of its end."""
         self._in_force: dict[Pair, FaultTransaction] = {}
         self._changed = asyncio.Event()
 
@@ -82,13 +87,15 @@ class FaultTransactions:
         if payload.id not in self.active and len(self.active) >= TRANSACTIONS_MAX:
             raise Overloaded(f"the limit of {TRANSACTIONS_MAX} active fault transactions has been reached; heal some of them first")
         now_ns = network.timing.now_ns()
-        transaction = FaultTransaction(payload.id, payload.seed, faults, now_ns, now_ns + round(payload.ttl_s * NS_PER_S))
+        transaction = FaultTransaction(payload.id, payload.seed, faults, now_ns, now_ns + round(payload.ttl_s * NS_PER_S), now_ns)
         taken: dict[str, list[str]] = {}
         for pair in faults:
             if (in_force := self._in_force.get(pair)) is not None and in_force.id != transaction.id:
                 taken.setdefault(in_force.id, []).append(network.links[pair].name)
         if (renewed := self.active.get(payload.id)) is not None and renewed.faults == faults:
-            transaction.effects = renewed.effects
+            transaction.effects, transaction.since_ns = renewed.effects, renewed.since_ns
+        elif renewed is not None:
+            self.past.append((renewed, now_ns))
         before = self._remove(payload.id)
         self.active[transaction.id] = transaction
         transaction.resting = {pair for schedule in schedules for step in schedule.steps for pair in step.pairs}
@@ -157,6 +164,7 @@ class FaultTransactions:
 
     def _end(self, id: str, how: str) -> None:
         self._ended[id] = _Ended(how, self.active[id].effects)
+        self.past.append((self.active[id], self._network.timing.now_ns()))
         pairs = self._remove(id)
         self._ended.move_to_end(id)
         while len(self._ended) > ENDED_KEPT:

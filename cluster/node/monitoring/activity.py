@@ -47,6 +47,7 @@ class Readings(NamedTuple):
     failed_handshake_count: int = 0
     refusal_count: int = 0
     store_bytes: int = 0
+    links: Mapping[str, bool] = {}
 
 
 class Point(NamedTuple):
@@ -74,6 +75,8 @@ class Point(NamedTuple):
 
     Followers count these entries too, so the cluster's load can still be charted if the leader is lost.
     """
+    links: Mapping[str, bool] = {}
+    """Whether the link to each other member works. It tells a member that was down from one that lost its own points in a restart."""
 
 
 class Activity(NamedTuple):
@@ -158,6 +161,7 @@ class ActivityRecorder:
             store_bytes=readings.store_bytes,
             lags=lags,
             entry_count=entry_count,
+            links=readings.links,
         )
         self._points.append(point)
         self._totals, self._recorded_ms = totals, now_ms

@@ -23,7 +23,7 @@ from quorate.errors import BadRequest, Overloaded, QuorateError
 from quorate.testkit.proxy.api.payloads import CalibrationPayload, HealPayload, TapPayload, TransactionPayload, explain
 from quorate.testkit.proxy.api.toxics import Toxics
 from quorate.testkit.proxy.api.toxiproxy import Toxiproxy
-from quorate.testkit.proxy.api.views import link_view, ports_view, samples, transaction_view
+from quorate.testkit.proxy.api.views import link_view, period_view, ports_view, samples, transaction_view
 from quorate.testkit.proxy.calibration import Calibration, calibrate
 from quorate.testkit.proxy.network import ProxyNetwork
 from quorate.testkit.proxy.probe import probe_all
@@ -54,6 +54,7 @@ class Control:
         router = application.router
         router.add_put("/faults", self._put)
         router.add_get("/faults", self._faults)
+        router.add_get("/faults/history", self._history)
         router.add_post("/heal", self._heal)
         router.add_get("/links", self._links)
         router.add_get("/ports", self._ports)
@@ -86,6 +87,10 @@ class Control:
 
     async def _faults(self, request: web.Request) -> web.Response:
         return web.json_response([transaction_view(each, self.network) for each in self.transactions.active.values()])
+
+    async def _history(self, request: web.Request) -> web.Response:
+        periods = [*self.transactions.past, *((each, None) for each in self.transactions.active.values())]
+        return web.json_response([period_view(transaction, ended_ns, self.network) for transaction, ended_ns in periods])
 
     async def _heal(self, request: web.Request) -> web.Response:
         """Removes one set of faults (a `FaultTransaction`), or all faults. Unless the request's `verify` field is false, this handler then

@@ -71,6 +71,15 @@ def transaction_view(transaction: FaultTransaction, network: ProxyNetwork) -> di
     }
 
 
+def period_view(transaction: FaultTransaction, ended_ns: int | None, network: ProxyNetwork) -> dict[str, object]:
+    """Returns an active or ended transaction, with the time since it began and since it ended."""
+    view, now_ns = transaction_view(transaction, network), network.timing.now_ns()
+    return {name: view[name] for name in ("id", "links", "intermittent")} | {
+        "began_s_ago": round((now_ns - transaction.since_ns) / NS_PER_S, 3),
+        "ended_s_ago": None if ended_ns is None else round((now_ns - ended_ns) / NS_PER_S, 3),
+    }
+
+
 def ports_view(network: ProxyNetwork) -> list[dict[str, object]]:
     """Returns the table of ports, which gives the address at which each source reaches each destination."""
     return [

@@ -9,6 +9,7 @@ import pytest
 
 from quorate.cli.cluster import overview
 from quorate.cluster.client import probe
+from quorate.cluster.client.faults import CUT, IMPAIRED, LINK, FaultPeriod, LinkFault
 from quorate.cluster.dashboard import members
 from quorate.cluster.overview import polling
 from quorate.testkit.chaos.faults.vocabulary import parse
@@ -58,6 +59,46 @@ async def test_every_link_fault_is_described_in_words(api, timing):
     await api.put("new", {"links": ["n1>n2"], "cut": True})
 
     assert [f"{words}; overridden by a newer fault on n1>n2", "cut on n1>n2"] == await texts()
+
+
+async def test_the_fault_in_force_on_each_direction_of_a_link_is_reported(api, timing):
+    await api.put("old", {"links": ["n1>n2,n3", "client>n1"], "delay_ms": 5})
+    await api.put("new", {"links": ["n1>n2"], "cut": True}, {"links": ["n2>n1"], "cut": True, "only": ["Append"]})
+    await api.put("flap", parse("flapping 1s --link n2>n3").payload())
+
+    for _ in ("cut", "resting"):
+        assert {
+            LinkFault("n1", "n2", CUT, "cut"),
+            LinkFault("n1", "n3", IMPAIRED, "delay 5 ms"),
+            LinkFault("n2", "n1", IMPAIRED, "cut (only Append)"),
+            LinkFault("n2", "n3", IMPAIRED, "cut intermittently"),
+            LinkFault("client", "n1", IMPAIRED, "delay 5 ms"),
+        } == set((await query_proxy(api.control.address)).links)
+        timing.pass_ms(1_000)
+
+
+async def test_the_proxy_reports_when_each_fault_began_and_was_renewed_replaced_or_expired(api, timing):
+    for fault in ({"cut": True}, {"cut": True}, {"drop": 0.1}):
+        await api.put("one", {"links": ["n1>n2"], **fault}, ttl_s=1.5)
+        timing.pass_ms(1_000)
+    await api.put("other", {"links": ["n2>n1"], "cut": True})
+    timing.pass_ms(500)
+    timing.pass_ms(500)
+
+    assert (
+        FaultPeriod(LINK, "cut on n1>n2", 4_000, 2_000),
+        FaultPeriod(LINK, "drop 10% on n1>n2", 2_000, 500),
+        FaultPeriod(LINK, "cut on n2>n1", 1_000, None),
+    ) == (await query_proxy(api.control.address)).periods
+
+
+async def test_a_proxy_without_a_history_still_reports_its_active_faults(api, timing, monkeypatch):
+    get = active_faults._get
+    monkeypatch.setattr(active_faults, "_get", lambda address, path: get(address, path.replace("history", "unknown")))
+    await api.put("one", {"links": ["n1>n2"], "cut": True})
+    report = await query_proxy(api.control.address)
+
+    assert (1, (), ()) == (len(report.active), report.periods, report.problems)
 
 
 async def test_status_and_the_dashboard_name_the_engine_and_the_faults(api, timing, tmp_path, capsys, monkeypatch):
