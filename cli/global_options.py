@@ -12,12 +12,13 @@ WHOLE_CLUSTER = SELECTORS | CREDENTIALS
 ONE_GROUP = WHOLE_CLUSTER | {"--group"}
 """The options of a command that is not listed in `HONOURED`, such as that of a plugin. `Invocation.with_client` applies them."""
 HONOURED: dict[str, Collection[str]] = {
-    **dict.fromkeys(("node", "restore", "recover", "proxy", "sim", "compare", "verify", "gossip", "ring", "certificates create"), ()),
+    **dict.fromkeys(("node", "recover", "proxy", "sim", "compare", "verify", "gossip", "ring", "certificates create"), ()),
     **dict.fromkeys(
         ("backup merge", "backup verify", "chaos scenarios", "chaos report", "transactions explain", "transactions outbox"), ()
     ),
     **dict.fromkeys(("up", "down"), ("--data",)),
     "worker": (),
+    "restore": ("--compose",),
     "logs": ("--data", "--compose"),
     "kill": WHOLE_CLUSTER - {"--endpoints"},
     "start": ONE_GROUP - {"--endpoints"},
@@ -29,6 +30,8 @@ HONOURED: dict[str, Collection[str]] = {
 """The options that commands honour. The entry of a command group applies to the subcommands that have none of their own."""
 WITH_VERDICT = ("verify", "chaos run", "chaos report")
 """The commands that report a verdict with the exit code of a usage error."""
+COMPOSE_COUNTERPARTS = {"up": "quorate --compose start", "down": "docker compose down"}
+"""What to run for a Compose project. Unlike `docker compose up`, `start` keeps the engine and the size."""
 SUGGESTED = re.compile(r"`quorate ([a-z][^`]*)`")
 
 
@@ -44,8 +47,8 @@ def check(command: str, given: Iterable[str], honoured: Collection[str] | None =
         if option in honoured:
             continue
         remedy = f"omit {option}"
-        if option == "--compose" and command in ("up", "down"):
-            remedy = f"run `docker compose {command}` instead"
+        if option == "--compose" and command in COMPOSE_COUNTERPARTS:
+            remedy = f"run `{COMPOSE_COUNTERPARTS[command]}` instead"
         elif option in SELECTORS and (others := sorted(SELECTORS.intersection(honoured))):
             remedy = f"it can only act on a cluster that you select with {' or '.join(others)}"
         raise usage_error(command, f"the global option {option} does not apply to `{command}`; {remedy}")
@@ -63,6 +66,8 @@ def addressed(text: str, selection: Sequence[Sequence[str]]) -> str:
 
     def complete(suggested: re.Match[str]) -> str:
         command = suggested[1]
+        if command == "up" and any(option[0] == "--compose" for option in selection):
+            return f"`{COMPOSE_COUNTERPARTS[command]}`"
         if command.startswith("member ") and any(option[0] in ("--data", "--compose") for option in selection):
             command = command.partition(" --endpoints ")[0]  # These reach all members, with the right addresses and credentials.
         if SELECTORS.intersection(command.split()):

@@ -6,11 +6,12 @@ cluster, whose directory comes from QUORATE_LOCAL or from the default location. 
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+from quorate import waits
 from quorate.cli import global_options, output
 from quorate.cli.exits import HintedError, UsageError
 from quorate.errors import NotLeader, QuorateError, Unavailable, Uncertain
@@ -42,9 +43,12 @@ Its arguments are the endpoints, the operation timeout in seconds, a flag that r
 @asynccontextmanager
 async def connector(endpoints: str, timeout_s: float, only_given: bool, credentials: "Credentials") -> "AsyncIterator[Client]":
     from quorate.cluster.client import Client
+    from quorate.cluster.client.waits import report_waits
 
     # Enter the client's context before connecting, so that Ctrl-C during the connection attempt also closes the client.
     async with Client(endpoints, timeout=timeout_s, only_given=only_given, credentials=credentials) as client:
+        if waits.is_reporting():
+            report_waits(client)
         yield await client.start()
 
 
@@ -109,6 +113,10 @@ class Invocation:
         """The name of the replication group that the command operates on, or an empty string if no group was specified."""
         return (self.named_group or self.environment.get("QUORATE_GROUP") or "").strip()
 
+    def reporting_waits(self) -> AbstractContextManager[None]:
+        """Prints what the command is waiting for on standard error, if the command acts on a Compose or remote cluster."""
+        return waits.reporting(output.error_line) if self.compose or self.named_endpoints() else nullcontext()
+
     def report(self, document: output.Json, text: str) -> None:
         """Prints `document` as JSON if --json was given, and prints `text` otherwise."""
         output.line(output.json_text(document) if self.json else text)
@@ -138,7 +146,7 @@ class Invocation:
     def target(self) -> "Target":
         """Opens the cluster whose processes, links, disks and clocks the command acts on."""
         if self.compose:
-            return self._compose_project()
+            return self.compose_project()
         if self.endpoints or self.proxy:
             from quorate.cluster.targets import RemoteCluster
 
@@ -164,25 +172,25 @@ class Invocation:
             option = f"--{name.replace('_', '-')}"
             raise error(f"the global option {option} does not apply here, because a local cluster has its own administrator; omit {option}")
 
-    def _compose_project(self) -> "ComposeCluster":
+    def compose_project(self) -> "ComposeCluster":
         if self._project is None:
             from quorate.cluster.targets import ComposeCluster
 
             self._project = ComposeCluster(credentials=self.credentials())
-            if self._project.warning:
-                output.error_line(f"warning: {self._project.warning}")
             self._project.wait_started()
+            if warning := self._project.warning:
+                output.error_line(f"warning: {warning}")
         return self._project
 
     def named_endpoints(self) -> str | None:
         """Returns the endpoints that the user specified, if any. --data takes precedence over endpoints from the environment."""
         if self.compose:
-            return self._compose_project().endpoints
+            return self.compose_project().endpoints
         return self.endpoints or (None if self.data else self.environment.get("QUORATE_ENDPOINTS")) or None
 
     def resolve_endpoints(self) -> str:
         """Returns the endpoints to connect to. Raises an error immediately if they belong to a stopped local or Compose cluster."""
-        if self.compose and not any(map((project := self._compose_project()).is_running, project.names)):
+        if self.compose and not any(map((project := self.compose_project()).is_running, project.names)):
             # Another project may have taken over the ports.
             raise Unavailable(f"no node of {project.description} is running; start the nodes with `quorate start`")
         named = self.named_endpoints()
@@ -239,10 +247,12 @@ class Invocation:
                 output.error_line(f"warning: {sentence}")
 
     def local_address(self, name: str) -> str:
-        """Returns the client address of the named node of the local cluster.
+        """Returns the client address of the named node of the local or Compose cluster.
 
-        Returns an empty string if there is no such node, or if the command does not use the local cluster.
+        Returns an empty string if there is no such node, or if the command uses another cluster.
         """
+        if self.compose:
+            return self.compose_project().addresses.get(name, "")
         if self.named_endpoints():
             return ""
         from quorate.cluster.local.directory import Directory

@@ -127,7 +127,8 @@ def common_options(
                 return
             check_global_options(context)
             try:
-                function(context.obj, **arguments)
+                with context.obj.reporting_waits():
+                    function(context.obj, **arguments)
             except HintedError as hinted:
                 raise HintedError(hinted.error, hinted.hint, context.obj.addressed) from None
             except QuorateError as error:

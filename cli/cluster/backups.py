@@ -17,7 +17,7 @@ from typer.core import TyperGroup
 from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError, explain
 from quorate.cli.invocation import Invocation
-from quorate.cli.options import JsonOption, common_options
+from quorate.cli.options import ComposeOption, JsonOption, common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.text import counted
@@ -424,6 +424,7 @@ def _source(choice: "MergeChoice") -> dict[str, Json]:
 
 
 def restore(
+    context: typer.Context,
     file: FileArgument,
     config: Annotated[
         Path | None,
@@ -436,6 +437,8 @@ def restore(
             "--without-users", help="Exclude the backup's users and roles, so that their credentials are not valid in this cluster."
         ),
     ] = False,
+    compose: ComposeOption = False,
+    replaces: Annotated[bool, typer.Option("--replace", help="With --compose: confirm that the cluster's data is deleted.")] = False,
     json: JsonOption = False,
 ) -> None:
     """Restore a backup into this node's empty data directory, making the node a member of a new cluster.
@@ -449,13 +452,25 @@ def restore(
     Without --config, a node's QUORATE_* environment variables are used if QUORATE_NODE is set. Otherwise --data is enough for an embedded
     or single node, which keeps its names and its engine.
 
+    With --compose, the command stops all nodes of the project, replaces their data and starts them. The engine and the size are kept.
+
     Do not use a backup to recover one member of a working cluster. Use `quorate member replace` instead.
 
     Examples:
 
     - `quorate restore cluster.backup --config /etc/quorate/n1.toml`
     - `quorate restore app.backup --data ./.quorate`
+    - `quorate --compose restore cluster.backup --replace`
     """
+    invocation = replace(context.obj, compose=compose or context.obj.compose, json=json)
+    if config or data:
+        invocation.check_options(f"restore {'--config' if config else '--data'}", ())
+    if invocation.compose:
+        with invocation.reporting_waits():
+            _restore_compose(invocation, file, is_confirmed=replaces, with_users=not without_users)
+        return
+    if replaces:
+        raise UsageError("--replace requires --compose; otherwise, the data directory must be empty")
     from quorate.cluster.backup import restoring
 
     settings = _node_settings(config, data) if config or os.environ.get("QUORATE_NODE") else None
@@ -485,6 +500,23 @@ def restore(
     elif ACCESS_GROUP in contents.groups:
         output.line(f"Skipped {_accounts(contents)}. Pass --without-users on every node.")
     output.line(f"Restore it on {', '.join(others)} too, then start all nodes." if others else "Start the node.")
+
+
+def _restore_compose(invocation: Invocation, file: str, *, is_confirmed: bool, with_users: bool) -> None:
+    import shutil
+    import tempfile
+
+    project = invocation.compose_project()
+    if not is_confirmed:
+        raise UsageError(f"restoring deletes the current {project.engine} data of {project.description}; add --replace to confirm")
+    with tempfile.TemporaryFile(buffering=0) as copy:  # Each node reads the backup, which may come from a pipe.
+        with nullcontext(sys.stdin.buffer) if file == STDIO else open(file, "rb") as opened:
+            shutil.copyfileobj(opened, copy)
+        for warning in project.restore(copy, with_users=with_users).splitlines():
+            output.error_line(warning)
+    project.wait_ready(*project.names)
+    text = f"Restored the backup on {', '.join(project.names)}, which now form a new {project.engine} cluster."
+    invocation.report({"nodes": project.names, "engine": project.engine}, text)
 
 
 def _node_settings(config: Path | None, data: Path | None) -> "NodeConfig":

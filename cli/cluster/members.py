@@ -131,7 +131,7 @@ def add(
         typer.Option(
             "--client",
             metavar="HOST:PORT",
-            help="The client address of the new node. Not needed for a node of the local cluster.",
+            help="The client address of the new node. Not needed for a node of a local or Compose cluster.",
             show_default=False,
         ),
     ] = None,

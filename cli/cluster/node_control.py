@@ -13,6 +13,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.clock import monotonic
 from quorate.text import counted
+from quorate.waits import waiting_for
 
 if TYPE_CHECKING:
     from quorate.cluster.local import LocalCluster
@@ -22,8 +23,6 @@ SIGNALS = {name.name.removeprefix("SIG"): name for name in signal.Signals}
 START_TIMEOUT_S = 30.0
 STATUS_INTERVAL_S = 1.0
 """The interval between status checks while waiting for a node to become ready."""
-OPERATOR_ACTION_MARKER = "`quorate member"
-"""The text that appears in a node's status when the node is waiting for an operator to run a command."""
 
 
 @common_options(endpoints=False, timeout=START_TIMEOUT_S)
@@ -58,7 +57,8 @@ def start(
     proxy = ["the fault proxy"] if cluster.is_proxy_down else []
     started = cluster.ensure_running(*nodes or ())
     for node in started:
-        _wait(cluster, node, invocation.timeout)
+        with waiting_for(f"{node} to become ready"):
+            _wait(cluster, node, invocation.timeout)
     if invocation.json:
         output.document({"started": started, "added": None})
     elif started or proxy:
@@ -74,6 +74,7 @@ def start(
 def _wait(cluster: "Target", node: str, timeout_s: float) -> None:
     """Waits until the node is ready. Raises NotReady early if the node reports that it is waiting for an operator's command."""
     from quorate.cluster.local import NotReady
+    from quorate.cluster.targets.target import OPERATOR_ACTION_MARKER
 
     deadline = monotonic() + timeout_s
     while True:

@@ -14,6 +14,7 @@ from quorate.cli.options import common_options
 from quorate.cli.primitives.locks import CommandExit, NameArgument
 from quorate.errors import BadRequest, QuorateError
 from quorate.primitives.errors import RateLimited
+from quorate.waits import waiting_for
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
@@ -85,7 +86,8 @@ def limit(
         limiter = DistributedRateLimiter(
             name, rate=parsed, on=client, mode="owner", burst=burst, timeout=invocation.timeout, fallback=False
         )
-        await limiter.wait(timeout=timeout)
+        with waiting_for(f"the rate limit {name!r}"):
+            await limiter.wait(timeout=timeout)
 
     try:
         invocation.with_client(wait)

@@ -23,6 +23,7 @@ from quorate.platforms import USE_WSL, require_unix
 from quorate.primitives.errors import Busy
 from quorate.text import visible
 from quorate.units import format_duration
+from quorate.waits import waiting_for
 
 if TYPE_CHECKING:
     from quorate.cli.primitives.held_command import SignalForwarder
@@ -177,7 +178,7 @@ def lock(
             primitive = ReadWriteLock(name, on=backend, ttl=ttl, timeout=timeout).read()
         return primitive.acquire()
 
-    _run(invocation, partial(_hold, acquire), command, ttl)
+    _run(invocation, partial(_hold, f"the lock {name!r}", acquire), command, ttl)
 
 
 @common_options(timeout=None)
@@ -225,7 +226,7 @@ def elect(
                 output.line(f"{leader.token:>8}  {visible(leader.who)}{f'  {visible(leader.note)}' if leader.note else ''}")
 
     if command:
-        _run(invocation, partial(_hold, campaign), command, ttl, repeats=True)
+        _run(invocation, partial(_hold, f"the leadership of {name!r}", campaign), command, ttl, repeats=True)
     with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
         invocation.with_client(watch_leader)
 
@@ -294,8 +295,9 @@ def locks(
         output.error_line(f"only the first {LISTED_MAX:,} holders and waiters are shown")
 
 
-async def _hold(acquire: "Callable[[KeyBackend], Awaitable[Grant]]", backend: "KeyBackend", execute: Execute) -> int | None:
-    grant = await acquire(backend)
+async def _hold(what: str, acquire: "Callable[[KeyBackend], Awaitable[Grant]]", backend: "KeyBackend", execute: Execute) -> int | None:
+    with waiting_for(what):
+        grant = await acquire(backend)
     try:
         return await execute(grant)
     finally:

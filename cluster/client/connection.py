@@ -156,6 +156,11 @@ class Connection(Stream):
         return len(self._pending) + len(self._queue)
 
     @property
+    def oldest_request_id(self) -> int:
+        """The ID of the request that has awaited its response for the longest time, or IGNORED_ID if there is none."""
+        return next(iter(self._pending), IGNORED_ID)
+
+    @property
     def is_congested(self) -> bool:
         """True if a small request would wait behind many requests, or behind a large transfer in either direction."""
         return self.is_full or self.in_flight >= BACKLOG_COUNT or self.is_transferring

@@ -90,6 +90,10 @@ class Leader:
         """True if the leader is connected, or if another node reports one, which a request could then reach."""
         return self.connection is not None or self._is_paused or self._report is not None
 
+    @property
+    def has_waiters(self) -> bool:
+        return bool(self._leader_waiters or self._node_waiters)
+
     def no_leader_error(self) -> QuorateError:
         """Returns the error for a request that found no leader. If the nodes reject this client, the result is the error that they sent.
         Otherwise it is an Unavailable error that describes the state of each node.

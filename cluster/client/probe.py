@@ -16,6 +16,7 @@ from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, pack
 from quorate.cluster.wire.tcp import NotResolved, connect_blocking
 from quorate.errors import Unavailable, from_wire
+from quorate.waits import waiting_for
 
 RECEIVE_BYTES = 65_536
 TIMEOUT_S = 1.0
@@ -52,7 +53,10 @@ def call(
     host, credentials = host.strip("[]"), credentials or Credentials.from_environment()
     connector = connector_to(host, credentials)
     try:
-        with (connector.connect_blocking if connector else connect_blocking)(host, int(port), timeout_s) as connection:
+        with (
+            waiting_for(f"a response from {address}"),
+            (connector.connect_blocking if connector else connect_blocking)(host, int(port), timeout_s) as connection,
+        ):
             login = credentials.login() if isinstance(connection, ssl.SSLSocket) else None
             if relayed_to:
                 _request(connection, "relay", (relayed_to, *(login or ("", ""))), deadline)

@@ -76,7 +76,7 @@ class LocalCluster(Target, RenamedMembers):
     """
 
     _remedies = REMEDIES
-    _capabilities = frozenset({Capability.PROCESSES, Capability.FILES})
+    _capabilities = frozenset({Capability.PROCESSES, Capability.FILES, Capability.MEMBERS})
 
     def __init__(self, directory: Directory, *, attached: bool, command: Callable[[Path], list[str]] | None = None) -> None:
         super().__init__()

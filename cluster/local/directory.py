@@ -252,7 +252,7 @@ class Directory:
         """Locks cluster.json and yields its contents for modification. The contents are written back unless the `with` block raises an
         exception.
         """
-        with self._locked():
+        with self.locked():
             record = self.read()
             yield record
             self.write(record)
@@ -281,7 +281,7 @@ class Directory:
             raise LocalError(f"{self.path} or one of its parents is not a directory; specify a directory with --data") from None
         except OSError as error:
             raise LocalError(f"{error.filename}: {error.strerror}; choose another directory with --data") from None
-        with self._locked():
+        with self.locked():
             if self.record_path.exists():
                 raise LocalError(
                     f"{self.path} already contains a local cluster; resume it with `quorate up`, or remove it with `quorate down --wipe`"
@@ -289,7 +289,7 @@ class Directory:
             self.write(make())
 
     @contextlib.contextmanager
-    def _locked(self) -> Iterator[None]:
+    def locked(self) -> Iterator[None]:
         try:
             handle = os.open(self.lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         except (FileNotFoundError, NotADirectoryError):

@@ -5,18 +5,24 @@ QUORATE_ENGINE, need not be set any more. For the same reason, containers are on
 """
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+import os
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from signal import Signals
 from threading import Lock
+from typing import BinaryIO
 
 from quorate.clock import monotonic, sleep_blocking
+from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.targets import docker
+from quorate.cluster.targets.compose_variables import ETCD_FILE, MAIN_FILE, PROXY_FILE, up_command, variables
 from quorate.cluster.targets.docker import Compose, Container
 from quorate.cluster.targets.records import Capability, LocalError, Process
-from quorate.cluster.targets.target import POLL_S, STOP_S, Target
-from quorate.errors import Unavailable
+from quorate.cluster.targets.target import OPERATOR_ACTION_MARKER, POLL_S, REMEDY_DEFAULT, STOP_S, Target
+from quorate.errors import QuorateError, Unavailable
+from quorate.waits import waiting_for
 
 STATE_AGE_S_MAX = 0.5
 """How long the containers' states are reused. Reading them starts a process, and a chaos run asks ten times a second."""
@@ -25,13 +31,15 @@ FOLLOW_S = 0.5
 START_S = 60.0
 """How long to wait for a new project. It is the start period of the image's health check."""
 CONTROL_PORT_DEFAULT = "8474"
-UPDATE = "recreate the containers from the docker-compose.yml of this release"
-REMEDIES = {
-    Capability.PROXY: UPDATE,
-    Capability.DEVICES: UPDATE,
-    Capability.CLIENT_PROXY: "start the project with --file docker-compose.proxy.yml",
-    Capability.ETCD: "start the project with --file docker-compose.yml --file docker-compose.etcd.yml",
-}
+SETTLE_S = 5.0
+"""How long to wait for the remaining nodes of a new project once the cluster serves requests."""
+MEMBERS_S = 0.25
+"""The timeout of the request for the members. It serves only a warning, so a paused node must not delay the command."""
+SIZES = (3, 5)
+"""The values of QUORATE_NODES."""
+FIND_DATA = "data=${QUORATE_DATA//[-_ ]/}; export QUORATE_DATA=${data,,}"
+"""The shell commands that select the engine's data directory, as the entry point in the Compose files does."""
+DELETE_DATA = 'mkdir -p "$QUORATE_DATA" && find "$QUORATE_DATA/" -mindepth 1 -delete'
 
 
 class ComposeCluster(Target):
@@ -47,8 +55,7 @@ class ComposeCluster(Target):
         Unavailable: Docker or Compose does not work, or the project has no nodes.
     """
 
-    _remedies = REMEDIES
-    _capabilities = frozenset({Capability.PROCESSES})
+    _capabilities = frozenset({Capability.PROCESSES, Capability.MEMBERS})
 
     def __init__(self, *, credentials: Credentials | None = None) -> None:
         super().__init__()
@@ -58,9 +65,10 @@ class ComposeCluster(Target):
         self._nodes = {name: each for each in containers if (name := each.environment.get("QUORATE_NODE"))}
         if not self._nodes:
             raise Unavailable(
-                f"the Compose project has no nodes; start them with `{self._compose.name} up --build --detach`, or select another "
-                "project with COMPOSE_PROJECT_NAME"
+                f"the Compose project has no nodes; start them with `{self._compose.name} up --build --detach` (to reopen earlier "
+                "data, with the same QUORATE_ENGINE and QUORATE_NODES as before), or select another project with COMPOSE_PROJECT_NAME"
             )
+        self._first = next(iter(self._nodes.values()))
         self._proxy = next((each for each in containers if "proxy" in each.command[:1]), None)
         self._lock = Lock()
         self._states = {each.id: each for each in (*self._nodes.values(), self._proxy) if each is not None}
@@ -68,11 +76,16 @@ class ComposeCluster(Target):
 
     @property
     def description(self) -> str:
-        return f"the Compose project {next(iter(self._nodes.values())).project}"
+        return f"the Compose project {self._first.project}"
 
     @property
     def options(self) -> tuple[str, ...]:
         return ("--compose",)
+
+    @property
+    def claims_path(self) -> Path:
+        """The folder on this machine in which chaos tools record the membership faults of these containers."""
+        return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "quorate" / "compose" / self._first.id
 
     @property
     def credentials(self) -> Credentials:
@@ -113,28 +126,122 @@ class ComposeCluster(Target):
         return "".join(filter(str.isalpha, self.setting("engine"))) or "raft"  # A node also accepts spellings such as Multi-Paxos.
 
     def setting(self, name: str) -> str:
-        return next(iter(self._nodes.values())).environment.get(f"QUORATE_{name.upper().replace('.', '__')}", "").lower()
+        return self._first.environment.get(f"QUORATE_{name.upper().replace('.', '__')}", "").lower()
 
     @property
     def warning(self) -> str:
-        """A message that names the configured members that have no container, or an empty string if there are none."""
-        with suppress(ValueError):  # The members are configured in another way.
-            members = json.loads(next(iter(self._nodes.values())).environment.get("QUORATE_MEMBERS", ""))
-            if missing := [name for name in members if name not in self._nodes]:
-                command = f"QUORATE_ENGINE={self.engine} {self._compose.name} up --detach"
-                return f"{self.description} has no container for {', '.join(missing)}; run `{command}`"
+        """A message that names the members that have no container, or an empty string if there are none."""
+        if missing := self._without_container(self._initial_members):
+            return (
+                f"{self.description} has no container for {', '.join(missing)}; run `{self._up(self.engine, len(self._initial_members))}`"
+            )
+        members = self._members()
+        if (missing := self._without_container(members)) and set(members) <= set(_names(max(SIZES))):
+            removal = " && ".join(f"quorate --compose member remove {name}" for name in missing)
+            return (
+                f"{self.description} has no container for {', '.join(missing)}; bring all members back with "
+                f"`{self._up(self.engine, max(SIZES))}`, or shrink the cluster with `{removal}`"
+            )
         return ""
 
+    def _without_container(self, names: Sequence[str]) -> list[str]:
+        return [name for name in names if name not in self._nodes]
+
+    @property
+    def _initial_members(self) -> list[str]:
+        with suppress(ValueError):  # The members are configured in another way.
+            return list(json.loads(self._first.environment.get("QUORATE_MEMBERS", "")))
+        return list(self._nodes)
+
+    def _members(self) -> list[str]:
+        """Returns the members according to the first node that responds and is ready."""
+        for name in filter(self.is_running, self._nodes):
+            with suppress(QuorateError):
+                if (reply := self.status(name, timeout_s=MEMBERS_S)).ready and DEFAULT_GROUP in reply.groups:
+                    return [member.name for member in reply.groups[DEFAULT_GROUP].members]
+        return []
+
+    def _up(self, engine: str, node_count: int, files: Sequence[Path] = (), *options: str) -> str:
+        values = {"QUORATE_ENGINE": engine, "QUORATE_NODES": str(node_count), **variables(self._nodes, self._proxy)}
+        return up_command(self._compose.name, values, files or self._first.files, *options)
+
+    def reconfiguration(self, *, engine: str = "", node_count: int = 0, capabilities: Collection[Capability] = ()) -> str:
+        lacking = {each for each in capabilities if not self.has(each)}
+        size = next((each for each in SIZES if each >= max(node_count, len(self._initial_members))), 0)
+        if not size or Capability.FILES in lacking or {Capability.CLIENT_PROXY, Capability.ETCD} <= set(capabilities):
+            return ""
+        wanted = [PROXY_FILE] if Capability.CLIENT_PROXY in lacking else [MAIN_FILE, ETCD_FILE] if Capability.ETCD in lacking else []
+        folder = self._first.files[0].parent if self._first.files else Path()
+        is_outdated = bool(lacking & {Capability.PROXY, Capability.DEVICES})
+        commands = [self._up(engine or self.engine, size, [folder / name for name in wanted], *["--build"] * is_outdated)]
+        if wanted and (PROXY_FILE in wanted or self.has(Capability.CLIENT_PROXY)):  # The client ports move between containers.
+            commands.insert(0, f"{self._compose.name} down")
+        if engine in ("", self.engine):  # Otherwise, the members are in the other engine's data, if it has any.
+            members = self._members() or self._initial_members
+            commands += [f"quorate --compose member add {name}" for name in _names(node_count) if name not in members]
+        return " && ".join(commands)
+
+    def _remedy(self, capability: Capability) -> str:
+        command = self.reconfiguration(capabilities=[capability])
+        return f"run `{command}`" if command else REMEDY_DEFAULT
+
     def wait_started(self) -> None:
-        """Waits for the nodes if the project has only just been started, because `docker compose up --detach` does not."""
-        if self.warning or any(each.process.state != "running" for each in self._states.values()):
-            return  # The nodes may be unable to become ready, and the command may be the one that repairs that.
-        if any(node.health != "starting" for node in self._nodes.values()):
+        """Waits for the nodes if the project has only just been started, because `docker compose up --detach` does not.
+
+        It does not wait for a node that needs an operator, because the command may be the one that finds or repairs the problem.
+        """
+        if self._without_container(self._initial_members) or any(node.health != "starting" for node in self._nodes.values()):
             return
         deadline = monotonic() + START_S
-        for name, node in self._nodes.items():
-            while self._current(node).health == "starting" and not self._is_ready(name) and monotonic() < deadline:
+        with waiting_for(f"the nodes of {self.description} to start and elect a leader"):
+            while monotonic() < deadline and all(self._current(each).process.state == "running" for each in list(self._states.values())):
+                replies = self.statuses().values()
+                settled = [each for each in replies if each is not None and (each.ready or OPERATOR_ACTION_MARKER in each.ready_detail)]
+                if len(settled) == len(replies) or all(self._current(node).health != "starting" for node in self._nodes.values()):
+                    return
+                if any(each.ready for each in settled):
+                    deadline = min(deadline, monotonic() + SETTLE_S)
                 sleep_blocking(POLL_S)
+
+    def restore(self, backup: BinaryIO, *, with_users: bool = True) -> str:
+        """Replaces the data of the current engine with a backup, and starts the nodes without waiting for them.
+
+        The containers are kept, and with them the engine, the size and the ports. The backup is first restored in a temporary container,
+        so that nothing is deleted unless the nodes can use it.
+
+        Args:
+            backup: The backup, as an unbuffered file that can seek.
+            with_users: Whether to restore the backup's users and roles.
+
+        Returns:
+            The warnings of the restore, one on each line.
+
+        Raises:
+            LocalError: The backup cannot be restored, or a member has no container.
+        """
+        if warning := self.warning:
+            raise LocalError(warning)
+
+        def run(node: Container, script: str, *mounts: str) -> str:
+            backup.seek(0)
+            done = docker.run_like(node, f"{FIND_DATA}; {script}", backup, *mounts)
+            if done.returncode:
+                reason = done.stderr.strip().removeprefix("error: ").rstrip(".")
+                advice = "; the nodes are stopped, so run the command again to finish the restore" if mounts else ""
+                raise LocalError(f"cannot restore the backup: {reason}{advice}")
+            return done.stderr
+
+        restore = "exec quorate restore -" + ("" if with_users else " --without-users")
+        warnings = run(self._first, restore)
+        self.stop()
+        volumes = docker.volumes(self._first.project)
+        for name in self._without_container(_names(max(SIZES))):  # Their data from the old cluster would keep them from being added.
+            if name in volumes and f"{name}-engines" in volumes:
+                run(self._first, DELETE_DATA, f"--volume={volumes[name]}:/data", f"--volume={volumes[f'{name}-engines']}:/engines")
+        for node in self._nodes.values():
+            run(node, f"{DELETE_DATA} && {restore}", f"--volumes-from={node.id}")
+        self.start()
+        return warnings
 
     def process(self, name: str) -> Process:
         self._chosen((name,))
@@ -225,3 +332,7 @@ class ComposeCluster(Target):
                     if at > since:
                         latest[name] = max(latest[name], at)
                         yield name, text
+
+
+def _names(node_count: int) -> list[str]:
+    return [f"n{number}" for number in range(1, node_count + 1)]

@@ -10,11 +10,13 @@ import shutil
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from pathlib import Path
+from typing import IO, Any
 
 from quorate.cluster.targets.records import Process
 from quorate.cluster.wire.tcp import join_address
 from quorate.errors import Unavailable
+from quorate.waits import waiting_for
 
 COMMAND_S = 120.0
 """The time limit of one command. It is much longer than a node's graceful shutdown."""
@@ -30,6 +32,9 @@ class Container:
     id: str
     project: str
     service: str
+    image: str
+    files: Sequence[Path]
+    """The Compose files that the container was created from."""
     command: Sequence[str]
     environment: Mapping[str, str]
     published: Mapping[str, str]
@@ -88,12 +93,16 @@ def _container(described: Mapping[str, Any]) -> Container:
         for port, bound in ports.items()
         if bound and bound[0]["HostPort"].isdecimal()
     }
+    labels = config["Labels"]
+    files = labels.get(f"{LABEL}project.config_files", "").split(",")
     identity = f"{described['Id']}/{state['StartedAt']}"
     process = Process("paused" if state["Status"] == "paused" else "running" if state["Status"] == "running" else "down", identity)
     return Container(
         id=described["Id"][:12],
-        project=config["Labels"][f"{LABEL}project"],
-        service=config["Labels"][f"{LABEL}service"],
+        project=labels[f"{LABEL}project"],
+        service=labels[f"{LABEL}service"],
+        image=config["Image"],
+        files=[Path(labels.get(f"{LABEL}project.working_dir", ""), each) for each in files if each],
         command=config["Cmd"] or (),
         environment=dict(each.split("=", 1) for each in config["Env"] or () if "=" in each),
         published=published,
@@ -109,6 +118,20 @@ def log(id: str, *options: str) -> Iterator[tuple[str, str]]:
         yield timestamp, text
 
 
+def volumes(project: str) -> dict[str, str]:
+    """Returns Docker's name of each volume of a project, keyed by its name in the Compose file."""
+    template = f'{{{{.Label "{LABEL}volume"}}}} {{{{.Name}}}}'
+    listed = _output(["docker", "volume", "ls", "--filter", f"label={LABEL}project={project}", "--format", template])
+    return dict(line.split(" ", 1) for line in listed.splitlines())
+
+
+def run_like(container: Container, script: str, stdin: IO[bytes], *options: str) -> "subprocess.CompletedProcess[str]":
+    """Runs a shell script in a temporary container that has the image and the variables of `container`, and no network."""
+    options += tuple(f"--env={name}={value}" for name, value in container.environment.items())
+    command = ["docker", "run", "--rm", "--interactive", "--network=none", "--entrypoint=bash", *options, container.image, "-c", script]
+    return _run(command, stdin=stdin, timeout_s=None, what="a temporary container")
+
+
 def _output(command: Sequence[str], stderr: int = subprocess.PIPE) -> str:
     done = _run(command, stderr)
     if done.returncode:
@@ -119,18 +142,26 @@ def _output(command: Sequence[str], stderr: int = subprocess.PIPE) -> str:
     return done.stdout
 
 
-def _run(command: Sequence[str], stderr: int = subprocess.PIPE) -> "subprocess.CompletedProcess[str]":
+def _run(
+    command: Sequence[str],
+    stderr: int = subprocess.PIPE,
+    *,
+    stdin: IO[bytes] | int = subprocess.DEVNULL,
+    timeout_s: float | None = COMMAND_S,
+    what: str = "",
+) -> "subprocess.CompletedProcess[str]":
     try:
-        return subprocess.run(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=stderr,
-            encoding="utf-8",
-            errors="replace",
-            timeout=COMMAND_S,
-            check=False,
-            start_new_session=True,  # Ctrl-C must not interrupt the command that restarts a node.
-        )
+        with waiting_for(what or f"`{shlex.join(command)}`"):
+            return subprocess.run(
+                command,
+                stdin=stdin,
+                stdout=subprocess.PIPE,
+                stderr=stderr,
+                encoding="utf-8",
+                errors="replace",
+                timeout=timeout_s,
+                check=False,
+                start_new_session=True,  # Ctrl-C must not interrupt the command that restarts a node.
+            )
     except subprocess.TimeoutExpired:
         raise Unavailable(f"`{shlex.join(command)}` timed out after {COMMAND_S:g} s") from None

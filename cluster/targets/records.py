@@ -21,6 +21,7 @@ class Capability(Enum):
     CLIENT_PROXY = "a fault proxy between the clients and the nodes"
     PROCESSES = "control of the nodes' processes"
     FILES = "access to the nodes' directories"
+    MEMBERS = "control of the membership"
     DEVICES = "the settings faults.files and faults.admin"
     ETCD = "an address of etcd's API"
 

@@ -18,6 +18,7 @@ from quorate.cluster.targets.records import Capability, Process
 from quorate.cluster.targets.target import Target
 from quorate.cluster.wire.tcp import join_address, split_address
 from quorate.errors import BadRequest, Unavailable
+from quorate.waits import waiting_for
 
 REQUEST_S = 5.0
 """The timeout of a request that identifies the nodes. It allows for a distant or busy machine."""
@@ -25,6 +26,7 @@ REMEDIES = {
     Capability.PROXY: "give the control address of its fault proxy with --proxy HOST:PORT",
     Capability.CLIENT_PROXY: "give each node a `client` address in the proxy's configuration",
     Capability.PROCESSES: "run the command on the nodes' host, with --compose or --data DIR instead",
+    Capability.MEMBERS: "run the command on the nodes' host, with --compose or --data DIR instead",
     Capability.DEVICES: "restart the nodes with both set to true",
 }
 
@@ -132,7 +134,10 @@ class RemoteCluster(Target):
 
     def _ask_proxy(self, path: str) -> list[Any]:
         try:
-            with closing(HTTPConnection(*split_address(self._proxy), timeout=REQUEST_S)) as connection:
+            with (
+                waiting_for(f"the fault proxy at {self._proxy}"),
+                closing(HTTPConnection(*split_address(self._proxy), timeout=REQUEST_S)) as connection,
+            ):
                 connection.request("GET", path)
                 response = connection.getresponse()
                 if response.status == HTTPStatus.OK and isinstance(listed := json.load(response), list):

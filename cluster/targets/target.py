@@ -5,7 +5,7 @@ A caller asks for a capability before it changes anything, so an operation that 
 
 import signal
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import ClassVar
@@ -19,6 +19,7 @@ from quorate.cluster.targets.exits import ExitMonitor
 from quorate.cluster.targets.logs import readable
 from quorate.cluster.targets.records import Capability, LocalError, NotReady, Process
 from quorate.errors import BadRequest, QuorateError, Unavailable
+from quorate.waits import waiting_for
 
 READY_S = 30.0
 """The default readiness timeout. It is long enough for three Python processes to start and replay their logs on a busy two-core machine."""
@@ -30,6 +31,9 @@ HUNG_S = 10.0
 """A node that does not respond for this long is considered hung, even on a busy machine."""
 LOG_TAIL_LINES = 5
 """The number of log lines to include in the error when a node fails to start."""
+
+OPERATOR_ACTION_MARKER = "`quorate member"
+"""The text that appears in a node's status when the node is waiting for an operator to run a command."""
 
 REMEDY_DEFAULT = "use a local cluster, which is the default without --compose, --endpoints and --proxy"
 
@@ -154,8 +158,17 @@ class Target(ABC):
 
     def refusal(self, capability: Capability, purpose: str) -> BadRequest:
         """Returns the error that says that `purpose`, such as a fault, needs a missing capability, and how to provide it."""
-        remedy = self._remedies.get(capability, REMEDY_DEFAULT)
-        return BadRequest(f"{purpose} needs {capability.value}, which {self.description} does not provide; {remedy}")
+        return BadRequest(f"{purpose} needs {capability.value}, which {self.description} does not provide; {self._remedy(capability)}")
+
+    def _remedy(self, capability: Capability) -> str:
+        return self._remedies.get(capability, REMEDY_DEFAULT)
+
+    def reconfiguration(self, *, engine: str = "", node_count: int = 0, capabilities: Collection[Capability] = ()) -> str:
+        """Returns the shell command that gives the target an engine, a minimum size and capabilities, and keeps everything else.
+
+        The result is an empty string if no command is known to do that.
+        """
+        return ""
 
     # Processes
 
@@ -351,7 +364,8 @@ class Target(ABC):
             found = self.leader()
             return found is not None and found != other_than
 
-        self._wait(has_leader, "has no leader", self.names, timeout_s)
+        with waiting_for(f"a leader of {self.description}"):
+            self._wait(has_leader, "has no leader", self.names, timeout_s)
         assert found is not None
         return found
 
@@ -366,7 +380,8 @@ class Target(ABC):
             NotReady: A node exited or did not become ready in time. The message includes the reason or the end of the node's log.
         """
         for name in names or self._expected_running():
-            self._wait(partial(self._is_ready, name), "is not ready", (name,), timeout_s)
+            with waiting_for(f"{name} to become ready"):
+                self._wait(partial(self._is_ready, name), "is not ready", (name,), timeout_s)
 
     def _is_ready(self, name: str) -> bool:
         try:

@@ -19,14 +19,15 @@ from quorate.cluster.client.status import GroupStatus
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.directory import Settings
 from quorate.cluster.node.divergence.comparison import NOT_CANONICAL
-from quorate.cluster.targets import Capability, Target
+from quorate.cluster.targets import Capability, ComposeCluster, Target
+from quorate.cluster.targets.target import OPERATOR_ACTION_MARKER
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.values import merged
 from quorate.tasks import timeout_after
 from quorate.testkit.chaos.faults.devices import NodeFaults
 from quorate.testkit.chaos.faults.injector import TTL_S, FaultInjector
 from quorate.testkit.chaos.faults.links import REQUEST_S, ProxyClient
-from quorate.testkit.chaos.faults.requirements import can_lose_data, check_possible
+from quorate.testkit.chaos.faults.requirements import can_lose_data, check_possible, needs
 from quorate.testkit.chaos.observe import ClusterMonitor
 from quorate.testkit.chaos.record import Fact, Fate, FrameTrace, ReplicaDigest
 from quorate.testkit.chaos.scenario import Scenario
@@ -89,6 +90,8 @@ class ClusterUnderTest:
     @classmethod
     def running(cls, scenario: Scenario, engine: str, target: Target) -> "ClusterUnderTest":
         """Attaches to a running cluster. Raises UnsuitableCluster if it does not suit the scenario."""
+        if isinstance(target, ComposeCluster):
+            _check_project(target, scenario, engine)
         if lacking := list(_mismatches(target, scenario, engine)):
             raise UnsuitableCluster(
                 f"{target.description} {', '.join(lacking)}; start a cluster for {scenario.name} in a separate directory "
@@ -148,6 +151,10 @@ class ClusterUnderTest:
             await asyncio.to_thread(self.cluster.start)
         elif down := [name for name in self.names if not self.cluster.is_running(name)]:
             raise UnsuitableCluster(f"these nodes are not running: {', '.join(down)}; start them with `quorate start {' '.join(down)}`")
+        else:
+            for name, reply in (await asyncio.to_thread(self.cluster.statuses)).items():
+                if reply is not None and OPERATOR_ACTION_MARKER in reply.ready_detail:
+                    raise UnsuitableCluster(f"{name} cannot participate in the cluster: {reply.ready_detail}")
         await asyncio.to_thread(self.cluster.wait_ready, *self.names)
         await asyncio.to_thread(self.cluster.wait_leader)
         statuses = await asyncio.to_thread(self.cluster.statuses)
@@ -338,6 +345,19 @@ def _mismatches(target: Target, scenario: Scenario, engine: str) -> Iterator[str
         yield f"is not known to have the settings {', '.join(other)}"
     if scenario.expect.snapshots and not target.has(Capability.PROCESSES):
         yield "does not provide the logs that show snapshot transfers"
+
+
+def _check_project(project: ComposeCluster, scenario: Scenario, engine: str) -> None:
+    """Raises UnsuitableCluster with one remedy for everything that a Compose project lacks."""
+    needed = [each for each in Capability if any(each in needs(fault) for fault in scenario.faults)]
+    lacking = [*_mismatches(project, scenario, engine), *(f"does not provide {each.value}" for each in needed if not project.has(each))]
+    if not lacking:
+        return
+    own = f"replace --compose with --engine {engine or project.engine}, so that the run starts its own cluster"
+    has_settings = all(project.setting(name) == str(value).lower() for name, value in flatten(scenario.settings))
+    command = project.reconfiguration(engine=engine, node_count=scenario.nodes, capabilities=needed) if has_settings else ""
+    kept = f" (the {project.engine} data returns with QUORATE_ENGINE={project.engine})" if engine not in ("", project.engine) else ""
+    raise UnsuitableCluster(f"{project.description} {', '.join(lacking)}; {f'run `{command}`{kept}, or {own}' if command else own}")
 
 
 def _has_keys(target: Target) -> bool:

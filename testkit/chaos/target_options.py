@@ -2,11 +2,14 @@
 
 import argparse
 import os
+import sys
 from collections.abc import Sequence
+from functools import partial
 
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.targets import ComposeCluster, RemoteCluster, Target
 from quorate.errors import BadRequest
+from quorate.waits import reporting
 
 
 def add_target_options(parser: argparse.ArgumentParser) -> None:
@@ -23,7 +26,8 @@ def selected_target(options: argparse.Namespace) -> Target | None:
         raise BadRequest("--proxy cannot be combined with --compose or --data, which find the cluster's own proxy; omit --proxy")
     if options.compose:
         cluster = ComposeCluster()
-        cluster.wait_started()
+        with reporting(partial(print, file=sys.stderr)):
+            cluster.wait_started()
         return cluster
     if options.endpoints is not None or options.proxy is not None:
         endpoints = os.environ.get("QUORATE_ENDPOINTS", "") if options.endpoints is None else options.endpoints

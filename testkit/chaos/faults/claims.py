@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.local.directory import CLAIM_SUFFIX
+from quorate.cluster.local.directory import CLAIM_SUFFIX, Directory
+from quorate.cluster.targets import ComposeCluster, Target
 from quorate.errors import Unavailable
 from quorate.testkit.chaos.faults.injection import Injection
 
@@ -17,36 +18,46 @@ class Claim(NamedTuple):
     node: str
 
 
-def _files(cluster: LocalCluster, id: str = "*") -> list[Path]:
-    return cluster.directory.fault_paths(id, CLAIM_SUFFIX)
+def _directory(cluster: Target) -> Directory:
+    if isinstance(cluster, ComposeCluster):
+        return Directory(cluster.claims_path)
+    assert isinstance(cluster, LocalCluster), cluster
+    return cluster.directory
 
 
-def active(cluster: LocalCluster) -> list[Claim]:
+def _files(cluster: Target, id: str = "*") -> list[Path]:
+    return _directory(cluster).fault_paths(id, CLAIM_SUFFIX)
+
+
+def active(cluster: Target) -> list[Claim]:
     return [Claim(path.name.split(".")[-2], path.parent.name) for path in _files(cluster)]
 
 
-def add(cluster: LocalCluster, injection: Injection) -> list[Claim]:
+def add(cluster: Target, injection: Injection) -> list[Claim]:
     """Claims the nodes of a fault, and returns the earlier claims."""
-    with cluster.directory.changing():
+    directory = _directory(cluster)
+    if isinstance(cluster, ComposeCluster):
+        directory.path.mkdir(parents=True, exist_ok=True)
+    with directory.locked():
         earlier = active(cluster)
         for name in injection.nodes:
-            folder = cluster.directory.node_path(name)
+            folder = directory.node_path(name)
             folder.mkdir(exist_ok=True)  # A node that has never been started has no folder.
             (folder / f"{injection.id}.{injection.fault.verb}.{CLAIM_SUFFIX}").touch()
     return earlier
 
 
-def is_held(cluster: LocalCluster, id: str) -> bool:
+def is_held(cluster: Target, id: str) -> bool:
     return bool(_files(cluster, id))
 
 
-def require(cluster: LocalCluster, id: str) -> None:
+def require(cluster: Target, id: str) -> None:
     """Raises Unavailable if healing has released the claims of a fault that is still starting."""
     if not is_held(cluster, id):
         raise Unavailable(f"the fault {id} was abandoned, because the cluster was healed while the fault was starting")
 
 
-def release(cluster: LocalCluster, id: str = "*") -> None:
+def release(cluster: Target, id: str = "*") -> None:
     """Releases the claims of one fault, or by default those of all faults."""
     for path in _files(cluster, id):
         path.unlink(missing_ok=True)

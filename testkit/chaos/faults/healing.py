@@ -4,7 +4,7 @@ Healing examines the cluster's current state instead of a list of injected fault
 a killed run left behind. Healing finishes when every link passes a probe and every node is running, is ready, and votes in every group with
 its current disk. Anything that cannot be repaired is listed in `HealResult.problems`.
 
-On a target that cannot have membership faults, a learner or a removed node is its operator's choice, and is left alone.
+Except in a local cluster, a learner or a removed node that no fault accounts for is its operator's choice, and is left alone.
 """
 
 import asyncio

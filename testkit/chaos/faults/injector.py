@@ -9,8 +9,8 @@ from types import TracebackType
 
 from quorate.clock import BootClock, monotonic
 from quorate.cluster.client.status import NodeStatus
-from quorate.cluster.local import LocalCluster, NotReady
-from quorate.cluster.targets import Target
+from quorate.cluster.local import NotReady
+from quorate.cluster.targets import Capability, Target
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.testkit.chaos.faults.devices import DeviceInjector, DeviceState, NodeFaults
 from quorate.testkit.chaos.faults.healing import Healer, HealResult
@@ -36,6 +36,7 @@ from quorate.testkit.chaos.faults.requirements import check_possible
 from quorate.testkit.chaos.faults.vocabulary import nodes_in
 from quorate.testkit.proxy.api.payloads import TTL_S_MAX
 from quorate.testkit.proxy.selectors import Selection
+from quorate.waits import waiting_for
 
 TTL_S = 30.0
 POLL_S = 0.25
@@ -104,7 +105,7 @@ class FaultInjector:
         self._node_faults = NodeFaults(cluster)
         self._processes = ProcessInjector(cluster, self._node_faults)
         self._devices = DeviceInjector(cluster, self._node_faults)
-        self._members = MemberInjector(cluster) if isinstance(cluster, LocalCluster) else None
+        self._members = MemberInjector(cluster) if cluster.has(Capability.MEMBERS) else None
         self._links = LinkInjector(self._proxy) if self._proxy is not None else None
         self._token = secrets.token_hex(2)
         self._numbers = count(1)
@@ -265,7 +266,8 @@ class FaultInjector:
                 await self.end(injection)
             except QuorateError as error:
                 problems.append(f"{injection.text}: {error.message}")
-        healed = await Healer(self._cluster, self._proxy, self._node_faults, self._processes, self._members).run()
+        with waiting_for("every node and link to become healthy"):
+            healed = await Healer(self._cluster, self._proxy, self._node_faults, self._processes, self._members).run()
         if not healed.healed:
             healed.problems += problems
         return healed

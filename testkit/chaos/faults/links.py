@@ -16,6 +16,7 @@ from quorate.errors import BadRequest, Overloaded, Unavailable
 from quorate.testkit.chaos.faults.injection import PROXY_COUNTERS, Injection, Injector, finish
 from quorate.testkit.chaos.faults.kinds import LinkFault
 from quorate.testkit.chaos.faults.vocabulary import CLIENT
+from quorate.waits import waiting_for
 
 REQUEST_S = 30.0
 """The timeout for requests to the proxy. Healing probes each link for up to two seconds, and a calibration takes even longer."""
@@ -132,8 +133,9 @@ class ProxyClient:
     async def _request(self, method: str, path: str, body: object = None) -> object:
         timeout = aiohttp.ClientTimeout(total=REQUEST_S)
         try:
-            async with self._http.request(method, path, json=body, timeout=timeout) as response:
-                status, document = response.status, await response.json()
+            with waiting_for("a response from the fault proxy"):
+                async with self._http.request(method, path, json=body, timeout=timeout) as response:
+                    status, document = response.status, await response.json()
         except (aiohttp.ClientConnectionError, TimeoutError):
             raise self._no_response_error from None
         except (aiohttp.ContentTypeError, ValueError):

@@ -16,6 +16,7 @@ from quorate.cluster.client import Client, connect
 from quorate.cluster.client.replicas import check_replicas, rebuild_replica
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.targets import Capability, Target
 from quorate.cluster.targets.logs import tail
 from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
 from quorate.testkit.chaos.faults import claims
@@ -56,16 +57,22 @@ async def every_group(client: Client) -> list[Client]:
 
 
 class MemberInjector(Injector):
-    """Injects the faults that need `Capability.FILES`, which only a local cluster has."""
+    """Injects the faults that need `Capability.MEMBERS`, and those that need `Capability.FILES`, which only a local cluster has."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: Target) -> None:
         self._cluster = cluster
+        self._claimed: set[str] = set()
+
+    @property
+    def _local(self) -> LocalCluster:
+        assert isinstance(self._cluster, LocalCluster), self._cluster
+        return self._cluster
 
     async def begin(self, injection: Injection) -> None:
         match injection.fault:
             case DamageSnapshot():
                 for name in injection.nodes:
-                    await damage_snapshot(self._cluster, injection, name)
+                    await damage_snapshot(self._local, injection, name)
             case Remove() | Learner():
                 await self._remove(injection, is_learner=isinstance(injection.fault, Learner))
             case CorruptState():
@@ -82,6 +89,7 @@ class MemberInjector(Injector):
                 await self._check_quorum_without(injection.nodes, earlier, "remove")
             for name in injection.nodes:
                 injection.restore.append(name)
+                self._claimed.add(name)
                 for group in await every_group(client):
                     if name in {member.name for member in await group.members()}:
                         await group.remove_member(name, force=True)
@@ -106,10 +114,12 @@ class MemberInjector(Injector):
         return not claims.is_held(self._cluster, injection.id)
 
     def release_claims(self) -> None:
+        self._claimed.update(claim.node for claim in claims.active(self._cluster))
         claims.release(self._cluster)
 
     def is_initial_member(self, name: str) -> bool:
-        return not self._cluster.record.nodes[name].join
+        """Returns True if healing must make the node a voter. On Compose, that applies only to a node that a fault has removed."""
+        return not self._local.record.nodes[name].join if self._cluster.has(Capability.FILES) else name in self._claimed
 
     async def rebuild(self, name: str) -> None:
         """Rebuilds diverged replicas until the node agrees with the majority of the default group."""
@@ -145,7 +155,7 @@ class MemberInjector(Injector):
             await finish_in_thread(self._cluster.start, name)
 
     def _damage(self, injection: Injection, name: str) -> None:
-        cluster, rng = self._cluster, Random(injection.seed)
+        cluster, rng = self._local, Random(injection.seed)
         match injection.fault:
             case WipeDisk():
                 with killed(cluster, name, injection.id):
@@ -191,7 +201,7 @@ class MemberInjector(Injector):
                     # The others normally rebuild the node. Where they cannot, as with log shipping, it exits and needs an empty disk.
                     if not await self.start(name) and await self._exits_on_startup(name):
                         await self.start(name)
-                    await finish_in_thread(delete_copies, self._cluster, name, injection.id)
+                    await finish_in_thread(delete_copies, self._local, name, injection.id)
                 case CorruptState():
                     await self.rebuild(name)
                 case Learner():
@@ -206,7 +216,7 @@ class MemberInjector(Injector):
         """
         if self._cluster.is_running(name):
             return False
-        if not any(REFUSED in line for line in tail(self._cluster.log_path(name), LAST_LINES)):
+        if not self._cluster.has(Capability.FILES) or not any(REFUSED in line for line in tail(self._local.log_path(name), LAST_LINES)):
             await finish_in_thread(self._cluster.start, name)
             return False
         await self._check_quorum_without((name,), claims.active(self._cluster), DESTROY)
@@ -287,7 +297,7 @@ class MemberInjector(Injector):
                 )
 
     def _set_disk_aside(self, name: str) -> None:
-        data = self._cluster.data_path(name)
+        data = self._local.data_path(name)
         if data.exists():
             candidates = (data.with_name(f"data.damaged.{number}") for number in count(1))
             data.rename(next(path for path in candidates if not path.exists()))

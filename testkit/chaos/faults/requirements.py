@@ -25,7 +25,9 @@ def needs(fault: Fault) -> tuple[Capability, ...]:
             return (Capability.DEVICES,)
         case kinds.Transfer() | kinds.ForcePromotion():
             return ()
-    return (Capability.FILES,)  # Membership faults keep their claims there (see claims.py).
+        case kinds.Remove() | kinds.Learner():
+            return (Capability.MEMBERS,)
+    return (Capability.FILES,)
 
 
 def can_lose_data(fault: Fault) -> bool:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -15,6 +16,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import TimedOut, wait_until
 
 NODES = ("n1", "n2", "n3")
+FIVE_NODES = (*NODES, "n4", "n5")
 HEALTHY_S = 90.0
 """This allows for two cores that are shared with a whole test run. An idle machine needs five seconds."""
 TEST_S = 900
@@ -74,6 +76,8 @@ class Compose:
         self.environment |= {"QUORATE_IMAGE": self.image, "QUORATE_CONTROL": str(self.control), "SHOP_PORT": str(self.control)}
         self.environment |= {f"QUORATE_HTTP_PORT_{name[1:]}": str(port) for name, port in self.http_ports.items()}
         self.environment |= {"COMPOSE_PROJECT_NAME": self.project, "COMPOSE_FILE": str(ROOT / file)}
+        extra = [f"QUORATE_{kind}_{number}" for kind in ("PORT", "HTTP_PORT", "ETCD_PORT") for number in (4, 5)]
+        self.environment |= dict(zip(extra, map(str, free_ports(len(extra), Path(f"/proc/{os.getpid()}"))), strict=True))
         self.environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 
     @property
@@ -93,13 +97,13 @@ class Compose:
         return done.stdout
 
     def shell(self, line: str, *, code: int = 0) -> str:
-        """Runs a command line as a user of this project would, and returns all of its output."""
+        """Runs a command line as a user of this project would, and returns its output without the notices of long waits."""
         words = ["bash", "-c", "exec 2>&1; " + line.replace("docker compose", shlex.join(compose_command()))]
         done = subprocess.run(words, cwd=ROOT, env=self.environment, stdin=subprocess.DEVNULL, capture_output=True, text=True)
         if code == 0 and "\nINCONCLUSIVE" in done.stdout:
             raise TimedOut(done.stdout)
         assert code == done.returncode, f"{line}: {done.stdout}"
-        return done.stdout
+        return re.sub(r"(?m)^waiting for .*\n", "", done.stdout)
 
     def container(self, name: str) -> str:
         """Returns the container's ID, or an empty string. This queries the engine, because Compose 1.29 needs a second for it."""

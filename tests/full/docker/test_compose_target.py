@@ -94,14 +94,17 @@ def test_the_commands_of_the_manual_work(project):
 
 @pytest.mark.exhaustive(keep=1)
 @pytest.mark.parametrize("algorithm", ["raft", "zab"])  # The data directory of Raft is a link to another volume.
-def test_a_backup_is_restored_into_new_volumes(project, algorithm, tmp_path):
-    project.environment["QUORATE_ENGINE"] = algorithm
-    project.up()
+def test_a_restore_replaces_the_keys_and_keeps_the_engine(project, algorithm, tmp_path):
+    project.shell(f"QUORATE_ENGINE={algorithm} docker compose up --no-build --detach")
     project.shell(f"quorate --compose put before 1 && quorate --compose backup {tmp_path}/cluster.backup && quorate --compose put after 1")
+
+    assert "not a valid backup" in project.shell("quorate --compose restore README.md --replace", code=5)
+    assert ["after", "before"] == keys(project)
 
     project.shell("\n".join([f"cd {tmp_path}", *documented("docs/operations/compose.md", "restore")]))
 
     assert ["before"] == keys(project)
+    assert f"Engine: {algorithm}." in project.shell("quorate --compose status")
 
 
 def test_a_user_with_only_docker_can_run_chaos(compose, tmp_path):

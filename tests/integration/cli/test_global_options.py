@@ -4,16 +4,12 @@ Each command runs until it first reaches for a cluster, where a trap reports wha
 """
 
 import io
-import re
-import shlex
 from contextlib import asynccontextmanager, suppress
-from functools import cache
 
 import pytest
-import typer
 
 from quorate import Client
-from quorate.cli.dispatch import ROOT_SWITCHES, complete_application
+from quorate.cli.dispatch import ROOT_SWITCHES
 from quorate.cli.exits import run_and_report
 from quorate.cli.global_options import addressed
 from quorate.cli.invocation import Invocation
@@ -23,22 +19,13 @@ from quorate.cluster.local.directory import Directory, NodeRecord
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.targets import RemoteCluster
 from quorate.cluster.targets.docker import Compose
+from tests.support.command_table import COMMANDS, NEED_EXTRAS, ROOT, words_of
 
-ROOT = typer.main.get_command(complete_application())
 OPTIONS = [option.opts[0] for option in ROOT.params if option.opts[0] not in ROOT_SWITCHES]
 CHOSEN = "chosen.invalid:1"
 DATABASE = "sqlite:///bank.db"
-ARGUMENTS = {
-    "backup create": "out",
-    "import": "--from-etcd etcd.invalid:1",
-    "lease grant": "10",
-    "service watch": "web",
-    "chaos run": "one-way --out out",
-}
-"""The arguments of the commands whose examples need files or a shell."""
 GROUP_AS_ARGUMENT = ("status", "import", "role allow", "role revoke", "access check", "transactions run")
 """The commands that use the group without sending their first request to it. They have to read its name."""
-NEED_EXTRAS = ("import", "transactions doctor", "transactions work")
 
 
 class Reached(BaseException):
@@ -47,27 +34,6 @@ class Reached(BaseException):
 
 def trap(*arguments, **options):
     raise Reached(arguments, options)
-
-
-def commands(group=ROOT, path=()):
-    context = typer.Context(group)
-    for name in group.list_commands(context):
-        command = group.get_command(context, name)
-        if command.callback:
-            yield " ".join((*path, name)), command
-        if hasattr(command, "commands"):
-            yield from commands(command, (*path, name))
-
-
-COMMANDS = dict(commands())
-
-
-@cache
-def words_of(name):
-    """Returns a valid command line, which by default is the first plain example in the command's help."""
-    examples = re.findall(rf"^- `quorate {name}( [^`|$<>&]*|)`", COMMANDS[name].help, re.MULTILINE)
-    plain = (each for each in examples if not re.search("--(endpoints|data|group) ", each))
-    return shlex.split(f"{name} {ARGUMENTS[name] if name in ARGUMENTS else next(plain)}")
 
 
 class TrappedClient(Client):
@@ -124,6 +90,9 @@ def test_a_command_honours_or_refuses_every_global_option(name, monkeypatch, cap
     [
         ("--endpoints a:1 down --wipe --yes", 2, "it can only act on a cluster that you select with --data"),
         ("--compose down --wipe --yes", 2, "run `docker compose down` instead"),
+        ("--compose up", 2, "run `quorate --compose start` instead"),
+        ("--compose restore a --data here", 2, "--compose does not apply to `restore --data`"),
+        ("restore a --replace --data here", 2, "--replace requires --compose"),
         ("up -d --json --detach", 2, "-d means --data"),
         ("--data= down --wipe --yes", 2, "--data is empty"),
         ("chaos run one-way --endpoints=", 64, "--endpoints is empty"),
@@ -171,7 +140,7 @@ def test_a_stale_endpoints_variable_is_named(quorate, monkeypatch, capsys, tmp_p
 @pytest.mark.parametrize(
     ("invocation", "advice", "expected"),
     [
-        (Invocation(compose=True), "`quorate start n1` or `quorate up`", "`quorate --compose start n1` or `quorate up`"),
+        (Invocation(compose=True), "`quorate start n1` or `quorate up`", "`quorate --compose start n1` or `quorate --compose start`"),
         (Invocation(data="my data"), "`quorate down`, `quorate up --data DIR`", "`quorate --data 'my data' down`, `quorate up --data DIR`"),
         (Invocation(endpoints="a:1", proxy="b:2"), "`quorate chaos heal`", "`quorate --endpoints a:1 --proxy b:2 chaos heal`"),
         (Invocation(endpoints="a:1", proxy="b:2"), "`quorate status`", "`quorate --endpoints a:1 status`"),

@@ -6,6 +6,7 @@ import subprocess
 import pytest
 import yaml
 
+from quorate.cluster.targets.compose import FIND_DATA
 from tests.support.paths import ROOT
 
 
@@ -19,4 +20,7 @@ def test_the_data_directory_does_not_depend_on_the_spelling_of_the_engine(file, 
 
     printed = subprocess.check_output([*node["entrypoint"], *node["command"]], env=environment, text=True)
 
+    restoring = subprocess.check_output(["bash", "-c", f"{FIND_DATA}; exec quorate node"], env=environment, text=True)
+
+    assert printed == restoring
     assert f"{os.getpid()} node /engines/multipaxos\n" == printed  # The node must replace the shell, in order to receive signals.
