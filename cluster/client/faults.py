@@ -59,6 +59,8 @@ class FaultPeriod:
     """The time span of an active or recently ended fault. Its bounds are ages, so that clocks need not agree."""
 
     kind: str = ""
+    label: str = ""
+    """A short form of `text`, such as "cut n2"."""
     text: str = ""
     began_ms_ago: int = 0
     ended_ms_ago: int | None = None

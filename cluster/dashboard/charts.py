@@ -1,11 +1,11 @@
 """Combines the histories of all nodes into the series for the four charts that dashboard.js draws. None marks a gap in a series."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import groupby
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
+from quorate.cluster.dashboard.incidents import FaultHistory, Incident, outages, was_reached
 from quorate.cluster.node.monitoring.activity import SLOT_COUNT, SLOT_MS, Activity, Point
 from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS
 
@@ -16,6 +16,8 @@ As long as no node is later than this, the charts end at the last time slot that
 """
 SHOWN_SLOTS_MIN = 15
 """The shortest time axis, which leaves room for a few labels."""
+LOST_SLOTS_MIN = 5
+"""The number of missing points from which a node's history counts as lost. Peers take a few slots to notice that a node has stopped."""
 
 
 class Series(NamedTuple):
@@ -27,14 +29,6 @@ class Series(NamedTuple):
     is_dashed: bool = False
 
 
-class Outage(NamedTuple):
-    """A period in which some nodes recorded no data while other nodes were running. Its bounds are indexes into a `Series`."""
-
-    nodes: list[str]
-    first_index: int
-    last_index: int
-
-
 class Chart(NamedTuple):
     """One chart of the dashboard. `unit` selects the value format in dashboard.js. A nonzero `limit` is drawn as a horizontal line."""
 
@@ -42,7 +36,7 @@ class Chart(NamedTuple):
     caption: str
     unit: str
     end_ms: int
-    outages: list[Outage]
+    incidents: list[Incident]
     series: list[Series]
     limit: int = 0
     first_index: int = 0
@@ -53,7 +47,7 @@ class Chart(NamedTuple):
         return self._asdict() | {
             "step_ms": SLOT_MS,
             "series": [each._replace(values=each.values[start:])._asdict() for each in self.series],
-            "outages": [Outage(nodes, first - start, last - start) for nodes, first, last in self.outages],
+            "incidents": [each._asdict() for each in self.incidents],
         }
 
 
@@ -63,6 +57,7 @@ class Histories:
     def __init__(self) -> None:
         self._points: dict[str, dict[int, Point]] = {}
         self._last_slot = 0
+        self.faults = FaultHistory()
 
     def update(self, nodes: Iterable[str], activities: Mapping[str, Activity], unix_ms: int) -> None:
         now = unix_ms // SLOT_MS
@@ -78,6 +73,18 @@ class Histories:
 
     def _slots(self) -> range:
         return range(self._last_slot - SLOT_COUNT + 1, self._last_slot + 1)
+
+    def incidents(self) -> list[Incident]:
+        """Returns the faults and outages of the last ten minutes, in the order in which they began."""
+        return sorted([*self.faults, *outages(self._points, self._slots())], key=lambda each: each.start_ms)
+
+    def incomplete(self) -> list[str]:
+        """Returns the nodes that were running in a period for which their points are lost."""
+        return [
+            node
+            for node, own in self._points.items()
+            if sum(bool(was_reached(self._points, node, slot)) for slot in self._slots() if slot not in own) >= LOST_SLOTS_MIN
+        ]
 
     def charts(self, quota_bytes: int) -> list[Chart]:
         slots, end_ms = self._slots(), self._last_slot * SLOT_MS
@@ -107,32 +114,19 @@ class Histories:
         lags, sizes = [], []
         for color, (node, own) in enumerate(self._points.items()):
             reported = ([point.lags[node] for point in points if node in point.lags] for points in by_slot)
-            lags.append(Series(node, color, [sum(parts) if parts else None for parts in reported]))
+            # A node that is cut off reports no lag, because it does not learn of new commits.
+            is_cut_off = (was_reached(self._points, node, slot) is False for slot in slots)
+            lags.append(Series(node, color, [sum(parts) if parts and not is_cut else None for parts, is_cut in zip(reported, is_cut_off)]))
             sizes.append(Series(node, color, [own[slot].store_bytes if slot in own else None for slot in slots]))
-        outages = list(_outages(lags))
+        marked = self.incidents()
         charts = [
-            Chart("Requests", "per second, across all nodes", "rate", end_ms, outages, requests),
-            Chart("Latency", "from arrival to response", "ms", end_ms, outages, latency),
-            Chart("Replication lag", "committed entries that a node is missing", "count", end_ms, outages, lags),
-            Chart(
-                "Store size", "relative to the quota" if quota_bytes else "no quota is set", "bytes", end_ms, outages, sizes, quota_bytes
-            ),
+            Chart("Requests", "per second, across all nodes", "rate", end_ms, marked, requests),
+            Chart("Latency", "from arrival to response", "ms", end_ms, marked, latency),
+            Chart("Replication lag", "committed entries that a node is missing", "count", end_ms, marked, lags),
+            Chart("Store size", "relative to the quota" if quota_bytes else "no quota is set", "bytes", end_ms, marked, sizes, quota_bytes),
         ]
         first_index = min([SLOT_COUNT - SHOWN_SLOTS_MIN, *(index for index, points in enumerate(by_slot) if points)])
         return [chart._replace(first_index=first_index) for chart in charts]
-
-
-def _outages(by_node: Sequence[Series]) -> Iterator[Outage]:
-    """Yields the outages to highlight on the charts.
-
-    Without highlighting, the overlapping lines of healthy nodes would hide a gap in one node's line. A gap of a single time slot is
-    ignored, because it only indicates a late timer.
-    """
-    missing = [[each.name for each in by_node if each.values[index] is None] for index in range(SLOT_COUNT)]
-    for nodes, run in groupby(range(SLOT_COUNT), missing.__getitem__):
-        first, *rest = run
-        if rest and 0 < len(nodes) < len(by_node):
-            yield Outage(nodes, first, rest[-1])
 
 
 def quantile_ms(buckets: Iterable[Sequence[int]], fraction: float) -> float | None:

@@ -6,13 +6,14 @@ to each user.
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from quorate.cluster.dashboard import alarms, layout
+from quorate.cluster.dashboard import alarms, layout, topology
 from quorate.cluster.dashboard.alarms import Alarm, GroupSummary
 from quorate.cluster.dashboard.charts import Histories
+from quorate.cluster.dashboard.incidents import Incident
 from quorate.cluster.node.monitoring.activity import Activity
 from quorate.cluster.node.services import StatusLine
 from quorate.cluster.overview.diagnosis import describe_faults, describe_state, link_alarms, spare
@@ -36,16 +37,18 @@ class ClusterDetails(NamedTuple):
     charts: Sequence[tuple[str, str, str]]
     """The title, the caption and the JSON data of each chart."""
     without_history: Sequence[str]
+    incomplete: Sequence[str]
+    """The nodes that have lost a part of their history."""
+    incidents: Sequence[Incident]
 
 
 class NodeRow(NamedTuple):
     """One node in the table of nodes."""
 
     name: str
-    role: str
-    kind: str
-    """The CSS class for the node's role: "leader", "wrong" or an empty string."""
+    condition: topology.Condition
     client: str
+    problem: str = ""
     lag: str = ""
     store: str = ""
     disk: str = ""
@@ -62,14 +65,30 @@ def details_of(view: View, activities: Mapping[str, Activity], histories: Histor
     )
     unreachable = {node.client if node.name == "?" else node.name: node.problem for node in view.nodes if node.reported is None}
     histories.update([node.name for node in view.nodes], activities, unix_ms)
+    histories.faults.update(view, unix_ms)
     charts = histories.charts(min((status.quota_bytes for status in statuses if status.quota_bytes), default=0))
-    links = [Alarm(alarms.Runbook.LINK_BROKEN, text) for text in link_alarms(view)]
     return ClusterDetails(
         groups,
-        [*alarms.group_alarms(groups), *links, *alarms.node_alarms(statuses, unreachable), *alarms.activity_alarms(activities)],
+        [
+            *alarms.group_alarms(groups),
+            *_link_alarms(view),
+            *alarms.node_alarms(statuses, unreachable),
+            *alarms.activity_alarms(activities),
+        ],
         [(chart.title, chart.caption, json.dumps(chart.data(), separators=(",", ":"))) for chart in charts],
         [node.name for node in view.nodes if node.name not in activities],
+        [name for name in histories.incomplete() if name in activities],
+        histories.incidents(),
     )
+
+
+def _link_alarms(view: View) -> Iterator[Alarm]:
+    """Yields an alarm for each broken link. The links with injected faults share one, because the page explains those elsewhere."""
+    faulty = {frozenset((each.source, each.destination)) for each in (view.proxy_report.links if view.proxy_report else ())}
+    texts = dict(zip(view.broken_links, link_alarms(view)))
+    if injected := ["\N{EN DASH}".join(link) for link in texts if frozenset(link) in faulty]:
+        yield Alarm(alarms.Runbook.LINK_BROKEN, f"Links with injected faults are broken: {', '.join(injected)}.")
+    yield from (Alarm(alarms.Runbook.LINK_BROKEN, text) for link, text in texts.items() if frozenset(link) not in faulty)
 
 
 def _group(whole: View, name: str) -> GroupSummary:
@@ -116,6 +135,8 @@ def render(
         engine=view.engine,
         faults=view.faults,
         fault_lines=list(describe_faults(view)),
+        topology=topology.topology(view),
+        past=[_describe_past(each, unix_ms) for each in sorted(details.incidents, key=lambda each: -each.end_ms) if each.has_ended],
         leader=leader.name if leader is not None else "",
         since=format_duration(leader.group.leadership_ms if leader is not None and leader.group is not None else 0),
         state=describe_state(view) if view.nodes else "",
@@ -155,15 +176,19 @@ def _last_backup(view: View, unix_ms: int) -> StatusLine:
     return StatusLine("Last backup", f"{format_duration(age_ms)} ago", is_alarming=age_ms > BACKUP_AGE_MS_MAX)
 
 
+def _describe_past(incident: Incident, unix_ms: int) -> tuple[Incident, str]:
+    duration, age = format_duration(incident.end_ms - incident.start_ms), format_duration(max(0, unix_ms - incident.end_ms))
+    return incident, f"for {duration}, until {age} ago"
+
+
 def _row(view: View, node: NodeView) -> NodeRow:
-    role, status = view.role(node), node.reported
+    condition, status = topology.condition(view, node), node.reported
     if status is None:
-        return NodeRow(node.name, role, "wrong", node.client)
+        return NodeRow(node.name, condition, node.client, problem="" if node.problem == condition.state else node.problem)
     share = f" ({status.store_bytes / status.quota_bytes:.0%})" if status.quota_bytes else ""
     return NodeRow(
         node.name,
-        role,
-        "leader" if node is view.leader else "" if role in ("follower", "learner") else "wrong",
+        condition,
         node.client,
         lag=f"{view.lag(node):,}",
         store=format_size(status.store_bytes) + share if status.store_bytes or share else "",

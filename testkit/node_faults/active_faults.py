@@ -29,6 +29,7 @@ LINKS_LISTED_MAX = 3
 CLIENT = "client"
 FLAGS = {"cut": "cut", "refuse": "refuse connections", "black_hole": "black hole", "half_open": "half-open connections"}
 SHARES = {"drop_ppm": "drop", "duplicate_ppm": "duplicate", "corrupt_ppm": "corrupt", "tear_ppm": "tear"}
+VERBS = FLAGS | SHARES | {"reorder_ppm": "reorder", "jitter_ns": "jitter", "delay_ns": "delay", "bytes_per_s": "bandwidth"}
 
 
 async def query_proxy(address: str) -> NodeFaultReport:
@@ -100,7 +101,15 @@ def _periods(history: Sequence[Document], links: Sequence[Document]) -> Iterator
     peer_links = _peer_links(links)
     for each in history:
         ended_ms_ago = None if each["ended_s_ago"] is None else round(each["ended_s_ago"] * 1000)
-        yield FaultPeriod(LINK, _describe(each, peer_links), round(each["began_s_ago"] * 1000), ended_ms_ago)
+        yield FaultPeriod(LINK, _label(each), _describe(each, peer_links), round(each["began_s_ago"] * 1000), ended_ms_ago)
+
+
+def _label(transaction: Document) -> str:
+    """Returns the name of a transaction's effect, and the link or the node that all of its links have in common."""
+    names = list(transaction["links"])
+    verb = next((verb for field, verb in VERBS.items() if names and field in transaction["links"][names[0]]), "link fault")
+    shared = names if len(names) == 1 else [end for end in "".join(names[:1]).split(">") if all(end in name.split(">") for name in names)]
+    return f"{verb} {'<>'.join(shared)}".strip()
 
 
 def _peer_links(links: Sequence[Document]) -> set[str]:

@@ -91,13 +91,13 @@ class _Expiry:
         """What the device's fault does, or an empty string if it has none."""
         return " and ".join(self._describe())
 
-    def periods(self, kind: str, subject: str) -> Iterator[FaultPeriod]:
-        """Yields the recently ended faults and the active one. `subject` names the device."""
-        now_s = asyncio.get_running_loop().time()
+    def periods(self, kind: str, node: str) -> Iterator[FaultPeriod]:
+        """Yields the recently ended faults and the active one. `kind` names the device."""
+        now_s, label, subject = asyncio.get_running_loop().time(), f"{kind} {node}", f"the {kind} of {node}"
         for text, began_s, ended_s in self._past:
-            yield FaultPeriod(kind, f"{subject} {text}", round((now_s - began_s) * 1000), round((now_s - ended_s) * 1000))
+            yield FaultPeriod(kind, label, f"{subject} {text}", round((now_s - began_s) * 1000), round((now_s - ended_s) * 1000))
         if self.text:
-            yield FaultPeriod(kind, f"{subject} {self.text}", round((now_s - self._began_s) * 1000))
+            yield FaultPeriod(kind, label, f"{subject} {self.text}", round((now_s - self._began_s) * 1000))
 
     def effects_of(self, fault_id: str) -> dict[str, int]:
         return self._measure() if self._measure is not None and fault_id == self.fault_id else self.effects.get(fault_id, {})
@@ -146,7 +146,7 @@ class FaultService:
             for kind, expiry in devices.items()
             if expiry.text
         ]
-        periods = [period for kind, expiry in devices.items() for period in expiry.periods(kind, f"the {kind} of {node}")]
+        periods = [period for kind, expiry in devices.items() for period in expiry.periods(kind, node)]
         return NodeFaultReport(tuple(active), tuple(devices), periods=tuple(periods))
 
     @property

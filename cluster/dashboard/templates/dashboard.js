@@ -79,7 +79,8 @@ async function refresh() {
 
 // Charts
 
-const HEIGHT = 150, TOP = 8, BOTTOM = 20, LEFT = 58, RIGHT = 6, LETTER_WIDTH = 6.5;
+const PLOT_HEIGHT = 122, MARGIN = 8, BOTTOM = 20, LEFT = 58, RIGHT = 6, LETTER_WIDTH = 6.5;
+const LANE_HEIGHT = 17, LANES_MAX = 4, CUT_LETTERS_MIN = 3, MARK_WIDTH_MIN = 2;
 const LABEL_STEPS_MS = [10000, 20000, 30000, 60000, 120000, 180000], LABEL_WIDTH = 72;
 const COLOR_COUNT = 6;
 const BYTE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -95,6 +96,8 @@ const FORMATS = {
 };
 // The distance of the cursor from the newest point, in slots. All charts share it, and it is null while there is no cursor.
 let cursor = null;
+// The chart in which the cursor was moved. Only its legend names the incidents, so that the charts above it keep their height.
+let cursorChart = null;
 
 function add(parent, name, attributes = {}, text = "") {
   const isDrawing = name === "svg" || parent instanceof SVGElement;
@@ -112,6 +115,33 @@ function gridStep(largest, unit) {
   return steps.find((each) => each >= least) * scale;
 }
 
+// Puts each incident in the first lane that is free when it starts, or else in the last lane, where it overlaps others and has no label.
+function inLanes(incidents) {
+  const endsMs = [];
+  return incidents.map((incident) => {
+    let lane = endsMs.findIndex((endMs) => endMs <= incident.start_ms);
+    const isCrowded = lane < 0 && endsMs.length === LANES_MAX;
+    if (lane < 0) lane = Math.min(endsMs.length, LANES_MAX - 1);
+    endsMs[lane] = Math.max(endsMs[lane] ?? 0, incident.end_ms);
+    return {...incident, lane, isCrowded};
+  });
+}
+
+// Draws a labelled bar above the plot for each incident, and shades the plot below it. The shades form one group, so that overlaps are no darker.
+function drawIncidents(svg, incidents, xAt, bottom) {
+  const shades = add(svg, "g", {class: "shades"});
+  for (const {kind, label, text, start_ms, end_ms, lane, isCrowded} of incidents) {
+    const width = Math.max(xAt(end_ms) - xAt(start_ms), MARK_WIDTH_MIN);
+    const [x, y] = [xAt(end_ms) - width, 1 + lane * LANE_HEIGHT];
+    add(shades, "rect", {class: kind, x, y, width, height: bottom - y});
+    add(svg, "rect", {class: `incident ${kind}`, x, y, width, height: LANE_HEIGHT - 2, rx: 2});
+    const letters = Math.floor((width - 6) / LETTER_WIDTH);
+    const cutLabel = letters > CUT_LETTERS_MIN ? `${label.slice(0, letters - 1).trimEnd()}…` : "";
+    const name = [text, label].find((each) => each.length <= letters) ?? cutLabel;
+    if (name && !isCrowded) add(svg, "text", {class: "incident-name", x: x + 4, y: y + 11.5}, name);
+  }
+}
+
 function drawChart(element) {
   const chart = JSON.parse(element.dataset.chart);
   const format = FORMATS[chart.unit];
@@ -121,18 +151,19 @@ function drawChart(element) {
   const step = gridStep(largest, chart.unit);
   const lineCount = Math.ceil(largest / step);
   const x = (index) => LEFT + (width - LEFT - RIGHT) * index / last;
-  const y = (value) => HEIGHT - BOTTOM - (HEIGHT - BOTTOM - TOP) * value / (lineCount * step);
   const timeAt = (index) => chart.end_ms - (last - index) * chart.step_ms;
+  const xAt = (ms) => x(Math.min(Math.max((ms - timeAt(0)) / chart.step_ms, 0), last));
+  const incidents = inLanes(chart.incidents.filter((each) => each.end_ms > timeAt(0)));
+  const top = MARGIN + LANE_HEIGHT * Math.max(0, ...incidents.map((each) => each.lane + 1));
+  const height = top + PLOT_HEIGHT + BOTTOM;
+  const y = (value) => top + PLOT_HEIGHT * (1 - value / (lineCount * step));
   const shown = Math.max(last - (cursor ?? 0), 0);
 
   // The SVG element is reused, because a touch ends when its target is removed.
   const svg = element.querySelector("svg") ?? add(element, "svg", {"aria-hidden": "true"});
   svg.replaceChildren();
-  for (const [nodes, from, to] of chart.outages) {
-    const label = `no data: ${nodes.join(", ")}`;
-    add(svg, "rect", {class: "outage", x: x(from), y: TOP, width: x(to) - x(from), height: y(0) - TOP});
-    if (x(to) - x(from) > label.length * LETTER_WIDTH) add(svg, "text", {x: x(to) - 4, y: TOP + 26, "text-anchor": "end"}, label);
-  }
+  svg.setAttribute("height", height);
+  drawIncidents(svg, incidents, xAt, y(0));
   const rule = (name, value) => add(svg, "line", {class: name, x1: LEFT, x2: width - RIGHT, y1: y(value), y2: y(value)});
   for (let line = 0; line <= lineCount; line += 1) {
     rule("grid", line * step);
@@ -142,14 +173,14 @@ function drawChart(element) {
   const labelLength = labelMs < 60000 ? 8 : 5;
   for (let index = 0; index <= last; index += 1) {
     if (timeAt(index) % labelMs || x(index) > width - labelLength * LETTER_WIDTH / 2) continue;
-    add(svg, "line", {class: "grid", x1: x(index), x2: x(index), y1: TOP, y2: y(0) + 4});
-    add(svg, "text", {x: x(index), y: HEIGHT - 3, "text-anchor": "middle"}, timeOfDay(timeAt(index)).slice(0, labelLength));
+    add(svg, "line", {class: "grid", x1: x(index), x2: x(index), y1: top, y2: y(0) + 4});
+    add(svg, "text", {x: x(index), y: height - 3, "text-anchor": "middle"}, timeOfDay(timeAt(index)).slice(0, labelLength));
   }
   if (chart.limit) {
     rule("limit", chart.limit);
     add(svg, "text", {class: "quota", x: LEFT + 4, y: y(chart.limit) + 13}, `quota ${format(chart.limit)}`);
   }
-  if (cursor !== null) add(svg, "line", {class: "cursor", x1: x(shown), x2: x(shown), y1: TOP, y2: y(0)});
+  if (cursor !== null) add(svg, "line", {class: "cursor", x1: x(shown), x2: x(shown), y1: top, y2: y(0)});
 
   const legend = element.querySelector(".legend") ?? add(element, "div", {class: "legend"});
   const fresh = legend.cloneNode();
@@ -168,7 +199,10 @@ function drawChart(element) {
   }
   if (cursor !== null) {
     const isLeft = shown < last / 2;
-    add(svg, "text", {class: "time", x: x(shown) + (isLeft ? 5 : -5), y: TOP + 12, "text-anchor": isLeft ? "start" : "end"}, timeOfDay(timeAt(shown)));
+    add(svg, "text", {class: "time", x: x(shown) + (isLeft ? 5 : -5), y: top + 12, "text-anchor": isLeft ? "start" : "end"}, timeOfDay(timeAt(shown)));
+    // Each point stands for the half slot on either side, so that the cursor also finds a fault that is shorter than a slot.
+    const during = incidents.filter((each) => each.start_ms - chart.step_ms / 2 < timeAt(shown) && timeAt(shown) < each.end_ms + chart.step_ms / 2);
+    if (element === cursorChart) for (const {kind, text} of during) add(fresh, "span", {class: `during ${kind}`}, text);
   }
   morph(legend, fresh);
 }
@@ -180,6 +214,7 @@ function drawCharts() {
 function moveCursor(element, distanceOf) {
   const last = JSON.parse(element.dataset.chart).series[0].values.length - 1;
   const distance = distanceOf(last);
+  cursorChart = element;
   cursor = distance === null ? null : Math.min(Math.max(Math.round(distance), 0), last);
   drawCharts();
 }

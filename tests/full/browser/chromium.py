@@ -137,10 +137,13 @@ class Phone:
         return str(self.evaluate("document.body.innerText"))
 
     def problems(self) -> list[str]:
-        """Errors of scripts, violations of the policy, and the elements that are wider than the screen or scroll sideways."""
+        """Errors of scripts, violations of the policy, and the elements that are wider than the screen or scroll sideways.
+
+        Text in a drawing cannot scroll, and its two widths differ whenever the drawing is scaled.
+        """
         found: list[str] = self.evaluate(f"""[...probe.errors, ...probe.violations, ...[...document.querySelectorAll("html, body *")]
           .filter((each) => each.getBoundingClientRect().right > {PHONE["width"]} + {TOUCH_PX}
-            || !each.matches("input") && each.clientWidth && each.scrollWidth > each.clientWidth + {TOUCH_PX})
+            || !each.matches("input, svg text") && each.clientWidth && each.scrollWidth > each.clientWidth + {TOUCH_PX})
           .map((each) => `too wide: ${{each.cloneNode().outerHTML}}`)]""")
         return found
 

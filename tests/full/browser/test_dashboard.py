@@ -8,14 +8,17 @@ from pathlib import Path
 import pytest
 
 from quorate import Lock, connect
+from quorate.cluster.client.faults import CUT, FaultPeriod, LinkFault
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 from quorate.cluster.dashboard.page import render
 from quorate.cluster.node.services import StatusLine
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.secrets import password_digest
-from tests.full.browser.chromium import Phone, missing, opened, phone
+from quorate.testkit.chaos import FaultInjector, parse
+from tests.full.browser.chromium import Phone, fits, missing, opened, phone
 from tests.support.cluster.processes import STEADY, follower, running_cluster
+from tests.support.cluster.views import view_of
 from tests.support.secured import may, secured
 from tests.support.waiting import PATIENCE_S, until
 
@@ -260,3 +263,41 @@ async def test_an_open_page_stops_showing_keys_when_its_user_is_removed(tmp_path
         }})"""
 
         assert "a value" not in await asyncio.to_thread(tab.evaluate, last_text)
+
+
+def crowded(names: list[str]) -> View:
+    """Every node has the longest label, and more faults overlap than a chart has lanes."""
+    periods = [FaultPeriod("link", "cut <i>", f"cut <i> number {number}", 20_000 - number, 8_000) for number in range(6)]
+    links = [LinkFault(names[-1], names[0], CUT, "cut")]
+    roles = dict.fromkeys(names[1:], "precandidate")
+    return view_of(names, roles=roles, devices=dict.fromkeys(names, ("disk",)), links=links, periods=periods)
+
+
+@pytest.mark.parametrize(("count", "prefix"), [(1, "n"), (2, "n"), (4, "n"), (9, "n"), (9, "quorate-server-"), (10, "n")])
+def test_no_labels_of_the_picture_or_the_charts_overlap(tmp_path: Path, tab: Phone, count: int, prefix: str) -> None:
+    page = render(crowded([f"{prefix}{number}" for number in range(1, count + 1)]), (), node="n1", unix_ms=1_800_000_000_000)
+    found = opened(page, tmp_path, width=1366, dark=count == 9)
+    show(tab, page, tmp_path)
+
+    fits(found)
+    assert (count, 4) == (found.texts.count("disk fault"), found.texts.count("cut <i> number 0"))
+    assert ([], False) == (tab.problems(), "i" in found.tags)
+
+
+async def test_the_picture_and_the_charts_follow_real_faults(tmp_path: Path, tab: Phone) -> None:
+    def count(selector: str) -> int:
+        return int(tab.evaluate(f"document.querySelectorAll({json.dumps(selector)}).length"))
+
+    with running_cluster(tmp_path / "cluster", proxied=True, settings=STEADY) as cluster:
+        tab.open(f"http://{cluster.http_address('n1')}/")
+        await until(lambda: count(".topology .working") == 3 and count(".node.leader") == 1, "a healthy picture", blocking=True)
+        async with FaultInjector(cluster) as injector:
+            injection = await injector.begin(parse("cut n2:n3"), ttl_s=600, seed=1)
+            await until(lambda: count('.cut[data-key="link n2>n3"]') and count(".incident.link") == 4, "the cut is drawn", blocking=True)
+            tab.evaluate('document.querySelector(".chart").focus()')
+            tab.call("Input.dispatchKeyEvent", type="keyDown", key="End")
+            await until(lambda: "cut on n2>n3" in legends(tab)[0], "the legend names the fault at the cursor", blocking=True)
+            await injector.end(injection)
+        await until(lambda: not count(".topology .cut") and count(".past .link"), "the cut is listed as ended", blocking=True)
+
+        assert (4, []) == (count(".shades .link"), tab.problems())

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from msgpack import packb, unpackb
 
-from quorate.cluster.dashboard.charts import SHOWN_SLOTS_MIN, Histories, Outage, quantile_ms
+from quorate.cluster.dashboard.charts import SHOWN_SLOTS_MIN, Histories, quantile_ms
 from quorate.cluster.node.monitoring.activity import (
     LEADER_CHANGES_MS,
     SLOT_COUNT,
@@ -24,13 +24,20 @@ NOW = 900_000_000
 """The current time, as a slot number."""
 
 
-def activity(node, slots, *, writes=0, clock_ahead=0, lags=None):
-    points = [Point(slot + clock_ahead, increase=Totals(writes), store_bytes=7, lags={node: 0, **(lags or {})}) for slot in slots]
+def activity(node, slots, *, writes=0, clock_ahead=0, lags=None, links=lambda slot: {}):
+    lags = {node: 0, **(lags or {})}
+    points = [Point(slot + clock_ahead, increase=Totals(writes), store_bytes=7, lags=lags, links=links(slot)) for slot in slots]
     return Activity((NOW + clock_ahead) * SLOT_MS, points)
 
 
 def series(histories):
     return {(chart.title, each.name): each.values for chart in histories.charts(0) for each in chart.series}
+
+
+def outages(histories):
+    """Returns the text, the first slot and the last slot of each outage, counted from now."""
+    marked = histories.charts(0)[0].data()["incidents"]
+    return [(each["text"], each["start_ms"] / SLOT_MS + 0.5 - NOW, each["end_ms"] / SLOT_MS - 0.5 - NOW) for each in marked]
 
 
 def test_the_load_of_all_nodes_is_added_up_even_if_a_clock_is_wrong():
@@ -50,22 +57,53 @@ def test_the_charts_end_where_all_running_nodes_have_recorded():
 
 
 def test_a_node_that_restarts_keeps_what_was_seen_of_it_and_has_a_gap():
-    histories, n1 = Histories(), activity("n1", range(NOW - 4, NOW + 1))
+    histories, n1 = Histories(), activity("n1", range(NOW - 4, NOW + 1), links=lambda slot: {"n2": slot not in (NOW - 2, NOW - 1)})
     histories.update(["n1", "n2"], {"n1": n1, "n2": activity("n2", [NOW - 4, NOW - 3])}, NOW * SLOT_MS)
     histories.update(["n1", "n2"], {"n1": n1, "n2": activity("n2", [NOW])}, NOW * SLOT_MS)
 
     assert [7, 7, None, None, 7] == series(histories)["Store size", "n2"][-5:]
-    assert [Outage(["n2"], SLOT_COUNT - 3, SLOT_COUNT - 2)] == histories.charts(0)[0].outages
+    assert [("n2 unreachable", -2, -1)] == outages(histories)
+    assert [] == histories.incomplete()
+
+
+def test_a_node_that_lost_its_history_in_a_restart_is_marked_only_while_no_other_node_reached_it():
+    histories, slots = Histories(), range(NOW - 99, NOW + 1)
+    activities = {
+        "n1": activity("n1", [NOW - 1, NOW]),
+        "n2": activity("n2", slots, links=lambda slot: {"n1": not NOW - 4 <= slot <= NOW - 2}),
+        "n3": activity("n3", slots, links=lambda slot: {"n1": False}),
+    }
+    histories.update(activities, activities, NOW * SLOT_MS)
+
+    assert [("n1 unreachable", -4, -2)] == outages(histories)
+    assert ["n1"] == histories.incomplete()
+
+
+def test_a_pause_is_marked_although_the_links_outlived_it_and_a_late_timer_is_not():
+    histories = Histories()
+    points = [Point(NOW - 6), Point(NOW - 4, 2 * SLOT_MS), Point(NOW, 4 * SLOT_MS)]
+    activities = {"n1": Activity(NOW * SLOT_MS, points), "n2": activity("n2", range(NOW - 6, NOW + 1), links=lambda slot: {"n1": True})}
+    histories.update(activities, activities, NOW * SLOT_MS)
+
+    assert [("n1 unreachable", -3, -1)] == outages(histories)
+
+
+def test_the_lag_of_a_node_that_is_cut_off_is_unknown():
+    histories, slots = Histories(), [NOW - 1, NOW]
+    activities = {"n1": activity("n1", slots, links=lambda slot: {"n2": slot < NOW}), "n2": activity("n2", slots)}
+    histories.update(activities, activities, NOW * SLOT_MS)
+
+    assert ([0, None], []) == (series(histories)["Replication lag", "n2"][-2:], outages(histories))
 
 
 def test_the_time_axis_fits_the_age_of_the_cluster():
     for age, shown in ((2, SHOWN_SLOTS_MIN), (40, 40), (2 * SLOT_COUNT, SLOT_COUNT)):
         histories, slots = Histories(), range(NOW - age + 1, NOW + 1)
-        histories.update(["n1", "n2"], {"n1": activity("n1", slots)}, NOW * SLOT_MS)
+        histories.update(["n1", "n2"], {"n1": activity("n1", slots, links=lambda slot: {"n2": False})}, NOW * SLOT_MS)
         drawn = [chart.data() for chart in histories.charts(0)]
 
         assert {shown} == {len(series["values"]) for chart in drawn for series in chart["series"]}
-        assert [Outage(["n2"], max(0, shown - age), shown - 1)] == drawn[0]["outages"]
+        assert [("n2 unreachable", 1 - min(age, shown), 0)] == outages(histories)
 
 
 def test_the_lag_of_a_node_without_history_is_what_its_leader_saw():
@@ -98,7 +136,7 @@ def recorded_node():
     replica = SimpleNamespace(group="default", node="n1", core=core, applier=SimpleNamespace(backlog=3), is_leader=True)
     replica.driver = SimpleNamespace(is_asleep=False)
     node, meters = SimpleNamespace(clock=clock, unix_ms=clock.now_ms, replicas=[replica]), RequestMeters(lambda: 0)
-    return node, meters, ActivityRecorder(node, meters, lambda: Readings(store_bytes=7))
+    return node, meters, ActivityRecorder(node, meters, lambda: Readings(store_bytes=7, links={"n2": True}))
 
 
 async def test_a_node_keeps_one_point_for_each_slot_of_the_last_ten_minutes():
@@ -123,7 +161,7 @@ def test_a_point_has_the_increase_and_the_lags_and_survives_fields_of_a_later_re
     for row in (reply, reply[1][-1], reply[1][-1][2]):
         row.append("new")
 
-    assert Point(NOW + 2, SLOT_MS, Totals(3), [[2, 3]], [], 7, {"n1": 3, "n2": 40}, 6) == Activity.decode(reply).points[-1]
+    assert Point(NOW + 2, SLOT_MS, Totals(3), [[2, 3]], [], 7, {"n1": 3, "n2": 40}, 6, {"n2": True}) == Activity.decode(reply).points[-1]
     assert 0 == Activity.decode(reply).points[0].entry_count
 
 

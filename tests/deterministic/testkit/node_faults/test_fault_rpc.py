@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from quorate.clock import SkewedClock
+from quorate.cluster.client.faults import CLOCK, DISK, FaultPeriod
 from quorate.cluster.storage.files import RealFiles, read_file
 from quorate.errors import BadRequest
 from quorate.testkit.node_faults.fault_rpc import FaultService
@@ -25,7 +26,8 @@ class Node:
         self.faulty_files = files
         self.client = Client()
         self.death = asyncio.Event()
-        self.methods = FaultService(self.clock, files, self.death.set).methods()
+        self.service = FaultService(self.clock, files, self.death.set)
+        self.methods = self.service.methods()
 
     def reported(self) -> dict[str, Any]:
         self.ask("fault_status")
@@ -37,6 +39,19 @@ class Node:
         self.client.replies.clear()
         self.methods[method].handler(self.client.connection, 1, *params)
         self.client.take()
+
+
+async def test_a_node_reports_when_its_faults_began_and_ended() -> None:
+    node = Node(FaultyFiles(RealFiles()))
+    node.ask("fault_disk", {"stall": True}, 1_000, "")
+    await asyncio.sleep(2)
+    node.ask("fault_clock", 2_000, 0, 0, "")
+    await asyncio.sleep(3)
+
+    assert (
+        FaultPeriod(CLOCK, "clock n1", "the clock of n1 is 2 s ahead", 3_000, None),
+        FaultPeriod(DISK, "disk n1", "the disk of n1 is stalled", 5_000, 4_000),
+    ) == node.service.report("n1").periods
 
 
 async def test_faults_of_the_disk_are_all_set_at_once() -> None:

@@ -14,7 +14,7 @@ from quorate.cluster.dashboard import members
 from quorate.cluster.overview import polling
 from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.node_faults import active_faults
-from quorate.testkit.node_faults.active_faults import query_proxy
+from quorate.testkit.node_faults.active_faults import link_faults, query_proxy
 from tests.integration.testkit.proxy.proxied import api, timing  # noqa: F401
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.ports import reserved_address
@@ -81,15 +81,26 @@ async def test_the_proxy_reports_when_each_fault_began_and_was_renewed_replaced_
     for fault in ({"cut": True}, {"cut": True}, {"drop": 0.1}):
         await api.put("one", {"links": ["n1>n2"], **fault}, ttl_s=1.5)
         timing.pass_ms(1_000)
-    await api.put("other", {"links": ["n2>n1"], "cut": True})
+    await api.put("other", parse("isolate n2").payload())
     timing.pass_ms(500)
     timing.pass_ms(500)
 
     assert (
-        FaultPeriod(LINK, "cut on n1>n2", 4_000, 2_000),
-        FaultPeriod(LINK, "drop 10% on n1>n2", 2_000, 500),
-        FaultPeriod(LINK, "cut on n2>n1", 1_000, None),
+        FaultPeriod(LINK, "cut n1>n2", "cut on n1>n2", 4_000, 2_000),
+        FaultPeriod(LINK, "drop n1>n2", "drop 10% on n1>n2", 2_000, 500),
+        FaultPeriod(LINK, "cut n2", "cut on the links between n2 and the other nodes", 1_000, None),
     ) == (await query_proxy(api.control.address)).periods
+
+
+def test_a_partition_of_many_links_is_described_by_its_sides():
+    def text(names):
+        cut = {"id": "", "ends_in_s": 1, "resting": [], "links": {name: {"cut": True} for name in names}}
+        return next(link_faults([cut], [])).text
+
+    there, back = ["a>c", "a>d", "b>c", "b>d"], ["c>a", "d>a", "c>b", "d>b"]
+
+    assert ["cut on the links from a, b to c, d", "cut on the links between a, b and c, d"] == [text(there), text(there + back)]
+    assert "cut on a>c, a>d, b>c, b>d, c>a" == text([*there, "c>a"])
 
 
 async def test_a_proxy_without_a_history_still_reports_its_active_faults(api, timing, monkeypatch):
@@ -127,6 +138,7 @@ async def test_status_and_the_dashboard_name_the_engine_and_the_faults(api, timi
         assert faults == lines[2:] == re.findall(r"<span>(Fault [^<]*)", page)
         assert lines[1].endswith(f"`quorate chaos heal --endpoints {config.client_address} --proxy {api.control.address}`.")
         assert "<b>zab</b> engine" in page
+        assert {"drop", "clock n1", "disk n1"} == set(re.findall(r"label&#34;:&#34;([^&]*)", page))
         assert ("zab", [90_000, None, None]) == (document["engine"], [each["ends_in_ms"] for each in document["faults"]["active"]])
         assert "check the setting faults.proxy" in (await query_proxy(n1.node.ports.http_address)).problems[0]
 
