@@ -98,7 +98,7 @@ class FaultBand:
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """Statistics on the operations that returned within `BUCKET_MS` after `at_ms`. The latencies cover only acknowledged operations."""
+    """Statistics on the operations that returned within `BUCKET_MS` after `at_ms`. The first three latencies are of acknowledged ones."""
 
     at_ms: Ms
     acknowledged: int
@@ -107,6 +107,9 @@ class Bucket:
     p50_ms: Ms | None = None
     p99_ms: Ms | None = None
     max_ms: Ms | None = None
+    failed_max_ms: Ms | None = None
+    """The latency of the slowest failed operation. The records of earlier releases lack this field and the next."""
+    unknown_max_ms: Ms | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,9 @@ ROWS_MAX = 40
 """The maximum number of fault rows in the drawing. The page states how many rows were omitted and lists all faults in a table."""
 WIDTH_MIN = 1.5
 """The minimum width of a bar, so that short intervals remain visible."""
+EDGED_WIDTH_MIN = 8.0
+"""The width from which a shade has a line at its start. Hundreds of lines would hide the curves."""
+FOREIGN = "foreign"
 FAMILY = {
     **dict.fromkeys(("partition", "isolate", "minority", "one-way", "bridge", "ring", "flapping", "swizzle"), "cut"),
     **dict.fromkeys(("cut", "refuse", "black-hole", "reset", "half-open", "limit-data"), "cut"),
@@ -41,15 +44,45 @@ def phases(record: RunRecord, scale: Scale, top: float) -> Panel:
 
 
 def faults(record: RunRecord, scale: Scale, top: float) -> tuple[Panel, int]:
-    """Returns a pair: the panel that shows the faults, and the number of rows that did not fit."""
-    rows = list(_rows(record))
-    drawn, y = [title(top, "Faults", "" if rows else "none")], top + TITLE
+    """Returns a pair: the panel that shows the run's own faults, and the number of rows that did not fit."""
+    return _panel(record, record.faults, scale, top, title(top, "Faults", "" if record.faults else "none"))
+
+
+def foreign_faults(record: RunRecord, scale: Scale, top: float) -> tuple[Panel, int]:
+    """Like `faults`, for those that the run observed but did not inject."""
+    if not record.foreign_faults:
+        return Panel(Markup(""), top), 0
+    return _panel(record, record.foreign_faults, scale, top, title(top, "Faults not injected by this run"), is_foreign=True)
+
+
+def shades(record: RunRecord, scale: Scale, top: float, bottom: float) -> Markup:
+    """Shades the time in which each fault was in force. A line at each start separates faults that follow one another without a gap."""
+    kinds = [*((band, family(band)) for band in record.faults), *((band, FOREIGN) for band in record.foreign_faults)]
+    areas, starts = [], []
+    # Longer faults are drawn first, so that they do not hide the shorter ones.
+    for band, name in sorted(kinds, key=lambda each: each[0].start_ms - _end_ms(each[0], record.duration_ms)):
+        x, width = scale.x(band.start_ms), scale.width(band.start_ms, _end_ms(band, record.duration_ms))
+        areas.append(svg.box(x, top, max(width, WIDTH_MIN), bottom - top, f"shade {name}", 0))
+        if width >= EDGED_WIDTH_MIN:
+            starts.append(svg.line(x, top, x, bottom, f"onset {name}"))
+    return svg.group(*areas, class_="shades") + svg.group(*starts)
+
+
+def _end_ms(band: FaultBand, duration_ms: float) -> float:
+    return duration_ms if band.end_ms is None else band.end_ms
+
+
+def _panel(
+    record: RunRecord, shown: Sequence[FaultBand], scale: Scale, top: float, heading: Markup, *, is_foreign: bool = False
+) -> tuple[Panel, int]:
+    rows = list(_rows(record.nodes, shown))
+    drawn, y = [heading], top + TITLE
     for name, whole, bands in rows[:ROWS_MAX]:
         lines = _lines(bands, record.duration_ms)
         height = len(lines) * ROW
         drawn.append(svg.line(LEFT, y - 1, WIDTH, y - 1, "lane") + row_name(y, height, name, whole))
         for line in lines:
-            drawn += [_band(band, scale, y, record.duration_ms) for band in line]
+            drawn += [_band(band, scale, y, record.duration_ms, is_foreign=is_foreign) for band in line]
             y += ROW
         y += GAP
     return Panel(svg.group(*drawn), y), max(0, len(rows) - ROWS_MAX)
@@ -63,21 +96,21 @@ def family(band: FaultBand) -> str:
     return next((family for verb, family in FAMILY.items() if verb in verbs), "other")
 
 
-def _rows(record: RunRecord) -> Iterator[tuple[str, str, list[FaultBand]]]:
+def _rows(nodes: Sequence[str], shown: Sequence[FaultBand]) -> Iterator[tuple[str, str, list[FaultBand]]]:
     """Yields a (name, full description, faults) tuple for each row, first for nodes and then for links. Links share a row if they had the
     same faults throughout the run.
     """
-    for node in record.nodes:
-        if touching := [band for band in record.faults if node in band.nodes]:
+    for node in nodes:
+        if touching := [band for band in shown if node in band.nodes]:
             yield node, "", touching
     together: dict[tuple[str, ...], list[str]] = {}
-    for link in [f"{one}>{two}" for one in (*record.nodes, CLIENT) for two in (*record.nodes, CLIENT) if one != two]:
-        if touching := [band for band in record.faults if link in band.links]:
+    for link in [f"{one}>{two}" for one in (*nodes, CLIENT) for two in (*nodes, CLIENT) if one != two]:
+        if touching := [band for band in shown if link in band.links]:
             together.setdefault(tuple(band.id for band in touching), []).append(link)
-    bands = {band.id: band for band in record.faults}
+    bands = {band.id: band for band in shown}
     for ids, links in together.items():
-        yield _links_name(links, len(record.nodes)), ", ".join(links), [bands[id] for id in ids]
-    if others := [band for band in record.faults if not band.nodes and not band.links]:
+        yield _links_name(links, len(nodes)), ", ".join(links), [bands[id] for id in ids]
+    if others := [band for band in shown if not band.nodes and not band.links]:
         yield "cluster", "", others
 
 
@@ -100,7 +133,7 @@ def _lines(bands: Sequence[FaultBand], duration_ms: float) -> list[list[FaultBan
     lines: list[list[FaultBand]] = []
     for band in sorted(bands, key=lambda band: band.start_ms):
         for line in lines:
-            if (line[-1].end_ms or duration_ms) <= band.start_ms:
+            if (line[-1].planned_end_ms or _end_ms(line[-1], duration_ms)) <= band.start_ms:
                 line.append(band)
                 break
         else:
@@ -108,13 +141,18 @@ def _lines(bands: Sequence[FaultBand], duration_ms: float) -> list[list[FaultBan
     return lines
 
 
-def _band(band: FaultBand, scale: Scale, y: float, duration_ms: float) -> Markup:
-    end_ms = duration_ms if band.end_ms is None else band.end_ms
+def _band(band: FaultBand, scale: Scale, y: float, duration_ms: float, *, is_foreign: bool) -> Markup:
+    end_ms = _end_ms(band, duration_ms)
     lasted = f"from {format_duration(band.start_ms, 'precise')} for {format_duration(end_ms - band.start_ms, 'precise')}" + (
         "" if band.end_ms is not None else ", until the end"
     )
     touched = ", ".join(f"{name}: {count:,}" for name, count in band.touched.items()) or "no known effect"
-    return _draw_interval(scale, y, band.start_ms, end_ms, f"band {family(band)}", band.text, f"{band.text}\n{lasted}\n{touched}")
+    whole = "\n".join(filter(None, (band.text, lasted, "not injected by this run" if is_foreign else touched, band.ended_early)))
+    label = f"{band.text}, ended early" if band.ended_early else band.text
+    drawn = _draw_interval(scale, y, band.start_ms, end_ms, f"band {FOREIGN if is_foreign else family(band)}", label, whole)
+    if band.planned_end_ms is not None:
+        return _draw_interval(scale, y, end_ms, band.planned_end_ms, "band planned", f"planned, not in force: {band.text}", whole) + drawn
+    return drawn
 
 
 def _draw_interval(scale: Scale, y: float, start_ms: float, end_ms: float, class_: str, label: str, whole: str = "") -> Markup:

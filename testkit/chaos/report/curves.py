@@ -9,11 +9,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from math import ceil, log10
+from typing import NamedTuple
 
 from markupsafe import Markup
 
 from quorate.testkit.chaos.record import BUCKET_MS, PROXY, Bucket, Ms, ResourceSample, RunRecord
-from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Panel, Scale, line_through, title
+from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Panel, Scale, legend, line_through, title
 from quorate.testkit.reports import svg
 from quorate.testkit.reports.svg import element
 from quorate.units import format_duration
@@ -30,6 +31,12 @@ SAMPLES_MISSED = 3
 """The number of missed resource samples after which a curve is drawn with a gap. One late sample on a busy machine does not mean that the
 process exited.
 """
+BAR_MIN = 3.0
+"""The minimum height of a bar of failures in pixels, so that a single failure is visible beside thousands."""
+LATENCIES = ("p50_ms", "p99_ms", "max_ms", "failed_max_ms", "unknown_max_ms")
+CURVES = {"p50": "median", "p99": "99th percentile", "max": "maximum"}
+MARKS = {"failed": ("slowest failed", "m-3,-3l6,6m0,-6l-6,6"), "unknown": ("slowest unknown", "m0,-4l4,4l-4,4l-4,-4z")}
+"""The name and the shape (a cross or a diamond) of the marks in the latency plot."""
 
 
 @dataclass(slots=True)
@@ -43,14 +50,31 @@ class Bin:
     p50_ms: Ms | None = None
     p99_ms: Ms | None = None
     max_ms: Ms | None = None
+    failed_max_ms: Ms | None = None
+    unknown_max_ms: Ms | None = None
 
     def add(self, bucket: Bucket) -> None:
         self.acknowledged += bucket.acknowledged
         self.failed += bucket.failed
         self.unknown += bucket.unknown
-        for name in ("p50_ms", "p99_ms", "max_ms"):
+        for name in LATENCIES:
             known = [ms for ms in (getattr(self, name), getattr(bucket, name)) if ms is not None]
             setattr(self, name, max(known, default=None))
+
+
+class Outcome(NamedTuple):
+    """How the operations with one outcome are drawn."""
+
+    name: str
+    class_: str
+    count: Callable[[Bin], int]
+
+
+OUTCOMES = (
+    Outcome("acknowledged", "ok", lambda each: each.acknowledged),
+    Outcome("failed", "fail", lambda each: each.failed),
+    Outcome("outcome unknown", "info", lambda each: each.unknown),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,40 +99,44 @@ class Bins:
         return "" if self.length_ms == BUCKET_MS else f"worst value per {format_duration(self.length_ms, 'precise')}"
 
 
-def throughput(record: RunRecord, bins: Bins, scale: Scale, top: float) -> Panel:
+def throughput(bins: Bins, scale: Scale, top: float) -> Panel:
     """Draws stacked throughput, with acknowledged operations at the bottom and failed and unknown ones above them."""
-    per_second = 1000 / bins.length_ms
-    highest = max((each.acknowledged + each.failed + each.unknown for each in bins.all), default=0) * per_second or 1.0
-    base = top + TITLE + HEIGHT
+    heading = title(top, "Operations per second", f"in intervals of {format_duration(bins.length_ms, 'precise')}")
+    return _stacked(bins, scale, top, heading, OUTCOMES, height=HEIGHT, factor=1000 / bins.length_ms)
 
-    def y(count: float) -> float:
-        return base - HEIGHT * count * per_second / highest
 
-    def area(class_: str, upto: Callable[[Bin], int], since: Callable[[Bin], int]) -> Markup:
-        outline = []
-        for each in bins.all:
-            if upto(each) > since(each):
-                left, right = scale.x(each.at_ms), scale.x(each.at_ms + bins.length_ms)
-                outline.append(f"M{left:.1f},{y(since(each)):.1f}V{y(upto(each)):.1f}H{right:.1f}V{y(since(each)):.1f}z")
-        return element("path", d="".join(outline), class_=f"count {class_}")
+def failures(bins: Bins, scale: Scale, top: float) -> Panel:
+    """Draws the operations that were not acknowledged on a scale of their own, because the throughput usually dwarfs them."""
+    name = "Operations that were not acknowledged"
+    if not any(each.failed or each.unknown for each in bins.all):
+        return Panel(title(top, name, "none"), top + TITLE)
+    heading = title(top, name, f"count per {format_duration(bins.length_ms, 'precise')}")
+    return _stacked(bins, scale, top, heading, OUTCOMES[1:], height=HEIGHT / 2, factor=1, bar_min=BAR_MIN)
 
-    drawn = [
-        title(top, "Operations per second", f"in intervals of {format_duration(bins.length_ms, 'precise')}"),
-        _level(top + TITLE, f"{highest:,.0f}"),
-        _level(base, "0"),
-        area("ok", lambda each: each.acknowledged, lambda each: 0),
-        area("fail", lambda each: each.acknowledged + each.failed, lambda each: each.acknowledged),
-        area(
-            "info",
-            lambda each: each.acknowledged + each.failed + each.unknown,
-            lambda each: each.acknowledged + each.failed,
-        ),
-    ]
+
+def _stacked(
+    bins: Bins, scale: Scale, top: float, heading: Markup, outcomes: Sequence[Outcome], *, height: float, factor: float, bar_min: float = 0
+) -> Panel:
+    """Draws a bar for each bin and outcome, at least `bar_min` pixels high. `factor` converts a count to the unit of the axis."""
+    highest = max((sum(outcome.count(each) for outcome in outcomes) for each in bins.all), default=0) or 1
+    base = top + TITLE + height
+    outlines: dict[str, list[str]] = {outcome.class_: [] for outcome in outcomes}
+    for each in bins.all:
+        left, right, y = scale.x(each.at_ms), scale.x(each.at_ms + bins.length_ms), base
+        for outcome in outcomes:
+            if count := outcome.count(each):
+                bar = max(height * count / highest, bar_min)
+                outlines[outcome.class_].append(f"M{left:.1f},{y:.1f}V{y - bar:.1f}H{right:.1f}V{y:.1f}z")
+                y -= bar
+    drawn = [heading, _level(top + TITLE, f"{highest * factor:,.0f}"), _level(base, "0")]
+    drawn.append(legend(top, [(each.name, svg.box(-6, -5, 12, 10, f"count {each.class_}", 1)) for each in outcomes]))
+    drawn += [element("path", d="".join(outline), class_=f"count {class_}") for class_, outline in outlines.items()]
     return Panel(svg.group(*drawn), base + 6)
 
 
-def latency(record: RunRecord, bins: Bins, scale: Scale, top: float) -> Panel:
-    known = [ms for each in bins.all for ms in (each.p50_ms, each.max_ms) if ms is not None]
+def latency(bins: Bins, scale: Scale, top: float) -> Panel:
+    """Draws the latency of acknowledged operations as curves, and marks the slowest failed and unknown operation of each bin."""
+    known = [ms for each in bins.all for name in LATENCIES if (ms := getattr(each, name)) is not None]
     if not known:
         return Panel(Markup(""), top)
     low, high = (log10(max(ms, LOWEST_MS)) for ms in (min(known), max(known)))
@@ -118,21 +146,21 @@ def latency(record: RunRecord, bins: Bins, scale: Scale, top: float) -> Panel:
     def y(ms: Ms) -> float:
         return base - HEIGHT * (log10(max(ms, LOWEST_MS)) - first) / (last - first)
 
-    def curve(class_: str, of: Callable[[Bin], Ms | None]) -> Markup:
-        points = [None if (ms := of(each)) is None else (scale.x(each.at_ms + bins.length_ms / 2), y(ms)) for each in bins.all]
-        return element("path", d=line_through(points), class_=f"curve {class_}")
+    def points(name: str) -> list[tuple[float, float] | None]:
+        return [None if (ms := getattr(each, name)) is None else (scale.x(each.at_ms + bins.length_ms / 2), y(ms)) for each in bins.all]
 
-    drawn = [title(top, "Latency of acknowledged operations", ", ".join(filter(None, ("logarithmic", bins.aside))))]
+    drawn = [title(top, "Latency", ", ".join(filter(None, ("logarithmic", bins.aside))))]
     drawn += [
         _level(y(10.0**power), format_duration(10.0**power, "precise"))
         for power in range(first, last + 1, ceil((last - first) / DECADES_MAX))
     ]
-    drawn += [
-        curve("max", lambda each: each.max_ms),
-        curve("p99", lambda each: each.p99_ms),
-        curve("p50", lambda each: each.p50_ms),
-    ]
-    return Panel(svg.group(*drawn), base + 6)
+    drawn += [element("path", d=line_through(points(f"{name}_ms")), class_=f"curve {name}") for name in reversed(CURVES)]
+    keys = [(words, element("path", d="M-7,0h14", class_=f"curve {name}")) for name, words in CURVES.items()]
+    for name, (words, shape) in MARKS.items():
+        if found := [point for point in points(f"{name}_max_ms") if point is not None]:
+            drawn.append(element("path", d="".join(f"M{x:.1f},{y:.1f}{shape}" for x, y in found), class_=f"slowest {name}"))
+            keys.append((words, element("path", d=f"M0,0{shape}", class_=f"slowest {name}")))
+    return Panel(svg.group(*drawn, legend(top, keys)), base + 6)
 
 
 def lag(record: RunRecord, bins: Bins, scale: Scale, top: float) -> Panel:

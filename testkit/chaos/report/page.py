@@ -16,7 +16,7 @@ from quorate.testkit.chaos.record import PROXY, Fact, FaultImpact, FrameTrace, M
 from quorate.testkit.chaos.report import bands, costs, curves
 from quorate.testkit.chaos.report.lamport import lamport
 from quorate.testkit.chaos.report.matrix import matrix
-from quorate.testkit.chaos.report.scale import LEFT, WIDTH, Panel, Scale
+from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Panel, Scale
 from quorate.testkit.checkers.verdict import Verdict
 from quorate.testkit.reports import formatting, svg
 from quorate.testkit.reports.page import KINDS, FindingView, finding_view
@@ -33,7 +33,8 @@ ROWS_MAX = 500
 SYMBOLS = {RunVerdict.PASSED: "✓", RunVerdict.VIOLATED: "✗", RunVerdict.UNKNOWN: "?", RunVerdict.INCONCLUSIVE: "?"}
 BADGES = {RunVerdict.PASSED: "valid", RunVerdict.VIOLATED: "invalid"}
 """The CSS class for each verdict of a run. The classes have the same colours as the checkers' results."""
-HEAD = 22.0
+HEAD, TIMES = 22.0, 17.0
+"""The heights of the top two lines of the timeline: the label of the first violation, and a copy of the time axis."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +90,10 @@ def render(record: RunRecord) -> str:
         steadiness_rule=RULE,
         steady=growth_summary(record.held) if record.held else "",
         touched={band.id: _listed(band.touched) for band in record.faults},
+        faults=sorted(
+            [*((band, False) for band in record.faults), *((band, True) for band in record.foreign_faults)],
+            key=lambda each: each[0].start_ms,
+        ),
         lags={node: max((behind for _, behind in steps), default=0) for node, steps in curves.lags(record).items()},
         agreed=len({(replica.index, replica.digest) for replica in record.convergence.values()}) <= 1,
         frames=sorted(record.frames, key=lambda flight: flight.sent_ms)[:ROWS_MAX],
@@ -110,14 +115,16 @@ def write_report(record: RunRecord, path: str | Path) -> None:
 def overview(record: RunRecord) -> Overview:
     """Stacks all panels on one time axis and draws a vertical line through them at the first violation."""
     scale, bins = Scale(record.duration_ms), curves.Bins.of(record)
-    panels: list[Panel] = [bands.phases(record, scale, HEAD)]
-    faults, hidden_rows = bands.faults(record, scale, panels[-1].bottom)
-    panels.append(faults)
+    phases = bands.phases(record, scale, HEAD + TIMES)
+    own, hidden_own = bands.faults(record, scale, phases.bottom)
+    foreign, hidden_foreign = bands.foreign_faults(record, scale, own.bottom)
+    panels = [phases, own, foreign]
     below: list[Callable[[float], Panel]] = [
-        lambda top: costs.costs(record, scale, top),
         lambda top: bands.roles(record, scale, top),
-        lambda top: curves.throughput(record, bins, scale, top),
-        lambda top: curves.latency(record, bins, scale, top),
+        lambda top: curves.throughput(bins, scale, top),
+        lambda top: curves.failures(bins, scale, top),
+        lambda top: curves.latency(bins, scale, top),
+        lambda top: costs.costs(record, scale, top),
         lambda top: curves.lag(record, bins, scale, top),
         lambda top: curves.memory(record, scale, top),
     ]
@@ -128,12 +135,14 @@ def overview(record: RunRecord) -> Overview:
         WIDTH,
         bottom + 24,
         f"Overview of the run, {format_duration(record.duration_ms, 'precise')}",
-        svg.axis(bottom, scale.marks(), LEFT, WIDTH, HEAD),
+        bands.shades(record, scale, phases.bottom + TITLE - 1, bottom),
+        svg.axis(HEAD - 5, scale.marks(), LEFT, WIDTH, HEAD - 5),
+        svg.axis(bottom, scale.marks(), LEFT, WIDTH, HEAD + TIMES),
         *(panel.drawn for panel in panels),
         _violation(record, scale, bottom),
         svg.element("line", id="now", x1=LEFT, y1=HEAD - 4, x2=LEFT, y2=bottom, class_="now"),
     )
-    return Overview(drawn, hidden_rows)
+    return Overview(drawn, hidden_own + hidden_foreign)
 
 
 def _violation(record: RunRecord, scale: Scale, bottom: float) -> Markup:
@@ -164,8 +173,12 @@ def _counts(record: RunRecord) -> list[tuple[str, str]]:
         (f"{counts.failed:,}", "failed"),
         (f"{counts.unknown:,}", "with unknown outcome"),
         _number(sum(counts.faults.values()), "fault"),
-        (format_duration(record.duration_ms, "precise"), "total duration"),
     ]
+    if early_count := sum(bool(band.ended_early) for band in record.faults):
+        rows.append((f"{early_count:,}", "ended early"))
+    if record.foreign_faults:
+        rows.append((f"{len(record.foreign_faults):,}", "not injected by this run"))
+    rows.append((format_duration(record.duration_ms, "precise"), "total duration"))
     for name, label in (
         ("unavailable_ms", "longest unavailability"),
         ("heal_to_first_success_ms", "longest recovery after healing"),

@@ -51,6 +51,16 @@ def title(top: float, name: str, aside: str = "") -> Markup:
     return heading + svg.text(text_width(name) + 14, top + 17, aside, "tick") if aside else heading
 
 
+def legend(top: float, keys: Sequence[tuple[str, Markup]]) -> Markup:
+    """Draws (name, symbol) pairs at the right end of a panel's heading. A symbol is centred on the origin."""
+    drawn, right = [], WIDTH
+    for name, symbol in reversed(keys):
+        left = right - text_width(name, svg.SMALL_CHARACTER_WIDTH)
+        drawn.append(svg.text(left, top + 17, name, "tick") + svg.group(symbol, transform=f"translate({left - 11:.1f},{top + 13:.1f})"))
+        right = left - 34
+    return svg.group(*drawn)
+
+
 def row_name(top: float, height: float, name: str, whole: str = "") -> Markup:
     """Draws a row's name in the margin. An optional longer description (`whole`) is shown as a tooltip."""
     shown = formatting.shorten(visible(name), NAME_COLUMNS)

@@ -69,9 +69,7 @@ class OperationMeter:
 
 
 def _bucket(at: int, seen: list[MeasuredOperation]) -> Bucket:
-    took = sorted(each.returned_ms - each.called_ms for each in seen if each.outcome is Outcome.OK)
-    answered, failed, unknown = (sum(each.outcome is outcome for each in seen) for outcome in OUTCOMES)
-    if not took:
-        return Bucket(at * BUCKET_MS, answered, failed, unknown)
-    middle, tail = (round(quantile(took, fraction), 3) for fraction in (0.5, 0.99))
-    return Bucket(at * BUCKET_MS, answered, failed, unknown, middle, tail, round(took[-1], 3))
+    took, failed, unknown = (sorted(each.returned_ms - each.called_ms for each in seen if each.outcome is outcome) for outcome in OUTCOMES)
+    middle, tail = (round(quantile(took, fraction), 3) if took else None for fraction in (0.5, 0.99))
+    slowest = (round(latencies[-1], 3) if latencies else None for latencies in (took, failed, unknown))
+    return Bucket(at * BUCKET_MS, len(took), len(failed), len(unknown), middle, tail, *slowest)

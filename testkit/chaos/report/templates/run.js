@@ -37,6 +37,7 @@
     }
     when.textContent = written(ms);
     slider.setAttribute("aria-valuetext", written(ms));
+    line.setAttribute("visibility", ms ? "visible" : "hidden");
     line.setAttribute("transform", `translate(${(ms / until) * width},0)`);
   }
 

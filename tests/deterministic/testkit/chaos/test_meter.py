@@ -7,14 +7,14 @@ from quorate.testkit.checkers.histories.history import Outcome
 MS = 1_000_000
 
 
-def test_operations_are_counted_on_return_and_only_answered_ones_have_latencies() -> None:
+def test_operations_are_counted_on_return_and_each_outcome_has_its_own_latencies() -> None:
     meter = OperationMeter()
     meter.add(10 * MS, 20 * MS, Outcome.OK, is_write=True)
     meter.add(50 * MS, 99 * MS, Outcome.OK, is_write=False)
     meter.add(90 * MS, 310 * MS, Outcome.UNKNOWN, is_write=True)
     meter.add(305 * MS, 311 * MS, Outcome.FAILED, is_write=True)
 
-    assert (Bucket(0, 2, 0, 0, 49.0, 49.0, 49.0), Bucket(300, 0, 1, 1)) == meter.buckets()
+    assert (Bucket(0, 2, 0, 0, 49.0, 49.0, 49.0), Bucket(300, 0, 1, 1, failed_max_ms=6.0, unknown_max_ms=220.0)) == meter.buckets()
     assert (4, 2, 1) == (len(meter), meter.acknowledged, meter.count(Outcome.UNKNOWN))
     assert [True, False, True, True] == [seen.is_write for seen in meter]
 

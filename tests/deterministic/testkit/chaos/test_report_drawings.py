@@ -11,8 +11,8 @@ import pytest
 from quorate.testkit.chaos.faults.vocabulary import VERBS
 from quorate.testkit.chaos.record import Bucket, FaultBand, FaultImpact, FrameTrace, Progress, Reachability, ResourceSample
 from quorate.testkit.chaos.report import bands, curves, lamport, matrix
-from quorate.testkit.chaos.report.page import render
-from quorate.testkit.chaos.report.scale import LEFT, WIDTH, Scale, line_through
+from quorate.testkit.chaos.report.page import overview, render
+from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Scale, line_through
 from quorate.testkit.checkers.histories.history import Outcome
 from tests.support.testkit.chaos.made_records import CUT_MS, frames, output, passed, violated
 
@@ -222,3 +222,63 @@ def test_the_curve_of_a_process_that_was_down_is_interrupted() -> None:
     [path] = re.findall(r' d="([^"]+)"', panel.drawn)
 
     assert 2 == path.count("M")
+
+
+# -- shades and failures
+
+
+def shades(record) -> list[tuple[str, int, int]]:
+    """Returns the colour, the start and the end in ms of each shade."""
+    found = re.findall(r'<rect x="([\d.]+)" [^>]*width="([\d.]+)"[^>]* class="shade (\w+)"', str(overview(record).drawing))
+    ms = record.duration_ms / (WIDTH - LEFT)
+    return [(name, round((float(x) - LEFT) * ms, -2), round((float(x) + float(width) - LEFT) * ms, -2)) for x, width, name in found]
+
+
+def test_a_fault_is_shaded_across_all_plots_and_a_short_one_is_not_hidden_by_a_long_one() -> None:
+    faults = (FaultBand("f1", "kill", "kill n1", ("n1",), (), 7_000, 8_000), FaultBand("f2", "cut", "cut", (), ("n1>n2",), 6_000, None))
+    record = replace(passed(), faults=faults, gaps=())
+    drawing = str(overview(record).drawing)
+    top, height = map(float, re.findall(r'y="([\d.]+)" [^>]*height="([\d.]+)"[^>]* class="shade ', drawing)[0])
+    levels = [float(y) for y in re.findall(rf'<line x1="{LEFT:g}" y1="([\d.]+)" x2="{WIDTH:g}"[^>]*class="grid"', drawing)]
+
+    assert [("cut", 6_000, record.duration_ms), ("process", 7_000, 8_000)] == shades(record)
+    assert top < min(levels) < max(levels) < top + height
+
+
+def test_a_fault_that_ended_early_is_shaded_only_while_it_was_in_force() -> None:
+    early = FaultBand("f1", "cut", "cut", (), ("n1>n2",), 3_000, 3_200, ended_early="Somebody healed it.", planned_end_ms=9_000)
+    record = replace(passed(), faults=(early,), gaps=())
+    text = render(record)
+
+    assert [("cut", 3_000, 3_200)] == shades(record)
+    assert ">planned, not in force: cut<" in text
+    assert "Ended early.</b> Somebody healed it." in text
+    assert "<b>1</b> ended early" in text
+
+
+def test_a_fault_that_the_run_did_not_inject_has_its_own_row_shade_and_entry_in_the_table() -> None:
+    foreign = FaultBand("foreign-1", "pause", "n2 was paused", ("n2",), (), 2_000, 4_000)
+    record = replace(passed(), faults=(), gaps=(), foreign_faults=(foreign,))
+    text = render(record)
+
+    assert [("foreign", 2_000, 4_000)] == shades(record)
+    assert 1 == text.count('class="band foreign"')
+    assert re.search("n2 was paused</th>.*Not injected by this run", text)
+    assert "not injected by this run" not in render(passed()).lower()
+
+
+def test_one_failure_is_visible_beside_thousands_of_other_operations() -> None:
+    bins = curves.Bins.of(replace(passed(), buckets=(Bucket(0, 9_000, 1, 0), Bucket(100, 9_000, 0, 5_000))))
+    drawn = str(curves.failures(bins, Scale(12_000), 0).drawn)
+    bars = re.findall(r'd="M[\d.]+,([\d.]+)V([\d.]+)[^"]*" class="count (\w+)"', drawn)
+
+    assert {"fail": curves.BAR_MIN, "info": curves.HEIGHT / 2} == {name: float(base) - float(top) for base, top, name in bars}
+    assert ">none<" in str(curves.failures(curves.Bins.of(replace(passed(), buckets=())), Scale(12_000), 0).drawn)
+
+
+def test_failed_and_unknown_operations_are_marked_at_their_latency() -> None:
+    buckets = (Bucket(0, 0, 1, 1, failed_max_ms=1.0, unknown_max_ms=1_000.0), Bucket(100, 0, 1, 1))
+    drawn = str(curves.latency(curves.Bins.of(replace(passed(), buckets=buckets)), Scale(12_000), 0).drawn)
+    marks = re.findall(r'd="M\d+\.\d,([\d.]+)[^"M]*" class="slowest (\w+)"', drawn)
+
+    assert {"failed": TITLE + curves.HEIGHT, "unknown": TITLE} == {name: float(y) for y, name in marks}
