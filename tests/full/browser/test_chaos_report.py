@@ -84,9 +84,11 @@ def crowded() -> RunRecord:
         nodes=FIVE,
         duration_ms=duration_ms,
         phases=(),
-        faults=faults,
+        faults=(replace(faults[0], ended_early="It was healed.", planned_end_ms=90_000.0), *faults[1:]),
+        foreign_faults=tuple(replace(band, id=f"foreign-{at}") for at, band in enumerate(faults[:12])),
         buckets=tuple(
-            Bucket(at * BUCKET_MS, at % 900, at % 7, at % 3, 0.05 + at % 50, 5.0 + at % 500, 20_000.0 * (at % 90)) for at in range(6_000)
+            Bucket(at * BUCKET_MS, at % 900, at % 7, at % 3, 0.05 + at % 50, 5.0 + at % 500, 20_000.0 * (at % 90), 1e3, 5e3)
+            for at in range(6_000)
         ),
         roles=roles,
         progress={},
