@@ -86,12 +86,20 @@ class Histories:
             if sum(bool(was_reached(self._points, node, slot)) for slot in self._slots() if slot not in own) >= LOST_SLOTS_MIN
         ]
 
+    def _lacks_server(self, slot: int, points: Sequence[Point]) -> bool:
+        """Returns True if the logs grew through writes that a node with lost points served. A rate of 0 would look like an outage."""
+        if any(each.increase.write_count for each in points) or not any(each.entry_count for each in points):
+            return False
+        return any(slot not in own and was_reached(self._points, node, slot) for node, own in self._points.items())
+
     def charts(self, quota_bytes: int) -> list[Chart]:
         slots, end_ms = self._slots(), self._last_slot * SLOT_MS
         by_slot = [[points[slot] for points in self._points.values() if slot in points] for slot in slots]
 
+        served = [() if self._lacks_server(slot, points) else points for slot, points in zip(slots, by_slot)]
+
         def rates(name: str, color: int, count_of: Callable[[Point], int]) -> Series:
-            values = [round(sum(count_of(each) * 1000 / each.duration_ms for each in points), 1) if points else None for points in by_slot]
+            values = [round(sum(count_of(each) * 1000 / each.duration_ms for each in points), 1) if points else None for points in served]
             return Series(name, color, values)
 
         def latencies(name: str, color: int, buckets_of: Callable[[Point], Sequence[Sequence[int]]]) -> list[Series]:

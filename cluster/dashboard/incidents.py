@@ -69,7 +69,7 @@ def outages(points: Points, slots: Sequence[int]) -> Iterator[Incident]:
             if is_out:
                 found = list(run)
                 start_ms, end_ms = found[0] * SLOT_MS - SLOT_MS // 2, found[-1] * SLOT_MS + SLOT_MS // 2
-                yield Incident(OUTAGE, node, f"{node} unreachable", start_ms, end_ms, has_ended=found[-1] != slots[-1])
+                yield Incident(OUTAGE, f"{node} out", f"{node} unreachable", start_ms, end_ms, has_ended=found[-1] != slots[-1])
 
 
 def was_reached(points: Points, node: str, slot: int) -> bool | None:

@@ -79,6 +79,14 @@ def test_a_node_that_lost_its_history_in_a_restart_is_marked_only_while_no_other
     assert ["n1"] == histories.incomplete()
 
 
+def test_the_writes_of_a_leader_that_lost_its_history_are_unknown_and_not_zero():
+    histories = Histories()
+    points = [Point(NOW - 2, links={"n1": True}), *(Point(slot, entry_count=20, links={"n1": slot < NOW}) for slot in (NOW - 1, NOW))]
+    histories.update(["n1", "n2"], {"n2": Activity(NOW * SLOT_MS, points)}, NOW * SLOT_MS)
+
+    assert ([0, None, 0], [0, 10, 10]) == tuple(series(histories)["Requests", name][-3:] for name in ("Writes", "Log entries"))
+
+
 def test_a_pause_is_marked_although_the_links_outlived_it_and_a_late_timer_is_not():
     histories = Histories()
     points = [Point(NOW - 6), Point(NOW - 4, 2 * SLOT_MS), Point(NOW, 4 * SLOT_MS)]
