@@ -25,7 +25,7 @@ from quorate.text import counted
 
 if TYPE_CHECKING:
     from quorate.cluster.targets import Target
-    from quorate.testkit.chaos.record import RunRecord
+    from quorate.testkit.chaos.record import FaultBand, RunRecord
     from quorate.testkit.chaos.run import RunOptions
     from quorate.testkit.chaos.scenario import Scenario
     from quorate.testkit.chaos.workloads.workload import Workload
@@ -83,7 +83,7 @@ def run(
 
     The exit code is 0 if the run passed, 1 if it found a violation, and 2 if the verdict is unknown or inconclusive (which is not a pass).
     If the command or scenario is invalid, nothing is started and the exit code is 64. It is 5 if the cluster does not suit the scenario.
-    On Ctrl-C, SIGTERM or a closed terminal, the cluster is healed before the command exits.
+    On Ctrl-C, SIGTERM or a closed terminal, the run heals its own faults before the command exits.
 
     Examples:
 
@@ -221,13 +221,21 @@ def _show(record: "RunRecord", directory: Path) -> None:
         band = bands[gap.fault]
         touched = ", ".join(f"{what}: {count:,}" for what, count in band.touched.items() if count)
         times = [_ms(time) for time in (gap.first_error_ms, gap.election_ms, gap.unavailable_ms, gap.heal_to_first_success_ms)]
-        rows.append([f"{band.start_ms / 1_000:.1f} s", band.text, touched or ("nothing" if band.touched else "not counted"), *times])
-    titles = ("AT", "FAULT", "AFFECTED", "FIRST ERROR", "ELECTION", "UNAVAILABLE", "RECOVERY AFTER HEAL")
+        rows.append([*_interval(band, record), band.text, touched or ("nothing" if band.touched else "not counted"), *times])
+    rows += [[*_interval(band, record), f"foreign: {band.text}", *"-----"] for band in record.foreign_faults]
+    titles = ("AT", "FOR", "FAULT", "AFFECTED", "FIRST ERROR", "ELECTION", "UNAVAILABLE", "RECOVERY AFTER HEAL")
     output.table([Column(title) for title in titles], rows)
     output.line()
     output.line(f"Target: {record.target}")
     output.line(f"Replay: {record.command}")
     output.line(f"Report, record, history and available logs: {directory}")
+
+
+def _interval(band: "FaultBand", record: "RunRecord") -> tuple[str, str]:
+    """Returns when a fault began, and for how long it was in force."""
+    lasted_ms = (record.duration_ms if band.end_ms is None else band.end_ms) - band.start_ms
+    early = " (ended early)" if band.planned_end_ms else " (in part)" if band.ended_early else ""
+    return f"{band.start_ms / 1_000:.1f} s", f"{lasted_ms / 1_000:.1f} s{early}"
 
 
 def _ms(time: float | None) -> str:

@@ -8,6 +8,7 @@ import secrets
 import shutil
 import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 
@@ -243,6 +244,16 @@ class LocalCluster(Target, RenamedMembers):
 
     def process(self, name: str) -> Process:
         return process_state(self._directory.node(name))
+
+    def _announce_exit(self, name: str, identity: str) -> None:
+        with suppress(OSError):  # A node must be stoppable even if its disk is full.
+            self._directory.requested_exit_path(name).write_bytes(identity.encode())
+
+    def _was_exit_requested(self, name: str, identity: str) -> bool:
+        try:
+            return self._directory.requested_exit_path(name).read_bytes() == identity.encode()
+        except OSError:
+            return False
 
     def log_lines(self, name: str, count: int) -> list[str]:
         return tail(self.log_path(name), count)

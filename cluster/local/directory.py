@@ -192,6 +192,10 @@ class Directory:
     def log_path(self, name: str) -> Path:
         return self.path / name / "node.log"
 
+    def requested_exit_path(self, name: str) -> Path:
+        """Returns the file that identifies the node's last process that was killed or stopped on purpose."""
+        return self.path / name / "requested-exit"
+
     def config_path(self, name: str) -> Path:
         return self.path / name / "node.toml"
 

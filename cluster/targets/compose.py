@@ -247,6 +247,9 @@ class ComposeCluster(Target):
         self._chosen((name,))
         return self._current(self._nodes[name]).process
 
+    def _was_exit_requested(self, name: str, identity: str) -> bool:
+        return docker.was_exit_requested(identity)
+
     def _current(self, container: Container) -> Container:
         with self._lock:
             if monotonic() >= self._states_expire_s:

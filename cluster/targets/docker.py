@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
+from quorate.clock import utc_now
 from quorate.cluster.targets.records import Process
 from quorate.cluster.wire.tcp import join_address
 from quorate.errors import Unavailable
@@ -20,6 +21,10 @@ from quorate.waits import waiting_for
 
 COMMAND_S = 120.0
 """The time limit of one command. It is much longer than a node's graceful shutdown."""
+EVENTS_S = 0.2
+"""How long to wait for further events. It allows for a Docker engine whose clock is slightly ahead."""
+KILLED_CODE = "137"
+"""The exit code of a container whose process received SIGKILL."""
 LABEL = "com.docker.compose."
 LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 """The address at which this machine reaches a port that is published on all interfaces."""
@@ -109,6 +114,25 @@ def _container(described: Mapping[str, Any]) -> Container:
         process=process,
         health=(state.get("Health") or {}).get("Status", "") if process.state == "running" else "",
     )
+
+
+def was_exit_requested(identity: str) -> bool:
+    """Returns True if a container's process (`Process.identity`) was stopped through Docker, or was killed but not for lack of memory.
+
+    Docker's recent events are used, because the container's state forgets the exit as soon as the container is restarted.
+    """
+    id, _, started = identity.partition("/")
+    options = ["--since", started, "--until", f"{utc_now().timestamp() + EVENTS_S:.3f}", "--filter", f"container={id}"]
+    was_stopped = False
+    for line in _run(["docker", "events", *options, "--format", "{{json .}}"]).stdout.splitlines():
+        match json.loads(line):
+            case {"Action": "oom"}:
+                return False
+            case {"Action": "kill", "Actor": {"Attributes": {"signal": "15"}}}:
+                was_stopped = True
+            case {"Action": "die", "Actor": {"Attributes": {"exitCode": code}}}:
+                return was_stopped or code == KILLED_CODE
+    return False
 
 
 def log(id: str, *options: str) -> Iterator[tuple[str, str]]:

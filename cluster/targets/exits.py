@@ -30,13 +30,25 @@ class UnexpectedExit:
     """A description of what happened to the node, either "its process ended" or "its replica stopped: ..."."""
     log: tuple[str, ...]
     """The last lines of the node's log at the time of the exit. Any lines after the last error are omitted."""
+    identity: str = ""
+    """The identity of the process."""
+    was_requested: bool = False
+    """True if another program, such as `quorate kill` or `docker stop`, is known to have ended the process."""
 
 
 class ExitMonitor:
-    """Tracks node processes and records their unexpected exits. `log_lines` returns the last lines of a node's log."""
+    """Tracks node processes and records their unexpected exits. `log_lines` returns the last lines of a node's log.
 
-    def __init__(self, log_lines: Callable[[str, int], list[str]]) -> None:
+    `announce` lets other programs know that a process is about to be ended on purpose, and `was_requested` returns whether another program
+    ended it. Both take the node's name and the identity of the process.
+    """
+
+    def __init__(
+        self, log_lines: Callable[[str, int], list[str]], announce: Callable[[str, str], None], was_requested: Callable[[str, str], bool]
+    ) -> None:
         self._log_lines = log_lines
+        self._announce = announce
+        self._was_requested = was_requested
         self._clock = BootClock()
         self._running: dict[str, str] = {}
         self._expected: set[str] = set()
@@ -54,7 +66,7 @@ class ExitMonitor:
         seen = self._running.get(name, "")
         has_ended = process.identity != seen if process.is_alive else process.identity == seen
         if has_ended and self._is_watched(seen):
-            self._add(name, seen, "its process ended")
+            self._add(name, seen, "its process ended", was_requested=self._was_requested(name, seen))
         if process.is_alive:
             self.started(name, process)
 
@@ -66,6 +78,8 @@ class ExitMonitor:
         """Records that a process is about to be stopped on purpose."""
         self.check(name, process)
         self._expected.add(process.identity)
+        if process.is_alive:
+            self._announce(name, process.identity)
 
     def stopped(self, name: str, process: Process, reason: str) -> None:
         """Records that a running process has reported a stopped replica."""
@@ -75,9 +89,9 @@ class ExitMonitor:
     def _is_watched(self, identity: str) -> bool:
         return bool(identity) and identity not in self._expected and identity not in self._found
 
-    def _add(self, name: str, identity: str, what: str) -> None:
+    def _add(self, name: str, identity: str, what: str, *, was_requested: bool = False) -> None:
         lines = self._log_lines(name, LINES)
         until = max((at for at, line in enumerate(lines, 1) if is_error(line)), default=len(lines))
         words = tuple(" ".join(readable(name, line).split())[:LINE_CHARS_MAX] for line in lines[:until])
         # Several threads may detect the same exit. Only the first report counts.
-        self._found.setdefault(identity, UnexpectedExit(name, self._clock.now_ns(), what, words))
+        self._found.setdefault(identity, UnexpectedExit(name, self._clock.now_ns(), what, words, identity, was_requested))

@@ -50,7 +50,7 @@ class Target(ABC):
     _remedies: ClassVar[Mapping[Capability, str]]
 
     def __init__(self) -> None:
-        self.endings = ExitMonitor(self.log_lines)
+        self.endings = ExitMonitor(self.log_lines, self._announce_exit, self._was_exit_requested)
         """The monitor that records unexpected node exits for chaos runs.
 
         :meta private:
@@ -184,6 +184,14 @@ class Target(ABC):
         """Records, for a chaos run's verdict, the nodes that have exited unexpectedly since an earlier call saw them running."""
         for name in self.names:
             self.endings.check(name, self.process(name))
+
+    def _announce_exit(self, name: str, identity: str) -> None:
+        """Lets the chaos runs of other programs know that a process is about to be ended on purpose."""
+        return  # A target whose supervisor records such requests has nothing to do.
+
+    def _was_exit_requested(self, name: str, identity: str) -> bool:
+        """Returns True if a process that has exited is known to have been killed or stopped on purpose."""
+        return False
 
     def start(self, *names: str) -> tuple[str, ...]:
         """Starts the fault proxy and the nodes if they are down, and returns the names of the started nodes without waiting for them."""

@@ -15,21 +15,20 @@ node runs next to each cluster node and is subject to the same partition (see go
     read                  "majority", visits: 1     "minority", visits: 1     soft state
     read after healing    "minority", visits: 2     "minority", visits: 2     eventually consistent
 
-Exit code: 0 if the results are as above and linearizable, 1 if the minority served a write or a linearizable read, 2 if unknown.
+Exit code: 0 if the results are as above and linearizable, 1 if the minority served a write or a linearizable read, 2 if inconclusive.
 """
 
 import argparse
 from dataclasses import replace
 
 from gossip_replicas import GossipReplicas
-from laboratory import Laboratory, run
+from laboratory import Laboratory, explain, run, table
 
 from quorate import Client, QuorateError
 from quorate.cluster.replicated_log import Consistency
 from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.verdict import Validity, Verdict
-from quorate.testkit.demo import table
 
 KEY, TIMEOUT_S = "who-was-here", 3.0
 
@@ -37,6 +36,7 @@ KEY, TIMEOUT_S = "who-was-here", 3.0
 async def cap(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     old_leader = await lab.leader()
     others = [name for name in lab.cluster.names if name != old_leader]
+    explain(f'A key holds "old". The leader {old_leader} is then isolated, and a client on each side writes "new" and reads the key.')
     async with Client(lab.cluster.endpoints) as anywhere:
         await RecordedClient(anywhere, lab.recorder).put(lab.keys + KEY, "old")
     # The clients connect before the partition starts, because each client must already have discovered its node.
@@ -55,9 +55,17 @@ async def cap(lab: Laboratory, options: argparse.Namespace) -> Verdict:
         healed = await read(lab, minority, Consistency.LINEARIZABLE)
     rows = [(what, inside[what], outside[what]) for what in inside]
     table(("REQUEST", f"IN THE MAJORITY ({', '.join(others)})", f"IN THE MINORITY ({old_leader})"), *rows)
-    print(f"After the partition heals, a linearizable read on {old_leader} returns {healed}.\n")
+    explain(
+        "The cluster chooses consistency (CP): without a majority, a node must fail a request rather than risk a wrong answer. Only a "
+        f"local read accepts stale data. After the partition heals, a linearizable read on {old_leader} returns {healed}."
+    )
+    explain("In the same partition, a gossip replica on each side wrote the name of its side to a register, and counted one visit:")
     table(("GOSSIP", f"IN THE MAJORITY ({both[0]})", f"IN THE MINORITY ({both[1]})", "PROPERTY"), *gossip)
-    print(f"All replicas converged {took_s:.1f} s after the partition healed.")
+    explain(
+        f"Gossip chooses availability (AP): both sides answer, but they disagree until they converge, here {took_s:.1f} s after the "
+        "partition healed. The counter keeps both visits, whereas the register keeps only the last write and silently discards the other."
+    )
+    explain("Last, a checker verifies that the cluster's writes and linearizable reads were consistent.")
     return final_verdict(lab.verdict(), inside, outside)
 
 

@@ -5,24 +5,25 @@ The gap is the longest interval without a response around a kill. The killed nod
     ROUND  KILLED  NEW LEADER  GAP
     1      n2      n1          712 ms
 
-Exit code: 0 if the recorded history is linearizable, 1 if it is not, 2 if the checker could not decide.
+Exit code: 0 if the recorded history is linearizable, 1 if it is not, 2 if the result is unknown or inconclusive.
 """
 
 import argparse
 import asyncio
 import time
 
-from laboratory import Laboratory, run
+from laboratory import LINEARIZABLE, Laboratory, explain, run, table
 
 from quorate.testkit.chaos.faults.vocabulary import parse
 from quorate.testkit.checkers.verdict import Verdict
-from quorate.testkit.demo import table
+from quorate.text import counted
 
 CALM_S = 1.0
 """How long the load runs before and after each kill, so that responses are recorded both before and after the outage."""
 
 
 async def leader_kill(lab: Laboratory, options: argparse.Namespace) -> Verdict:
+    explain("While clients read and write, the leader is killed (kill -9). It is restarted after the other nodes have elected a new one.")
     rows = []
     async with lab.load():
         for number in range(1, options.rounds + 1):
@@ -36,6 +37,11 @@ async def leader_kill(lab: Laboratory, options: argparse.Namespace) -> Verdict:
             await lab.injector.end(fault)
             await asyncio.to_thread(lab.cluster.wait_ready)
     table(("ROUND", "KILLED", "NEW LEADER", "GAP"), *rows)
+    explain(
+        "GAP is the longest time in which no client received a response: the followers notice that the leader is gone, they elect one of "
+        f"themselves, and the clients find it and retry. In all, {counted(lab.driver.errors.total(), 'call')} failed or timed out."
+    )
+    explain(LINEARIZABLE)
     return lab.verdict()
 
 

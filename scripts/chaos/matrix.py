@@ -105,6 +105,12 @@ def show(rows: list[Row]) -> None:
         longest = max((each.away for each in runs if each.away is not None), default=None)
         lines.append((*pair, summary, *sums, "-" if longest is None else f"{longest:.1f}"))
     table(("ENGINE", "SCENARIO", "VERDICT", "OPERATIONS", "FAULTS", "UNKNOWN", "UNAVAILABLE"), *lines)
+    print(
+        "\nA run passes if its history is valid, writes continued while a majority was healthy, and the nodes converged.",
+        "UNKNOWN counts the operations whose outcome the client never learned. UNAVAILABLE is the longest outage, in election timeouts,",
+        "after a single fault that left a majority.",
+        sep="\n",
+    )
     for each in rows:
         if each.verdict != "passed":
             print("", f"{each.verdict.upper()}: {' '.join(each.reasons)}", each.again, each.directory, sep="\n")

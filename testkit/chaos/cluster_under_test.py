@@ -24,6 +24,7 @@ from quorate.cluster.targets.target import OPERATOR_ACTION_MARKER
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.values import merged
 from quorate.tasks import timeout_after
+from quorate.testkit.chaos.faults import claims
 from quorate.testkit.chaos.faults.devices import NodeFaults
 from quorate.testkit.chaos.faults.injector import TTL_S, FaultInjector
 from quorate.testkit.chaos.faults.links import REQUEST_S, ProxyClient
@@ -205,8 +206,9 @@ class ClusterUnderTest:
             raise UnsuitableCluster(f"faults are already active: {', '.join(active)}; run `quorate chaos heal` to end them")
         if not self.control:
             return
-        healed = await self._control("POST", "/heal", {})
-        if not isinstance(healed, dict) or not healed.get("healed"):
+        async with ProxyClient(self.control) as control:
+            healed = await control.probe()
+        if not healed.get("healed"):
             raise UnsuitableCluster(
                 f"the run cannot start, because some links of the fault proxy are not open; the proxy responded with {healed!r:.300}"
             )
@@ -220,7 +222,7 @@ class ClusterUnderTest:
         return [str(each["id"]) for each in transactions] + [f"toxics on {name}" for name, link in links.items() if link.counts["toxics"]]
 
     async def _faulty_nodes(self) -> list[str]:
-        found = []
+        found = [f"{each.verb} {each.node}" for each in claims.active(self.cluster)]
         for name in self.names:
             try:
                 condition = await NodeFaults(self.cluster).state(name)

@@ -71,6 +71,8 @@ class FaultPlan:
         self._report_progress = report_progress
         self._begun: dict[int, tuple[PlannedFault, Injection, float]] = {}
         self._bands: dict[int, FaultBand] = {}
+        self.injections: dict[str, Injection] = {}
+        """The injection of each band, keyed by the band's ID."""
         self.troubles: list[str] = []
         """Sentences that describe the faults that could not be started or ended."""
         self.left_out: list[str] = []
@@ -156,6 +158,7 @@ class FaultPlan:
 
     def _close(self, number: int) -> None:
         planned, injection, start_ms = self._begun.pop(number)
+        self.injections[str(number)] = injection
         if planned.drawn:
             self.drawn.add(str(number))
         if injection.links and blocks_links(planned.fault):
@@ -175,7 +178,7 @@ class FaultPlan:
 
     @property
     def bands(self) -> tuple[FaultBand, ...]:
-        """The recorded interval of each fault, in plan order."""
+        """The interval in which each fault could affect the cluster, in plan order. `recording.as_observed` narrows it."""
         return tuple(self._bands[number] for number in sorted(self._bands))
 
 

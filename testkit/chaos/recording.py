@@ -12,7 +12,8 @@ from quorate.cluster.targets import exits as local
 from quorate.testkit.chaos.checks.liveness import fault_impacts
 from quorate.testkit.chaos.checks.node_failures import explain_exit
 from quorate.testkit.chaos.faults.injection import Injection
-from quorate.testkit.chaos.faults.kinds import Kill, Pause
+from quorate.testkit.chaos.faults.kinds import DeviceFault, Kill, Pause
+from quorate.testkit.chaos.faults.ledger import ForeignFault, places_of
 from quorate.testkit.chaos.observe import ClusterMonitor, NodeTimeline
 from quorate.testkit.chaos.record import Counts, Fact, FaultBand, FaultImpact, NodeExit, Progress, ResourceSample, RoleSpan
 from quorate.testkit.chaos.workloads.meter import OperationMeter
@@ -29,6 +30,38 @@ def counts(meter: OperationMeter, bands: Sequence[FaultBand], observer: ClusterM
     kinds = dict(Counter(band.kind for band in bands))
     answered, failed, unknown = (meter.count(outcome) for outcome in (Outcome.OK, Outcome.FAILED, Outcome.UNKNOWN))
     return Counts(len(meter), answered, failed, unknown, kinds, observer.frames)
+
+
+def as_observed(band: FaultBand, injection: Injection | None, began_ns: int) -> FaultBand:
+    """Narrows the interval of a fault to the time in which it was in force. `began_ns` is the start of the run."""
+    if injection is None:
+        return band
+    if injection.links or isinstance(injection.fault, DeviceFault):  # The injector may first have waited for a leader.
+        band = replace(band, start_ms=_ms(injection.began_ns, began_ns))
+    if injection.links and injection.ended_ns is not None:  # The plan then waits for the nodes to catch up.
+        band = replace(band, end_ms=_ms(injection.ended_ns, began_ns))
+    place_count, sentences, ends_ms = len(places_of(injection)), [], []
+    for node, end in sorted(injection.early_ends.items()):
+        ends_ms.append(max(band.start_ms, _ms(end.last_seen_ns, began_ns)))
+        where = f" on {node}" if place_count > 1 else ""
+        sentences.append(f"Between {ends_ms[-1] / 1_000:.1f} s and {_ms(end.gone_ns, began_ns) / 1_000:.1f} s, {end.cause}{where}.")
+    if len(ends_ms) == place_count:
+        band = replace(band, end_ms=max(ends_ms), planned_end_ms=band.end_ms)
+    return replace(band, ended_early=" ".join(sentences))
+
+
+def foreign_bands(foreign: Sequence[ForeignFault], began_ns: int) -> tuple[FaultBand, ...]:
+    bands = []
+    for number, each in enumerate(foreign, 1):
+        seen, end_ms = each.sighting, None if each.gone_ns is None else _ms(each.gone_ns, began_ns)
+        bands.append(
+            FaultBand(f"foreign-{number}", seen.kind, seen.text, seen.nodes, seen.links, _ms(each.first_seen_ns, began_ns), end_ms)
+        )
+    return tuple(bands)
+
+
+def _ms(at_ns: int, began_ns: int) -> float:
+    return round((at_ns - began_ns) / 1e6, 3)
 
 
 def from_first_effect(band: FaultBand, timelines: Mapping[str, NodeTimeline]) -> FaultBand:
@@ -50,10 +83,12 @@ def impacts(meter: OperationMeter, bands: Sequence[FaultBand], observer: Cluster
     return fault_impacts(bands, list(meter), {name: timeline.spans for name, timeline in observer.timelines.items()}, end_ms)
 
 
-def node_exits(unexpected: Sequence[local.UnexpectedExit], tried: Sequence[Injection], began_ns: int) -> tuple[NodeExit, ...]:
+def node_exits(
+    unexpected: Sequence[local.UnexpectedExit], tried: Sequence[Injection], foreign: Sequence[ForeignFault], began_ns: int
+) -> tuple[NodeExit, ...]:
     """Returns a record of each unexpected node exit during the run, including the fault that explains the exit, if any."""
     return tuple(
-        NodeExit(each.node, round((each.at_ns - began_ns) / 1e6, 3), each.what, explain_exit(each, tried), each.log)
+        NodeExit(each.node, _ms(each.at_ns, began_ns), each.what, explain_exit(each, tried, foreign), each.log)
         for each in unexpected
         if each.at_ns >= began_ns
     )

@@ -2,7 +2,8 @@
 
 - No fault is injected until the cluster is healthy and has acknowledged as many operations as the workload requires.
 - The load stops while the last faults are still active. The cluster is then healed, and only a healed cluster is required to converge.
-- A run always heals the cluster before exiting, even after an error or an interruption. If the run did not start the cluster, it then
+- Faults are observed throughout the run. The record states when each was in force, and lists those that the run did not inject.
+- A run always heals its own faults before exiting, even after an error or an interruption. If the run did not start the cluster, it then
   removes the workload's data.
 """
 
@@ -79,6 +80,8 @@ class _Observations:
     calibration: Mapping[str, Fact] = field(default_factory=dict)
     unhealed: str = ""
     unconverged: str = ""
+    unconverged_ms: tuple[float, float] = (0.0, 0.0)
+    diverged: str = ""
     converged: Mapping[str, ReplicaDigest] = field(default_factory=dict)
     facts: dict[str, Fact] = field(default_factory=dict)
     logs: Mapping[str, Path] = field(default_factory=dict)
@@ -152,7 +155,7 @@ class ChaosRun:
             ) as recorder:
                 self._workload = self._kind(options.scenario.load, cluster.addresses, recorder, self, options.seed)
                 self._workload.owns_cluster = cluster.is_ours
-                async with FaultInjector(cluster.cluster) as injector:
+                async with FaultInjector(cluster.cluster) as injector, injector.watching(self._report_progress):
                     self._injector = injector
                     self._fault_plan = FaultPlan(injector, self._observer, cluster.names, self.now_ms, self._report_progress)
                     self._observer.start()
@@ -161,7 +164,7 @@ class ChaosRun:
                     finally:
                         await asyncio.shield(self._observer.stop())
                         self._observed.endings = recording.node_exits(
-                            cluster.cluster.endings.unexpected, injector.attempted, self._began_ns
+                            cluster.cluster.endings.unexpected, injector.attempted, injector._ledger.foreign, self._began_ns
                         )
             self._end_ms = self.now_ms()
             self._observed.logs = await asyncio.to_thread(cluster.save_logs, options.directory)
@@ -223,21 +226,25 @@ class ChaosRun:
         task.uncancel()
 
     async def _run_phases(self) -> None:
-        options, found, cluster = self._options, self._observed, self._cluster
-        expect = options.scenario.expect
         workload = self._workload
         workload.start()
         await self._phase("before", self._load_without_faults())
         await self._phase("faults", self._carry_out_faults())
         await self._phase("last answers", workload.stop())
         await self._phase("heal", self._heal())
-        found.unconverged = await self._phase("convergence", cluster.converge(self._observer, expect.converge_within_s))
-        if found.unconverged:
+        if not await self._phase("convergence", self._converge()):
             return
         workload.start()
         await self._phase("after", self._load_without_faults())
         await workload.stop()
         await self._phase("final reads", self._final_reads())
+
+    async def _converge(self) -> bool:
+        """Waits for the nodes to converge, and returns whether they did."""
+        found, start_ms = self._observed, self.now_ms()
+        found.unconverged = await self._cluster.converge(self._observer, self._options.scenario.expect.converge_within_s)
+        found.unconverged_ms = start_ms, self.now_ms()
+        return not found.unconverged
 
     async def _carry_out_faults(self) -> None:
         """Injects the scenario's faults and the workload's own faults concurrently."""
@@ -252,7 +259,7 @@ class ChaosRun:
 
     async def _heal(self) -> None:
         try:
-            problems = (await self._injector.heal()).problems
+            problems = (await self._injector.heal(own_only=True)).problems
         except QuorateError as error:
             problems = [error.message]
         self._observed.unhealed = "; ".join(problems)
@@ -273,12 +280,9 @@ class ChaosRun:
             await asyncio.gather(*(self._workload.read_back(name, READ_BACK_S) for name in self._cluster.names))
         except QuorateError as error:
             raise Broken(f"A final read failed: {error.message}") from None
-        problem = await self._cluster.converge(self._observer, self._options.scenario.expect.converge_within_s)
-        if problem:
-            self._observed.unconverged = problem
-            return
-        self._observed.converged = await self._cluster.replicas(self._observer)
-        self._observed.unconverged = await self._cluster.divergence()
+        if await self._converge():
+            self._observed.converged = await self._cluster.replicas(self._observer)
+            self._observed.diverged = await self._cluster.divergence()
 
     async def _phase(self, name: str, work: Coroutine[object, object, T]) -> T:
         self._report_progress(name)
@@ -349,10 +353,17 @@ class ChaosRun:
 
     @property
     def _bands(self) -> tuple[FaultBand, ...]:
-        """The intervals of all faults in the run. They are sorted by start time if the workload injected faults of its own."""
+        """The intervals in which the run's faults could affect the cluster. They are sorted by start time if the workload injected faults
+        of its own.
+        """
         others = self._workload.bands
         planned = tuple(recording.from_first_effect(band, self._observer.timelines) for band in self._fault_plan.bands)
         return tuple(sorted((*planned, *others), key=lambda band: band.start_ms)) if others else planned
+
+    @property
+    def _observed_bands(self) -> tuple[FaultBand, ...]:
+        """The parts of `_bands` in which the faults were in force."""
+        return tuple(recording.as_observed(band, self._fault_plan.injections.get(band.id), self._began_ns) for band in self._bands)
 
     def _phase_interval(self, name: str) -> tuple[float, float]:
         return next(((phase.start_ms, phase.end_ms) for phase in self._observed.phases if phase.name == name), (0.0, 0.0))
@@ -360,7 +371,10 @@ class ChaosRun:
     def _evidence(self) -> Evidence:
         found, meter, names, bands = self._observed, self._workload.meter, self._cluster.names, self._bands
         phases = {phase.name: (phase.start_ms, phase.end_ms) for phase in found.phases}
-        during = responsive_fault_intervals(names, bands, self._fault_plan.severing, self._phase_interval("faults"))
+        observed = self._observed_bands
+        # The recovery from a fault is part of the test, but the time after an early end is not.
+        tested = [seen if seen.planned_end_ms else band for band, seen in zip(bands, observed, strict=True)]
+        during = responsive_fault_intervals(names, tested, self._fault_plan.severing, self._phase_interval("faults"))
         expect = self._options.scenario.expect
         deadline_ms = expect.recover_within * self._cluster.election_timeout_ms
         writes = [seen for seen in meter if seen.is_write]
@@ -369,7 +383,9 @@ class ChaosRun:
         faulty = self._phase_interval("faults")[0], self._phase_interval("last answers")[1]
         return Evidence(
             checks=found.checks,
-            bands=bands,
+            bands=observed,
+            cut_short=frozenset(id for id, injection in self._fault_plan.injections.items() if injection.was_cut_short),
+            foreign=recording.foreign_bands(self._injector._ledger.foreign, self._began_ns),
             drawn=frozenset(self._fault_plan.drawn),
             idle=frozenset(self._fault_plan.idle),
             acknowledged_min=self._kind.acknowledged_min,
@@ -386,6 +402,8 @@ class ChaosRun:
             endings=found.endings,
             converged=found.converged,
             unconverged=found.unconverged,
+            unconverged_ms=found.unconverged_ms,
+            diverged=found.diverged,
             unhealed=found.unhealed,
             troubles=(*found.troubles, *self._fault_plan.troubles, *self._without_snapshot()),
             left_out=len(self._fault_plan.left_out),
@@ -401,8 +419,9 @@ class ChaosRun:
 
     def _record(self) -> RunRecord:
         options, found, observer, meter = self._options, self._observed, self._observer, self._workload.meter
-        verdict, reasons = judge(self._evidence())
-        bands = self._bands
+        evidence = self._evidence()
+        verdict, reasons = judge(evidence)
+        bands = evidence.bands
         costs = recording.impacts(meter, bands, observer, self._phase_interval("faults")[1])
         progress, truncations = recording.progress(observer)
         held, left_out = recording.resource_samples(observer)
@@ -427,6 +446,7 @@ class ChaosRun:
             reasons=reasons,
             phases=tuple(found.phases),
             faults=bands,
+            foreign_faults=evidence.foreign,
             left_out=tuple(self._fault_plan.left_out),
             buckets=meter.buckets(),
             roles=recording.roles(observer),

@@ -1,8 +1,8 @@
 """Finds the fault that explains why a node stopped unexpectedly. If no fault explains it, the chaos run has found a bug.
 
 Only a disk or memory fault explains it. A node must tolerate dead peers, lossy links, clock jumps, an empty disk, and a power failure that
-preserves synced data. Nodes that the run itself killed or stopped are not considered. If a restarted node finds its address in use, the
-cause is another program on the machine and not a bug.
+preserves synced data. Nodes that the run itself killed or stopped are not considered. If another command killed the node or injected such a
+fault, or if a restarted node finds its address in use, the cause is another program on the machine and not a bug.
 """
 
 from collections.abc import Iterable
@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from quorate.cluster.targets.exits import UnexpectedExit
 from quorate.testkit.chaos.faults.injection import Injection
 from quorate.testkit.chaos.faults.kinds import CorruptState, FailDisk, FullDisk, LostWrites, LyingDisk
+from quorate.testkit.chaos.faults.ledger import ForeignFault
 
 STOPPING_FAULTS = (FullDisk, FailDisk, CorruptState)
 """The faults that keep a replica stopped for as long as the fault is active."""
@@ -21,16 +22,21 @@ responds immediately.
 """
 ADDRESS_TAKEN = "address already in use"
 """The text that appears in a node's last log line if another program bound the node's address while the node was down."""
+FOREIGN = "a fault that this run did not inject"
 
 
-def explain_exit(ending: UnexpectedExit, tried: Iterable[Injection]) -> str:
+def explain_exit(ending: UnexpectedExit, tried: Iterable[Injection], foreign: Iterable[ForeignFault] = ()) -> str:
     """Returns a description of what caused a node to exit, or an empty string if the cause is unknown.
 
     The `tried` argument lists all faults that were started, including those that were only partly injected.
     """
     if ending.log and ADDRESS_TAKEN in ending.log[-1]:
         return "another program that now listens on its address"
-    return next((injection.text for injection in tried if _explains(injection, ending)), "")
+    if ending.was_requested:
+        return FOREIGN
+    earlier = (each.sighting for each in foreign if each.first_seen_ns - DETECTION_NS <= ending.at_ns)
+    is_foreign = any(each.can_stop_node and ending.node in each.nodes for each in earlier)
+    return next((injection.text for injection in tried if _explains(injection, ending)), FOREIGN if is_foreign else "")
 
 
 def _explains(injection: Injection, ending: UnexpectedExit) -> bool:

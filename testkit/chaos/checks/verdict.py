@@ -1,12 +1,15 @@
 """Derives the verdict of a chaos run, and the reasons for that verdict, from the collected evidence. The derivation is a pure function.
 
 A violation always counts, regardless of what else happened. UNKNOWN is not a pass. A run is inconclusive if it did not test what it was
-meant to test: a fault had no effect, a phase had too few operations, the proxy died, or the run was interrupted.
+meant to test: a fault had no effect, a phase had too few operations, the proxy died, or the run was interrupted. `interference` has the
+rules for faults that the run did not control.
 """
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
+from quorate.testkit.chaos.checks.interference import foreign_during, other_foreign_faults, spoiled_faults
+from quorate.testkit.chaos.checks.node_failures import FOREIGN
 from quorate.testkit.chaos.record import FaultBand, NodeExit, ReplicaDigest, RunVerdict
 from quorate.testkit.checkers.verdict import Validity, Verdict
 
@@ -28,6 +31,10 @@ class Evidence:
     """
     idle: frozenset[str] = frozenset()
     """The IDs of the faults that had no effect. A combination of faults is included if any of its parts had no effect."""
+    cut_short: frozenset[str] = frozenset()
+    """The IDs of the faults that something else ended early."""
+    foreign: tuple[FaultBand, ...] = ()
+    """The faults that the run did not inject."""
     acknowledged_min: int = ACKNOWLEDGED_MIN
     acknowledged_before: int = 0
     acknowledged_during: int = 0
@@ -50,6 +57,10 @@ class Evidence:
     converged: Mapping[str, ReplicaDigest] = field(default_factory=dict)
     unconverged: str = ""
     """The reason why the nodes did not all apply the log up to the same index before the timeout."""
+    unconverged_ms: tuple[float, float] = (0.0, 0.0)
+    """The period in which the run waited for that."""
+    diverged: str = ""
+    """A description of the replicas that differ."""
     unhealed: str = ""
     """A description of the faults that could not be healed."""
     troubles: tuple[str, ...] = ()
@@ -79,6 +90,7 @@ def judge(evidence: Evidence) -> tuple[RunVerdict, tuple[str, ...]]:
 
 def _notes(evidence: Evidence) -> Iterator[str]:
     """Yields notes that do not affect the verdict."""
+    yield from other_foreign_faults(evidence.bands, evidence.foreign)
     if evidence.left_out:
         yield f"Skipped {evidence.left_out} of {evidence.planned} planned faults. The run record lists them with the reasons."
     if evidence.growth:
@@ -100,18 +112,31 @@ def _violations(evidence: Evidence) -> Iterator[str]:
         if len(digests) > 1:
             sides = " and ".join(", ".join(names) for names in digests.values())
             yield f"The replica states differ at index {index}, between {sides}."
-    if evidence.unconverged:
+    if evidence.diverged:
+        yield f"The cluster did not converge: {evidence.diverged}."
+    yield from _liveness_failures(evidence, near_foreign_fault=False)
+
+
+def _liveness_failures(evidence: Evidence, *, near_foreign_fault: bool) -> Iterator[str]:
+    """Yields either the failures that a foreign fault may have caused, or all others."""
+
+    def is_selected(start_ms: float, end_ms: float) -> bool:
+        return near_foreign_fault == bool(foreign_during(evidence.foreign, start_ms, end_ms, evidence.deadline_ms))
+
+    if evidence.unconverged and is_selected(*evidence.unconverged_ms):
         yield f"The cluster did not converge: {evidence.unconverged}."
+    although = "" if near_foreign_fault else ", although a majority was healthy and connected"
     for start, end in evidence.stalls:
-        yield (
-            f"No write was acknowledged for {(end - start) / 1_000:.1f} s starting at {start / 1_000:.1f} s, although a "
-            f"majority was healthy and connected. The limit is {evidence.deadline_ms / 1_000:.1f} s."
-        )
-    for times_ms, expected, found in (
+        if is_selected(start, end):
+            yield (
+                f"No write was acknowledged for {(end - start) / 1_000:.1f} s starting at {start / 1_000:.1f} s{although}. "
+                f"The limit is {evidence.deadline_ms / 1_000:.1f} s."
+            )
+    for all_ms, expected, found in (
         (evidence.elections_ms, "a stable leader", "Elections"),
         (evidence.failed_writes_ms, "every write to succeed", "Failed or timed-out writes"),
     ):
-        if times_ms:
+        if times_ms := [at_ms for at_ms in all_ms if is_selected(at_ms, at_ms)]:
             yield f"The scenario expects {expected}. {found}: {len(times_ms):,}, starting at {min(times_ms) / 1_000:.1f} s."
 
 
@@ -127,6 +152,12 @@ def _unknowns(evidence: Evidence) -> Iterator[str]:
 
 def _inconclusive(evidence: Evidence) -> Iterator[str]:
     yield from evidence.troubles
+    yield from spoiled_faults(evidence.bands, evidence.cut_short, evidence.foreign)
+    for failure in _liveness_failures(evidence, near_foreign_fault=True):
+        yield f"{failure} The cause may be {FOREIGN}."
+    for ending in evidence.endings:
+        if ending.explained_by == FOREIGN:
+            yield f"{ending.node} stopped at {ending.at_ms / 1_000:.1f} s, after {FOREIGN}."
     if evidence.unhealed:
         yield f"The cluster was not fully healed: {evidence.unhealed}."
     untouched = [band for band in evidence.bands if band.id in evidence.idle or not any(band.touched.values())]
@@ -140,7 +171,7 @@ def _inconclusive(evidence: Evidence) -> Iterator[str]:
             if band.touched
             else f"The effects of a fault were not counted, for example because another program restarted its node: {band.text}."
             for band in untouched
-            if band.id not in evidence.drawn
+            if band.id not in evidence.drawn | evidence.cut_short
         )
     counts = [("before", evidence.acknowledged_before), ("after", evidence.acknowledged_after)]
     if evidence.majority_ms:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.directory import CLAIM_SUFFIX, Directory
-from quorate.cluster.targets import ComposeCluster, Target
+from quorate.cluster.targets import Capability, ComposeCluster, Target
 from quorate.errors import Unavailable
 from quorate.testkit.chaos.faults.injection import Injection
 
@@ -16,6 +16,7 @@ from quorate.testkit.chaos.faults.injection import Injection
 class Claim(NamedTuple):
     verb: str
     node: str
+    id: str
 
 
 def _directory(cluster: Target) -> Directory:
@@ -26,11 +27,11 @@ def _directory(cluster: Target) -> Directory:
 
 
 def _files(cluster: Target, id: str = "*") -> list[Path]:
-    return _directory(cluster).fault_paths(id, CLAIM_SUFFIX)
+    return _directory(cluster).fault_paths(id, CLAIM_SUFFIX) if cluster.has(Capability.MEMBERS) else []
 
 
 def active(cluster: Target) -> list[Claim]:
-    return [Claim(path.name.split(".")[-2], path.parent.name) for path in _files(cluster)]
+    return [Claim(path.name.split(".")[-2], path.parent.name, path.name.rsplit(".", 2)[0]) for path in _files(cluster)]
 
 
 def add(cluster: Target, injection: Injection) -> list[Claim]:
@@ -47,13 +48,9 @@ def add(cluster: Target, injection: Injection) -> list[Claim]:
     return earlier
 
 
-def is_held(cluster: Target, id: str) -> bool:
-    return bool(_files(cluster, id))
-
-
 def require(cluster: Target, id: str) -> None:
     """Raises Unavailable if healing has released the claims of a fault that is still starting."""
-    if not is_held(cluster, id):
+    if not _files(cluster, id):
         raise Unavailable(f"the fault {id} was abandoned, because the cluster was healed while the fault was starting")
 
 

@@ -59,6 +59,13 @@ class DeviceState:
         return not (self.disk or self.clock_offset_ms or self.clock_drift_ppm)
 
 
+def device_state(name: str, response: object) -> DeviceState:
+    """Decodes the response of a node (`name`) to `fault_status`."""
+    if not isinstance(response, dict):
+        raise Unavailable(f"{name} returned an invalid disk and clock status: {response!r:.80}")
+    return DeviceState(**response)
+
+
 class NodeFaults:
     """A client for the fault API of all nodes in a cluster, reached through their client ports."""
 
@@ -66,10 +73,7 @@ class NodeFaults:
         self._cluster = cluster
 
     async def state(self, name: str) -> DeviceState:
-        response = await self._call(name, "fault_status")
-        if not isinstance(response, dict):
-            raise Unavailable(f"{name} returned an invalid disk and clock status: {response!r:.80}")
-        return DeviceState(**response)
+        return device_state(name, await self._call(name, "fault_status"))
 
     async def reported(self) -> list[tuple[str, ActiveFault]]:
         """Returns each active fault that a node knows of, with the name of that node."""

@@ -4,15 +4,18 @@ Healing examines the cluster's current state instead of a list of injected fault
 a killed run left behind. Healing finishes when every link passes a probe and every node is running, is ready, and votes in every group with
 its current disk. Anything that cannot be repaired is listed in `HealResult.problems`.
 
+Runs and scripts share their cluster, so they end only their own faults, and stop repairing as soon as they see a foreign one.
+
 Except in a local cluster, a learner or a removed node that no fault accounts for is its operator's choice, and is left alone.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 from quorate.clock import monotonic
+from quorate.cluster.client.faults import LINK
 from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage.storage_ids import supersedes
@@ -20,7 +23,7 @@ from quorate.cluster.targets import Capability, Target
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.faults.devices import NodeFaults, restart_if_stopped
 from quorate.testkit.chaos.faults.injection import finish_in_thread
-from quorate.testkit.chaos.faults.links import ProxyClient
+from quorate.testkit.chaos.faults.links import Document, ProxyClient
 from quorate.testkit.chaos.faults.members import MemberInjector
 from quorate.testkit.chaos.faults.processes import ProcessInjector
 
@@ -75,9 +78,10 @@ class Healer:
         self._processes = processes
         self._members = members
         self._result = HealResult()
+        self._began = monotonic()
 
-    async def run(self) -> HealResult:
-        result, began = self._result, monotonic()
+    async def heal_all(self) -> HealResult:
+        result = self._result
         if self._members is not None:
             result.member_faults += self._members.active_faults()
             self._members.release_claims()
@@ -88,37 +92,66 @@ class Healer:
         await self._heal_links()
         for name in self._cluster.names:
             await self._heal_devices(name)
-        deadline = began + HEAL_S
-        while (problems := await self._problems()) and monotonic() < deadline:
+        await self._repair_nodes()
+        await self._probe_links(ProxyClient.heal)
+        return self._finish()
+
+    async def heal_own(self, ids: Collection[str], foreign_faults: Callable[[], Awaitable[list[str]]]) -> HealResult:
+        """Ends what remains of the faults with the given IDs, and repairs the nodes unless `foreign_faults` returns any."""
+        if self._cluster.is_proxy_down:
+            # Starting a node starts the proxy. A node that is down is left out, because it may belong to a foreign fault.
+            await finish_in_thread(self._cluster.start, *filter(self._cluster.is_running, self._cluster.names))
+        await self._heal_links(ids)
+        for name, fault in await self._node_faults.reported():
+            if fault.id in ids and fault.kind != LINK:  # The node did not respond when the fault was ended.
+                with suppress(QuorateError):
+                    await self._node_faults.heal(name, by=fault.id)
+        if await self._repair_nodes(foreign_faults):
+            await self._probe_links(ProxyClient.probe)
+        return self._finish()
+
+    def _finish(self) -> HealResult:
+        self._result.healed = not self._result.problems
+        self._result.took_ms = round((monotonic() - self._began) * 1000)
+        return self._result
+
+    async def _repair_nodes(self, foreign_faults: Callable[[], Awaitable[list[str]]] | None = None) -> bool:
+        """Repairs the nodes until they are healthy or time runs out. Returns False if a foreign fault prevented that."""
+        while True:
+            problems = await self._problems()
+            # Foreign faults are looked for last, so that none of the problems can be the effect of one that was missed.
+            if foreign_faults is not None and (foreign := await foreign_faults()):
+                self._result.problems.append(f"foreign faults were left in place ({'; '.join(foreign)})")
+                return False
+            if not problems or monotonic() >= self._began + HEAL_S:
+                self._result.problems += [f"{name}: {problem}" for name, problem in problems.items()]
+                return True
             for name, problem in problems.items():
                 await self._repair(name, problem)
             await asyncio.sleep(POLL_S)
-        result.problems += [f"{name}: {problem}" for name, problem in problems.items()]
-        await self._probe_links()
-        result.healed = not result.problems
-        result.took_ms = round((monotonic() - began) * 1000)
-        return result
 
-    async def _heal_links(self) -> None:
+    async def _heal_links(self, ids: Collection[str] | None = None) -> None:
+        """Ends the link faults that have one of the IDs, or by default all link faults."""
         if self._proxy is None:
             return
         deadline = monotonic() + HEAL_S
         while True:
             try:
-                ended = (await self._proxy.heal(verify=False)).get("transactions")
+                chosen = [None] if ids is None else [id for each in await self._proxy.faults() if (id := str(each["id"])) in ids]
+                for each_id in chosen:
+                    ended = (await self._proxy.heal(each_id, verify=False)).get("transactions")
+                    self._result.links += list(ended) if isinstance(ended, dict) else []
+                return
             except QuorateError:
                 if monotonic() >= deadline:
                     raise
                 await asyncio.sleep(POLL_S)  # The proxy may still be starting.
-                continue
-            self._result.links += list(ended) if isinstance(ended, dict) else []
-            return
 
-    async def _probe_links(self) -> None:
+    async def _probe_links(self, request: Callable[[ProxyClient], Awaitable[Document]]) -> None:
         if self._proxy is None:
             self._result.problems += await self._node_faults.link_faults()
             return
-        response = await self._proxy.heal()
+        response = await request(self._proxy)
         probes = response.get("probes")
         for probe in probes if isinstance(probes, list) else []:
             if probe["open"] and probe["destination_up"]:

@@ -27,6 +27,19 @@ PROXY_COUNTERS = {
 """Maps the effects that the proxy counts to their names in `Injection.touched`."""
 
 
+@dataclass(frozen=True, slots=True)
+class EarlyEnd:
+    """The end of a fault before its injector ended it."""
+
+    last_seen_ns: int
+    gone_ns: int
+    """When the fault was first seen to be over."""
+    cause: str
+    """A clause such as "it expired"."""
+    is_interference: bool = False
+    """True unless the fault expired, or another fault of the same injector ended it."""
+
+
 @dataclass(slots=True, eq=False)
 class Injection:
     """One fault that was injected into a live cluster, as returned by `FaultInjector.begin`.
@@ -62,6 +75,11 @@ class Injection:
     """The nodes that must be restored when the fault ends. They include every node on which injection was attempted."""
     notes: list[str] = field(default_factory=list)
     """Additional observations, as human-readable messages."""
+    early_ends: dict[str, EarlyEnd] = field(default_factory=dict, init=False)
+    """The early ends that were observed, keyed by node. The key is empty for a link or member fault, which ends as a whole.
+
+    :meta private:
+    """
     attempted_ns: int = field(init=False)
     """The earliest time at which the fault may have had an effect."""
 
@@ -85,6 +103,11 @@ class Injection:
         if isinstance(self.fault, Mix):
             return any(not any(self.touched.get(PROXY_COUNTERS[name], 0) for name in part.counters) for part in self.fault.parts)
         return not any(self.touched.values())
+
+    @property
+    def was_cut_short(self) -> bool:
+        """True if `FaultInjector.watching` saw that something else ended the fault early, on all or some of its nodes."""
+        return any(end.is_interference for end in self.early_ends.values())
 
     def add(self, what: str, count: int) -> None:
         """Adds `count` to the counter `touched[what]`.
@@ -115,10 +138,6 @@ class Injector:
 
     async def end(self, injection: Injection) -> None:
         raise NotImplementedError
-
-    async def is_undone(self, injection: Injection) -> bool:
-        """Returns True if another process, such as `quorate chaos heal`, is known to have ended the fault."""
-        return False
 
     async def take_over(self, injection: Injection) -> None:
         """Prepares to end a fault that another process started."""

@@ -2,7 +2,8 @@
 
 import asyncio
 import secrets
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import count
 from types import TracebackType
@@ -29,8 +30,10 @@ from quorate.testkit.chaos.faults.kinds import (
     Transfer,
 )
 from quorate.testkit.chaos.faults.leadership import LeadershipInjector
+from quorate.testkit.chaos.faults.ledger import PROXY_DOWN, FaultLedger, places_of
 from quorate.testkit.chaos.faults.links import LinkInjector, LinkView, ProxyClient
 from quorate.testkit.chaos.faults.members import MemberInjector
+from quorate.testkit.chaos.faults.observer import POLL_S, FaultObserver
 from quorate.testkit.chaos.faults.processes import ProcessInjector
 from quorate.testkit.chaos.faults.requirements import check_possible
 from quorate.testkit.chaos.faults.vocabulary import nodes_in
@@ -39,8 +42,6 @@ from quorate.testkit.proxy.selectors import Selection
 from quorate.waits import waiting_for
 
 TTL_S = 30.0
-POLL_S = 0.25
-"""How often a fault in the foreground checks whether another process has ended it."""
 LEADER_S = 10.0
 """How long to wait for a leader. After this time, the cluster is assumed to be unable to elect one."""
 LEADER_SELECTORS = ("leader", "follower", "one-follower")
@@ -116,13 +117,45 @@ class FaultInjector:
         """All faults that this injector has started, including those that reached only some of their nodes."""
         self.unended: list[Injection] = []
         """The faults that could not be ended. Their effects might still be present in the cluster."""
+        self._ledger = FaultLedger(self.attempted)
+        self._observer = FaultObserver(cluster, self._proxy, self._ledger.record)
+        self._is_watching = False
 
     async def __aenter__(self) -> "FaultInjector":
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._observer.close()
         if self._proxy is not None:
             await self._proxy.__aexit__(kind, error, trace)
+
+    @asynccontextmanager
+    async def watching(self, report: Callable[[str], None]) -> AsyncIterator[None]:
+        """Observes the cluster's faults five times a second for the duration of an `async with` block.
+
+        Args:
+            report: A function that receives a sentence for each *foreign* fault, which is one that this injector did not start, and for
+                each of this injector's faults that something else ends early. Faults that are already active are reported on entry.
+        """
+        self._ledger.report = report
+        places = self._observer.places
+        await self._observer.observe(places)
+        tasks = [asyncio.create_task(self._observer.poll(place)) for place in places]
+        self._is_watching = True
+        try:
+            yield
+        finally:
+            self._is_watching = False
+            for task in tasks:
+                task.cancel()
+            for result in await asyncio.gather(*tasks, return_exceptions=True):
+                if isinstance(result, Exception):
+                    raise result
+
+    async def _foreign_faults(self) -> list[str]:
+        """Describes the active faults that belong to others. A dead proxy is not one of them, because every fault needs it."""
+        await self._observer.observe(self._observer.places)
+        return [each.text for each in self._ledger.active_foreign if each.kind != PROXY_DOWN]
 
     async def check(self, fault: Fault) -> None:
         """Checks that a fault is possible on this cluster, without injecting it.
@@ -179,6 +212,8 @@ class FaultInjector:
         injection.began_ns = self._clock.now_ns()
         if isinstance(fault, (Restart, Transfer, ForcePromotion, DamageSnapshot)):
             await self.end(injection)
+        else:
+            self._ledger.expect(injection)
         return injection
 
     async def _save_device_effects(self, names: tuple[str, ...]) -> None:
@@ -208,7 +243,10 @@ class FaultInjector:
     async def _wait_until_over(self, injection: Injection) -> None:
         """Waits until a fault expires, or until another process ends it. The caller must still call `end`."""
         deadline, was_active = monotonic() + injection.ttl_s, False
-        while not await self._injector_of(injection.fault).is_undone(injection):
+        while True:
+            await self._observer.observe(places_of(injection))
+            if injection.was_cut_short and not self._ledger.is_expected(injection):
+                break
             if (left_s := deadline - monotonic()) <= 0:
                 return
             was_active = True
@@ -225,6 +263,9 @@ class FaultInjector:
             injection: The fault to adopt.
         """
         self.ongoing[injection.id] = injection
+        injection.ended_ns = None
+        if injection not in self.attempted:
+            self.attempted.append(injection)
         await self._injector_of(injection.fault).take_over(injection)
 
     async def end(self, injection: Injection) -> Injection:
@@ -239,8 +280,11 @@ class FaultInjector:
         Raises:
             QuorateError: The fault could not be ended. It is added to `unended`.
         """
+        if self._is_watching and self._ledger.is_expected(injection):
+            await self._observer.observe(places_of(injection))  # The fault may have ended since the last poll.
         if self.ongoing.pop(injection.id, None) is None:
             return injection
+        self._ledger.release(injection)
         try:
             await self._injector_of(injection.fault).end(injection)
         except BaseException:
@@ -250,8 +294,12 @@ class FaultInjector:
             injection.ended_ns = self._clock.now_ns()
         return injection
 
-    async def heal(self) -> HealResult:
+    async def heal(self, *, own_only: bool = False) -> HealResult:
         """Ends this injector's faults, repairs everything else that is broken, and verifies that the cluster is healthy.
+
+        Args:
+            own_only: Whether to leave the faults of other injectors and programs in place. If any is active, it is listed as a problem,
+                and nothing more is repaired.
 
         Returns:
             A report of the repairs. Its `healed` attribute is true if the cluster is healthy. Otherwise `problems` lists what is still
@@ -266,8 +314,9 @@ class FaultInjector:
                 await self.end(injection)
             except QuorateError as error:
                 problems.append(f"{injection.text}: {error.message}")
+        healer = Healer(self._cluster, self._proxy, self._node_faults, self._processes, self._members)
         with waiting_for("every node and link to become healthy"):
-            healed = await Healer(self._cluster, self._proxy, self._node_faults, self._processes, self._members).run()
+            healed = await (healer.heal_own({each.id for each in self.attempted}, self._foreign_faults) if own_only else healer.heal_all())
         if not healed.healed:
             healed.problems += problems
         return healed

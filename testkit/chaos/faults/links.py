@@ -77,6 +77,15 @@ class ProxyClient:
         """Ends the set of link faults that has the given ID, or all link faults if `id` is None. Raises BadRequest if the ID is unknown."""
         return await self._document("POST", "/heal", {"verify": verify} | ({} if id is None else {"id": id}))
 
+    async def probe(self) -> Document:
+        """Tests every link that has no fault, without ending any fault."""
+        try:
+            return await self._document("POST", "/probe")
+        except Unavailable:
+            if await self.faults():
+                raise
+            return await self.heal()  # A proxy of an earlier release probes only after it has healed everything.
+
     async def links(self) -> dict[str, LinkView]:
         response = await self._document("GET", "/links")
         return {view.name: view for view in map(_link_view, _documents(response.get("links")))}
@@ -191,6 +200,12 @@ class LinkInjector(Injector):
         if injection.id not in self._sent:
             return
         self._sent.remove(injection.id)
-        by_id = (await self._proxy.heal(injection.id, verify=False)).get("effects")
+        try:
+            by_id = (await self._proxy.heal(injection.id, verify=False)).get("effects")
+        except BadRequest:
+            injection.notes.append(
+                "the effects were not counted, because the fault proxy does not know the fault; it may have been restarted"
+            )
+            return
         effects = by_id[injection.id] if isinstance(by_id, dict) else None
         injection._add_effects(effects, {name: PROXY_COUNTERS[name] for name in fault.counters}, "the fault proxy")

@@ -108,10 +108,7 @@ class MemberInjector(Injector):
                 injection.notes.append((await check_replicas(client, DEFAULT_GROUP)).detail)
 
     def active_faults(self) -> list[str]:
-        return sorted(f"{verb} {node}" for verb, node in claims.active(self._cluster))
-
-    async def is_undone(self, injection: Injection) -> bool:
-        return not claims.is_held(self._cluster, injection.id)
+        return sorted(f"{verb} {node}" for verb, node, _ in claims.active(self._cluster))
 
     def release_claims(self) -> None:
         self._claimed.update(claim.node for claim in claims.active(self._cluster))
@@ -142,7 +139,7 @@ class MemberInjector(Injector):
         earlier = await finish_in_thread(claims.add, self._cluster, injection)
         # A fault that copies the disk waits for the node to become ready, which a removed node does not.
         allowed = (Learner.verb,) if isinstance(injection.fault, RollBackDisk | Clone) else (Learner.verb, Remove.verb)
-        for verb, name in earlier:
+        for verb, name, _ in earlier:
             if name in injection.nodes and verb not in allowed:
                 raise NotAFault(f"{injection.fault.verb}: `{verb} {name}` is still active; wait for its end, or run `quorate chaos heal`")
         await self._check_quorum_without(injection.nodes, earlier, action)
@@ -289,7 +286,7 @@ class MemberInjector(Injector):
             left = [name for name in voters if name not in absent and name in ready]
             if len(left) <= len(voters) // 2:
                 where = "" if group == DEFAULT_GROUP else f" of group {group}"
-                awaited = f"the end of {' and '.join(f'`{verb} {node}`' for verb, node in others)}" if others else "the other nodes"
+                awaited = f"the end of {' and '.join(f'`{verb} {node}`' for verb, node, _ in others)}" if others else "the other nodes"
                 raise NotAFault(
                     f"cannot {action} {', '.join(names)} now, because acknowledged writes would be lost: the "
                     f"remaining voters ({', '.join(left) or 'none'}) are not a quorum of the voters {', '.join(voters)}{where}; "

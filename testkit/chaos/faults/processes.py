@@ -55,9 +55,10 @@ class ProcessInjector(Injector):
             case Restart():
                 await finish_in_thread(self._cluster.restart, *names)
             case Pause():
-                states = [(await finish_in_thread(self._cluster.process, name)).state for name in names]
-                affected_count -= states.count("paused")
-                await self._pause(injection)
+                # A node that is already paused belongs to the fault that paused it.
+                running = [name for name in names if (await finish_in_thread(self._cluster.process, name)).state != "paused"]
+                affected_count = len(running)
+                await self._pause(injection, running)
         injection.add("processes", affected_count)
 
     def _record(self, injection: Injection) -> None:
@@ -101,10 +102,10 @@ class ProcessInjector(Injector):
         while any(map(self._cluster.is_running, names)) and monotonic() < deadline:
             sleep_blocking(POLL_S)
 
-    async def _pause(self, injection: Injection) -> None:
+    async def _pause(self, injection: Injection, names: list[str]) -> None:
         # The watchdog starts first, so that the nodes resume no matter what happens to this process.
-        watchdog = self._watchdogs[injection.id] = await finish_in_thread(PauseWatchdog, self._cluster, injection.nodes, injection.ttl_s)
-        for name in injection.nodes:
+        watchdog = self._watchdogs[injection.id] = await finish_in_thread(PauseWatchdog, self._cluster, names, injection.ttl_s)
+        for name in names:
             await finish_in_thread(self._cluster.pause, name)
         watchdog.start_timer()
 
@@ -112,14 +113,12 @@ class ProcessInjector(Injector):
         await finish_in_thread(self._forget, injection.id)
         match injection.fault:
             case Kill() | Stop():
-                if injection.restore:
-                    await finish_in_thread(self._cluster.start, *injection.restore)
+                # If a node has been started since, whatever has stopped it again is not this fault.
+                if names := [name for name in injection.restore if name not in injection.early_ends]:
+                    await finish_in_thread(self._cluster.start, *names)
             case Pause():
                 if (watchdog := self._watchdogs.pop(injection.id, None)) is not None:
                     await finish_in_thread(watchdog.resume)
-
-    async def is_undone(self, injection: Injection) -> bool:
-        return isinstance(injection.fault, Kill | Stop) and await finish_in_thread(all, map(self._cluster.is_running, injection.nodes))
 
     async def heal(self) -> tuple[str, ...]:
         """Resumes all paused nodes and returns their names."""

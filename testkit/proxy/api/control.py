@@ -1,7 +1,7 @@
 """The proxy's control API, which uses JSON over HTTP.
 
-The routes are PUT and GET /faults, POST /heal, GET /links, GET /ports, GET /nodes, GET /events (server-sent events), PUT, GET and DELETE
-/frames, GET /metrics and POST /calibrate. The Toxiproxy routes are in toxiproxy.py.
+The routes are PUT and GET /faults, POST /heal, POST /probe, GET /links, GET /ports, GET /nodes, GET /events (server-sent events), PUT, GET
+and DELETE /frames, GET /metrics and POST /calibrate. The Toxiproxy routes are in toxiproxy.py.
 
 An error response has the body {"error": {"code", "message"}} and the status 400 (invalid request), 404 (not found), 429 (limit reached) or
 503 (unavailable).
@@ -56,6 +56,7 @@ class Control:
         router.add_get("/faults", self._faults)
         router.add_get("/faults/history", self._history)
         router.add_post("/heal", self._heal)
+        router.add_post("/probe", self._probe)
         router.add_get("/links", self._links)
         router.add_get("/ports", self._ports)
         router.add_get("/nodes", self._nodes)
@@ -101,17 +102,21 @@ class Control:
         if payload.id is None:
             await self.toxiproxy.reset()
         answer: dict[str, object] = {"transactions": ended, "effects": {id: self.transactions.effects_of(id) for id in ended}}
-        if payload.verify:
-            ports = list(self.network.ports.values())
-            open_ports = [port for port in ports if port.forward.is_open and port.backward.is_open]
-            probed = await probe_all(open_ports)
-            still = {port.name: port.forward.by or port.backward.by or "toxics" for port in ports if port not in open_ports}
-            answer |= {
-                "healed": not still and all(each.open for each in probed),
-                "still_faulty": still,
-                "probes": [asdict(each) for each in probed],
-            }
-        return web.json_response(answer)
+        return web.json_response(answer | await self._probe_ports() if payload.verify else answer)
+
+    async def _probe(self, request: web.Request) -> web.Response:
+        return web.json_response(await self._probe_ports())
+
+    async def _probe_ports(self) -> dict[str, object]:
+        ports = list(self.network.ports.values())
+        open_ports = [port for port in ports if port.forward.is_open and port.backward.is_open]
+        still = {port.name: port.forward.by or port.backward.by or "toxics" for port in ports if port not in open_ports}
+        probed = await probe_all(open_ports)
+        return {
+            "healed": not still and all(each.open for each in probed),
+            "still_faulty": still,
+            "probes": [asdict(each) for each in probed],
+        }
 
     async def _links(self, request: web.Request) -> web.Response:
         calibration = asdict(self.calibration) if self.calibration is not None else None

@@ -49,13 +49,13 @@ def test_a_minority_gives_no_answer_and_a_majority_gives_all(running: Path) -> N
     assert answers["write"][1].startswith("failed: ")
     assert answers["linearizable read"][1].startswith("failed: ")
     assert '"old" (stale)' == answers["local read"][1]
-    assert re.search(r'a linearizable read on n\d returns "new"\.', done.stdout)
+    assert re.search(r'a linearizable read on n\d returns "new"\.', " ".join(done.stdout.split()))
 
 
 def test_gossip_answers_on_both_sides_of_a_partition_and_then_converges(running: Path) -> None:
     done = play("cap", "--data", str(running))
 
-    write, read, after, _ = rows(done.stdout, "GOSSIP")
+    write, read, after = rows(done.stdout, "GOSSIP")
     assert ["write", "done", "done", "basically available"] == write
     assert ["read", '"majority", visits: 1', '"minority", visits: 1', "soft state"] == read
     assert (True, True) == (after[1] == after[2], after[1].endswith("visits: 2"))
@@ -65,7 +65,7 @@ def test_gossip_answers_on_both_sides_of_a_partition_and_then_converges(running:
     ("name", "words", "heading", "count"),
     [
         ("jitter", ("--seconds", "0.5"), "PHASE", 4),
-        ("reordering", ("--seconds", "1"), "PHASE", 3),
+        ("reordering", ("--seconds", "1"), "PHASE", 5),
         ("leader_kill", ("--rounds", "1"), "ROUND", 1),
     ],
 )
@@ -77,6 +77,11 @@ def test_faults_are_counted_and_the_client_history_is_linearizable(
     assert 0 == done.returncode, done.stdout + done.stderr
     assert count == len(rows(done.stdout, heading)), done.stdout
     assert "\nVALID: " in done.stdout
+    if heading == "PHASE":
+        baseline, *faulty, recovery = rows(done.stdout, heading)
+        assert ["no fault", "100%", "no fault"] == [baseline[0], baseline[2], recovery[0]]
+        assert "none" not in [row[-1] for row in faulty]
+        assert "The slowest fault was `" in " ".join(done.stdout.split())
 
 
 def test_a_soak_run_passes_on_a_running_cluster_and_leaves_only_its_owners_keys(running: Path, tmp_path: Path) -> None:
@@ -116,6 +121,9 @@ def test_two_primaries_lose_what_one_of_them_acknowledged_and_the_checker_sees_i
     assert acknowledged == gone
     assert acknowledged != "0" != kept
     assert "0" == none
+    key, by, _, read = rows(done.stdout, "LOST WRITE")[0]
+    assert (f"{former[:2]}/1", former[:2], "not found") == (key, by, read)
+    assert f"success for {gone} writes, from {key} to " in " ".join(done.stdout.split())
     assert "\nINVALID: " in done.stdout
 
 

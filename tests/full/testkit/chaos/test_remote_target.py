@@ -76,7 +76,7 @@ def test_a_terminated_script_heals_the_cluster_and_removes_its_keys(remote, quor
     def faults():
         return quorate.json(*options(remote), "chaos", "status")["transactions"]
 
-    with subprocess.Popen([sys.executable, FOLDER / "reordering.py", *options(remote), "--seconds", "120"]) as script:
+    with subprocess.Popen([sys.executable, FOLDER / "reordering.py", *options(remote), "--seconds", "10"]) as script:
         wait_until(lambda: faults() and keys(remote), "the script has injected a fault and written keys")
         script.send_signal(signal.SIGTERM)
 

@@ -91,7 +91,7 @@ async def test_a_cluster_with_an_active_fault_is_refused_and_the_fault_stays_act
 ) -> None:
     """The run used to check only the proxy's transactions, and silently ended disk faults, clock faults and toxics."""
     healed: list[str] = []
-    answers = {"/faults": transactions, "/links": {"links": [{"link": "n1>n2", "toxics": toxics}]}, "/heal": {"healed": True}}
+    answers = {"/faults": transactions, "/links": {"links": [{"link": "n1>n2", "toxics": toxics}]}, "/probe": {"healed": True}}
 
     async def answer(request: web.Request) -> web.Response:
         healed.extend(["heal"] * (request.path == "/heal"))
@@ -113,6 +113,7 @@ async def test_a_cluster_with_an_active_fault_is_refused_and_the_fault_stays_act
             assert (f"faults are already active: {complaint}; run `quorate chaos heal` to end them", []) == (refused.value.message, healed)
         else:
             await stand.check_healthy()
+            assert [] == healed, "another program may have injected a fault since the check"
     finally:
         await runner.cleanup()
 

@@ -42,6 +42,13 @@ async def test_a_heal_of_one_transaction_says_what_is_still_faulty(api: Api) -> 
     assert {"n2>n3": "other", "n3>n2": "other"} == healed["still_faulty"]
 
 
+async def test_a_probe_ends_no_fault(api: Api) -> None:
+    await api.put("other", {"links": ["n2>n3"], "delay_ms": 5})
+    _, probed = await api.ask("POST", "/probe")
+
+    assert (False, 7, "other") == (probed["healed"], len(probed["probes"]), (await api.link("n2>n3"))["by"])
+
+
 async def test_a_probe_of_a_link_that_is_not_open_fails(api: Api) -> None:
     """The port is closed outside any fault transaction. A heal that only cleared its own faults would not notice."""
     api.world.proxy.ports["n1", "n2"].enabled = False
