@@ -118,8 +118,8 @@ def compare(
     json: Json = None,
     html: Html = None,
 ) -> None:
-    """Run the engines under the same load and faults, and print a table of results. The output also shows which common claims about the
-    engines the results confirm or refute.
+    """Run the engines under the same load and faults, and show which common claims about them the results confirm or refute. The
+    evidence and the tables of results follow.
 
     The simulator counts the messages, bytes, message delays and fsyncs of a write. It also measures elections after crashes, and the
     effects of lagging followers and partitions. The same seeds produce the same table on any machine. Throughput, latency and failover time

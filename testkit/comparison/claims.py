@@ -239,6 +239,28 @@ def _missing_reason(results: Results, comparison: Comparison) -> str:
     return "the required values were not measured in this run"
 
 
+@dataclass(frozen=True, slots=True)
+class ClaimGroup:
+    """A claim about the engines, with one verdict for each condition under which it was tested."""
+
+    note: str
+    claims: list[Claim]
+
+    @property
+    def verdict(self) -> str:
+        """The verdict of the conditions that were decided, or `mixed` if they disagree."""
+        decided = {claim.verdict for claim in self.claims} - {Verdict.NOT_DECIDED}
+        return "mixed" if len(decided) > 1 else next(iter(decided), Verdict.NOT_DECIDED).value
+
+    @property
+    def tally(self) -> str:
+        return count_verdicts(self.claims)
+
+
+def grouped(claims: list[Claim]) -> list[ClaimGroup]:
+    return [ClaimGroup(note, [claim for claim in claims if claim.note == note]) for note in dict.fromkeys(claim.note for claim in claims)]
+
+
 def count_verdicts(claims: list[Claim]) -> str:
     """Returns a summary of how many claims received each verdict."""
     counts = {verdict: sum(claim.verdict is verdict for claim in claims) for verdict in Verdict}

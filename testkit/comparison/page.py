@@ -10,9 +10,9 @@ from markupsafe import Markup
 
 from quorate.cluster.http import templating
 from quorate.testkit.comparison import plots
-from quorate.testkit.comparison.claims import HIGH_LOADS, count_verdicts, evaluate
+from quorate.testkit.comparison.claims import HIGH_LOADS, count_verdicts, evaluate, grouped
 from quorate.testkit.comparison.measurements import Measurement
-from quorate.testkit.comparison.results import CLUSTER_SIZES, CRASHES, FAILOVER, LAG_NODES, LAGS, TEXTBOOK, Claim, Results, shape_key
+from quorate.testkit.comparison.results import CLUSTER_SIZES, CRASHES, FAILOVER, LAG_NODES, LAGS, TEXTBOOK, Results, shape_key
 from quorate.testkit.comparison.table import Line, lines_of
 from quorate.testkit.engine_simulator.measuring.commits import IN_FLIGHT
 from quorate.testkit.engine_simulator.measuring.partitions import SHAPES
@@ -41,18 +41,9 @@ class PageSection:
     plots: list[Plot]
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimGroup:
-    """A claim about the engines, with one verdict for each condition under which it was tested."""
-
-    note: str
-    claims: list[Claim]
-
-
 def render(results: Results) -> str:
     """Returns the HTML page for the results."""
     claims, unmeasured = evaluate(results)
-    groups = [ClaimGroup(note, [claim for claim in claims if claim.note == note]) for note in dict.fromkeys(claim.note for claim in claims)]
     drawn: dict[str, list[Plot]] = {}
     for section, plot in draw(results):
         drawn.setdefault(section, []).append(plot)
@@ -67,7 +58,7 @@ def render(results: Results) -> str:
         style=Markup(style),
         engines=results.engines,
         parts=parts,
-        groups=groups,
+        groups=grouped(claims),
         tally=count_verdicts(claims),
         facts=results.facts,
         missing=[*results.missing, *unmeasured],

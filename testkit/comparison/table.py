@@ -8,9 +8,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from quorate.quantiles import quantile
-from quorate.testkit.comparison.claims import count_verdicts, evaluate
+from quorate.testkit.comparison.claims import count_verdicts, evaluate, grouped
 from quorate.testkit.comparison.measurements import Cell, Measurement, number
-from quorate.testkit.comparison.results import Results, Row
+from quorate.testkit.comparison.results import Claim, Results, Row
 
 HIGH = 0.95
 NOTHING = "-"
@@ -53,9 +53,12 @@ def format_cell(cell: Cell | None, row: Row) -> str:
 
 
 def text(results: Results, width: int) -> Iterator[str]:
-    """Yields the report line by line: the tables, the claims that were tested, and a list of missing measurements. Prose is wrapped to
+    """Yields the report line by line: the claims that were tested, the tables, and a list of missing measurements. Prose is wrapped to
     `width`.
     """
+    claims, unmeasured = evaluate(results)
+    if claims:
+        yield from _claims(claims, width)
     for section, rows in results.sections():
         columns = results.columns(rows)
         yield from ("", section.title, *_wrap(section.about, width))
@@ -65,20 +68,27 @@ def text(results: Results, width: int) -> Iterator[str]:
         for line in lines:
             if not line.numbers:
                 yield from _text_lines(line, columns, width)
-    claims, unmeasured = evaluate(results)
-    if claims:
-        yield from ("", f"Claims: {count_verdicts(claims)}")
-        note = ""
-        for claim in claims:
-            if claim.note != note:
-                note = claim.note
-                yield from ("", *_wrap(note, width))
-            yield from _wrap(f"  {claim.verdict.value.upper():<11}  {claim.case}: {claim.evidence}", width, " " * 15)
     gone = [*results.missing, *unmeasured]
     if gone:
         yield from ("", "Not measured")
         for what, reason in gone:
             yield from _wrap(f"  {what}: {reason}", width, "    ")
+
+
+def _claims(claims: list[Claim], width: int) -> Iterator[str]:
+    """Yields one verdict for each claim, and then the evidence under each condition."""
+
+    def judged(verdict: str, words: str) -> Iterator[str]:
+        return _wrap(f"  {verdict.upper():<11}  {words}", width, " " * 15)
+
+    yield f"Claims: {count_verdicts(claims)}, counting each condition under which a claim was tested"
+    for group in grouped(claims):
+        yield from judged(group.verdict, f"{group.note} ({group.tally})")
+    yield from ("", "Evidence")
+    for group in grouped(claims):
+        yield from ("", *_wrap(group.note, width))
+        for claim in group.claims:
+            yield from judged(claim.verdict.value, f"{claim.case}: {claim.evidence}")
 
 
 def _text_lines(line: Line, columns: Sequence[str], width: int) -> Iterator[str]:

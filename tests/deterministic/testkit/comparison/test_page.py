@@ -2,14 +2,15 @@
 
 import json
 import re
+from html import unescape
 from xml.etree import ElementTree
 
 import pytest
 
-from quorate.testkit.comparison.claims import evaluate
+from quorate.testkit.comparison.claims import ClaimGroup, evaluate, grouped
 from quorate.testkit.comparison.measurements import of
 from quorate.testkit.comparison.page import render
-from quorate.testkit.comparison.results import PAXOS, SECTIONS, TEXTBOOK, Results
+from quorate.testkit.comparison.results import PAXOS, SECTIONS, TEXTBOOK, Claim, Results, Verdict
 from quorate.testkit.comparison.serialization import results_to_json
 from quorate.testkit.comparison.table import text
 from tests.support.testkit.comparison.made import ENGINES, results
@@ -36,6 +37,25 @@ def test_every_section_every_claim_and_every_engine_is_on_the_page() -> None:
     assert all(f'<th scope="col" class="number">{engine}</th>' in page for engine in ENGINES)
     assert [] == unmeasured
     assert "Everything that this page can show was measured." in page
+
+
+def test_the_text_and_the_page_begin_with_one_verdict_for_each_claim() -> None:
+    made = results(("raft", "zab"))
+    groups = grouped(evaluate(made)[0])
+    heading, *summary = "\n".join(text(made, 1_000)).partition("\n\n")[0].splitlines()
+    first_section = unescape(render(made).partition("</section>")[0])
+
+    assert heading.startswith("Claims: ")
+    assert [f"  {group.verdict.upper():11}  {group.note} ({group.tally})" for group in groups] == summary
+    assert [(group.verdict, group.note) for group in groups] == re.findall(r">([a-z ]+)</span></td><td>(.*?)</td>", first_section)
+
+
+@pytest.mark.parametrize(
+    ("verdicts", "expected"),
+    [("confirmed,refuted", "mixed"), ("refuted,not decided", "refuted"), ("confirmed", "confirmed"), ("not decided", "not decided")],
+)
+def test_a_claim_is_mixed_only_if_its_conditions_disagree(verdicts: str, expected: str) -> None:
+    assert expected == ClaimGroup("", [Claim("", "", Verdict(each), "") for each in verdicts.split(",")]).verdict
 
 
 def test_every_drawing_is_well_formed_and_names_its_engines() -> None:
