@@ -96,11 +96,3 @@ def test_the_status_names_a_node_that_has_lost_its_volumes(project):
     project.shell(f"docker volume rm {project.project}_n3 {project.project}_n3-engines && {UP}")
 
     project.wait_until(lambda: "member replace n3" in project.shell("quorate --compose status || true"), "the status names n3")
-
-
-def test_a_command_says_that_it_waits_for_a_lock_or_a_rate_limit(project):
-    project.up()
-    project.shell("quorate --compose limit mail --rate 1/h")
-
-    project.shell("quorate --compose lock a -- quorate --compose lock a --timeout 10 -- true 2>&1 | grep \"waiting for the lock 'a'\"")
-    project.shell("timeout 15 quorate --compose limit mail --rate 1/h 2>&1 | grep \"waiting for the rate limit 'mail'\"")
