@@ -1,13 +1,14 @@
-"""Support for the demonstration programs in scripts/: a temporary cluster, argument parsing, waits, tables and exit codes."""
+"""Support for the demonstration programs in scripts/: a temporary cluster, argument parsing, waits, output and exit codes."""
 
 import argparse
 import asyncio
 import sys
+import textwrap
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from quorate.cluster.local import LocalCluster
 from quorate.errors import QuorateError, Unavailable
@@ -18,6 +19,16 @@ INTERRUPTED_EXIT_CODE = 130
 WAIT_S_MAX = 120.0
 """Far longer than any step of a demonstration takes, even on a busy machine."""
 POLL_S = 0.02
+WIDTH = 100
+"""The width of prose, which is that of the widest tables."""
+
+
+class Finding(NamedTuple):
+    """A lesson of a demonstration, the values that were observed, and whether those values bear the lesson out."""
+
+    lesson: str
+    evidence: str
+    holds: bool
 
 
 @contextmanager
@@ -65,4 +76,19 @@ def table(*rows: Sequence[str]) -> None:
     """Prints the rows in aligned columns. The first row is the heading."""
     widths = [max(map(len, column)) for column in zip(*rows)]
     sys.stdout.writelines("  ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows)
+    sys.stdout.flush()
+
+
+def introduce(text: str) -> None:
+    """Prints the paragraph that explains the set-up, followed by an empty line."""
+    sys.stdout.write(f"{textwrap.fill(text, WIDTH, break_on_hyphens=False)}\n\n")
+    sys.stdout.flush()
+
+
+def conclude(*findings: Finding) -> None:
+    """Prints what the run has shown. A lesson that the observed values contradict is marked, and is never stated as a fact."""
+    sys.stdout.write("\nWhat this shows:\n")
+    for lesson, evidence, holds in findings:
+        for text, indent in (lesson if holds else f"NOT OBSERVED in this run: {lesson}", "- "), (f"Observed: {evidence}.", "  "):
+            sys.stdout.write(textwrap.fill(text, WIDTH, initial_indent=indent, subsequent_indent="  ", break_on_hyphens=False) + "\n")
     sys.stdout.flush()

@@ -40,6 +40,14 @@ async def show(server: DnsServer, leaving: Registration) -> None:
     rows.append(await row("one instance leaves", direct, STAYING))
     rows.append(await row("the TTL expires", caching, STAYING))
     demo.table(*rows)
+    (_, fresh, stale), (_, _, expired) = rows[-2:]
+    demo.conclude(
+        demo.Finding(
+            "DNS is only eventually consistent: a cache keeps returning an instance that has left, until the TTL expires.",
+            f"after {LEAVING} left, the server returned {fresh}; the cache returned {stale}, and later {expired}",
+            LEAVING in stale and LEAVING not in fresh + expired,
+        )
+    )
 
 
 async def main() -> None:

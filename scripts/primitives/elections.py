@@ -12,12 +12,19 @@ resource rejects the write because it has seen a higher epoch.
 from dataclasses import dataclass
 
 from quorate.testkit.comparison.engines import election_cluster
+from quorate.testkit.demo import Finding, conclude, introduce
 from quorate.testkit.engine_simulator.faults.shapes import minority
 from quorate.testkit.engine_simulator.measuring.agreement import settled_leader
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 NODES = 5
 SEED = 1
+
+
+@dataclass
+class Outcome:
+    leader_count: int
+    is_late_write_accepted: bool
 
 
 @dataclass
@@ -33,7 +40,7 @@ class Resource:
         return "accepted"
 
 
-def show(name: str) -> None:
+def show(name: str) -> Outcome:
     """Runs one election algorithm through a partition and prints a table row.
 
     The row shows the leader before the partition, the leaders three seconds after the partition starts, and the result of a late write by
@@ -49,7 +56,18 @@ def show(name: str) -> None:
     for leader, epoch in leading:
         if leader != old:
             resource.write(epoch)
-    row(name, called(old, old_epoch), " and ".join(called(*each) for each in leading), resource.write(old_epoch))
+    late_write = resource.write(old_epoch)
+    row(name, called(old, old_epoch), " and ".join(called(*each) for each in leading), late_write)
+    return Outcome(len(leading), late_write == "accepted")
+
+
+def show_all(lesson: str, algorithms: tuple[str, ...], expected: Outcome) -> Finding:
+    """Prints a row for each algorithm, and returns whether all of them had the expected outcome."""
+    outcomes = [show(name) for name in algorithms]
+    split_count = sum(each.leader_count > 1 for each in outcomes)
+    accepted_count = sum(each.is_late_write_accepted for each in outcomes)
+    evidence = f"of {len(algorithms)} algorithms, {split_count} had two leaders, and {accepted_count} accepted the late write"
+    return Finding(lesson, evidence, all(each == expected for each in outcomes))
 
 
 def called(leader: str, epoch: int) -> str:
@@ -61,6 +79,17 @@ def row(*cells: str) -> None:
 
 
 if __name__ == "__main__":
+    introduce(f"A partition cuts the leader of {NODES} nodes off from the majority. The old leader then writes to a shared resource.")
     row("ALGORITHM", "LEADER BEFORE", "IN PARTITION", "LATE WRITE BY THE OLD LEADER")
-    for algorithm in ("bully", "chang-roberts", "hirschberg-sinclair", "raft", "zab"):
-        show(algorithm)
+    conclude(
+        show_all(
+            "An election without a quorum has a leader on each side, and the resource cannot tell them apart.",
+            ("bully", "chang-roberts", "hirschberg-sinclair"),
+            Outcome(leader_count=2, is_late_write_accepted=True),
+        ),
+        show_all(
+            "With a quorum, only the majority has a leader, and its higher epoch fences the old one.",
+            ("raft", "zab"),
+            Outcome(leader_count=1, is_late_write_accepted=False),
+        ),
+    )

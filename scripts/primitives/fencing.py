@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable
 
 from quorate import Lock, LockLost, connect
-from quorate.testkit.demo import temporary_cluster
+from quorate.testkit.demo import Finding, conclude, introduce, temporary_cluster
 
 TTL_S = 2.0
 LONG_TTL_S = 60.0
@@ -26,6 +26,14 @@ class Unfenced:
     """A balance that accepts every write."""
 
     balance = highest = accepted_count = 0
+
+    @property
+    def lost_count(self) -> int:
+        return self.accepted_count - self.balance // 10
+
+    @property
+    def evidence(self) -> str:
+        return f"the balance is {self.balance} after {self.accepted_count} of the 2 deposits reported success"
 
     def read(self, token: int) -> int:
         return self.balance
@@ -86,6 +94,10 @@ def show(endpoints: str) -> None:
 
         return write
 
+    introduce(
+        "Two processes each add 10 to a balance under one lock. The first is paused after its read, loses the lock, and resumes between "
+        "the second one's read and write. Each column is a store that treats the lock's fencing token differently."
+    )
     row("", "UNFENCED", "FENCED WRITES", "CLAIMED BEFORE THE READ")
     write_first = deposit("first", first := begin(endpoints, "stops"))
     os.waitpid(first.pid, os.WUNTRACED)
@@ -93,11 +105,17 @@ def show(endpoints: str) -> None:
     first.send_signal(signal.SIGCONT)
     write_first()
     write_second()
-    row("lost updates", *(str(store.accepted_count - store.balance // 10) for store in stores))
+    row("lost updates", *(str(store.lost_count) for store in stores))
     for name, worker in (("second", second), ("first", first)):
         output, _ = worker.communicate()
         print(f"\nThe {name} process: {output.strip()}", end="")
     print()
+    unfenced, fenced, claimed = stores
+    conclude(
+        Finding("A lock alone does not stop a holder that was paused past its TTL.", unfenced.evidence, unfenced.lost_count > 0),
+        Finding("Checking tokens only on writes fails if the stale write arrives first.", fenced.evidence, fenced.lost_count > 0),
+        Finding("A store that also records the token of each read rejects the stale write.", claimed.evidence, claimed.lost_count == 0),
+    )
 
 
 def row(*cells: str) -> None:

@@ -79,13 +79,15 @@ def report(topic: str, text: str) -> None:
     print(f"{topic:11}{text}", flush=True)
 
 
-async def take_over(kind: str, address: str, backend: Backend) -> Grant:
+async def take_over(kind: str, address: str, backend: Backend, findings: list[demo.Finding]) -> Grant:
     """Shows renewal, expiry and ownership, and returns B's grant."""
     holder = await asyncio.create_subprocess_exec(sys.executable, __file__, "--backend", kind, "--hold", address, stdin=PIPE, stdout=PIPE)
     assert holder.stdin is not None and holder.stdout is not None
     try:
-        report("Renewal", f"A acquires the lock with token {int(await holder.stdout.readline())} and a TTL of {TTL_S:g} s.")
-        report("", f"B waits for {2 * TTL_S:g} s while A renews it: {await attempt(backend, timeout=2 * TTL_S)}.")
+        token = int(await holder.stdout.readline())
+        report("Renewal", f"A acquires the lock with token {token} and a TTL of {TTL_S:g} s.")
+        while_renewed = await attempt(backend, timeout=2 * TTL_S)
+        report("", f"B waits for {2 * TTL_S:g} s while A renews it: {while_renewed}.")
         holder.send_signal(signal.SIGSTOP)
         report("Expiry", "A is paused with SIGSTOP, so its renewals stop.")
         grant = await Lock(NAME, on=backend, ttl=LONG_TTL_S, timeout=demo.WAIT_S_MAX).acquire()
@@ -97,11 +99,24 @@ async def take_over(kind: str, address: str, backend: Backend) -> Grant:
         output, _ = await holder.communicate()
     report("Ownership", f"A resumes, calls release(), and learns that {output.decode().strip()}.")
     async with connected(kind, address) as other:
-        report("", f"C checks whether that has freed B's lock: {await attempt(other)}.")
+        after_release = await attempt(other)
+    report("", f"C checks whether that has freed B's lock: {after_release}.")
+    findings += [
+        demo.Finding(
+            "A holder keeps its lock for as long as it renews it. Its successor gets a higher fencing token.",
+            f"B's attempt of twice the TTL ended as {while_renewed!r}, and the token later went from {token} to {grant.token}",
+            while_renewed == "busy" and grant.token > token,
+        ),
+        demo.Finding(
+            "A former holder cannot release its successor's lock.",
+            f"after A's release, C's attempt ended as {after_release!r}",
+            after_release == "busy",
+        ),
+    ]
     return grant
 
 
-async def queue_up(kind: str, address: str, backend: Backend, grant: Grant) -> None:
+async def queue_up(kind: str, address: str, backend: Backend, grant: Grant) -> demo.Finding:
     """Lets waiters arrive one by one, and shows the order in which they acquire the lock."""
     arrived: list[str] = []
     served: list[str] = []
@@ -121,16 +136,26 @@ async def queue_up(kind: str, address: str, backend: Backend, grant: Grant) -> N
         report("Fairness", f"Waiters arrive in the order {', '.join(arrived)}, and B releases the lock.")
         await grant.release()
     report("", f"They acquire it in the order {', '.join(served)}.")
+    in_order_count = sum(map(str.__eq__, arrived, served))
+    return demo.Finding(
+        "Waiters are served first come, first served.", f"{in_order_count} of {len(arrived)} kept their place", arrived == served
+    )
 
 
 async def show(kind: str) -> None:
+    demo.introduce("Several clients (A to G) compete for one lock. A is a separate process, so that it can be paused.")
+    findings: list[demo.Finding] = []
     with private_server(kind) as address:
         report("Backend", f"{kind} at {address}")
         async with connected(kind, address) as backend:
-            grant = await take_over(kind, address, backend)
-            report("Re-entry", f"B locks again with owner=grant: {await attempt(backend, owner=grant)}.")
-            report("", f"B locks again without it: {await attempt(backend)}.")
-            await queue_up(kind, address, backend, grant)
+            grant = await take_over(kind, address, backend, findings)
+            as_owner, as_stranger = await attempt(backend, owner=grant), await attempt(backend)
+            report("Re-entry", f"B locks again with owner=grant: {as_owner}.")
+            report("", f"B locks again without it: {as_stranger}.")
+            evidence = f"the attempts ended as {as_owner!r} with the grant, and {as_stranger!r} without it"
+            findings.append(demo.Finding("Re-entry needs the holder's grant.", evidence, as_stranger == "busy" != as_owner))
+            findings.append(await queue_up(kind, address, backend, grant))
+    demo.conclude(*findings)
 
 
 if __name__ == "__main__":

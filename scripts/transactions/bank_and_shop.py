@@ -5,10 +5,12 @@ to inject a fault after `bank` has voted and before `shop` has.
 """
 
 import asyncio
+import math
 import time
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from typing import NamedTuple
 
 import asyncpg
 
@@ -31,6 +33,39 @@ SLOW_VOTE = f"""
 """A deferred trigger that runs during PREPARE TRANSACTION or COMMIT."""
 HELD_VOTES = f"pg_locks WHERE locktype = 'advisory' AND objid = {VOTE_LOCK} AND NOT granted"
 UPDATE = "UPDATE account SET balance = balance + {} WHERE id = 1"
+
+
+class State(NamedTuple):
+    """What another connection sees in the two databases."""
+
+    bank: int
+    shop: int
+    prepared_count: int
+    """The number of prepared transactions in `bank`."""
+    row: str
+    """The state of the account row in `bank`: "locked" or "free"."""
+
+    @property
+    def total(self) -> int:
+        return self.bank + self.shop
+
+    @property
+    def balances(self) -> tuple[str, str]:
+        return f"{self.bank:,}", f"{self.shop:,}"
+
+
+class Wait(NamedTuple):
+    """How long another customer waited for the row. `seconds` is infinite if the customer gave up."""
+
+    seconds: float
+    timeout_s: float
+
+    def __str__(self) -> str:
+        return f"{self.seconds:.2f} s" if self.has_ended else f"longer than {self.timeout_s:g} s"
+
+    @property
+    def has_ended(self) -> bool:
+        return math.isfinite(self.seconds)
 
 
 async def naive_payment(bank: str, shop: str, cents: int, *, service: Callable[[], Awaitable[None]] | None = None) -> None:
@@ -142,17 +177,18 @@ class BankAndShop:
         """Returns "locked" if a transaction holds the database's lock on the account row in `bank`, and otherwise "free"."""
         return "free" if await self.query("SELECT count(*) FROM (SELECT FROM account FOR UPDATE SKIP LOCKED) free", "bank") else "locked"
 
-    async def wait_for_row(self, timeout_s: float) -> str:
-        """Updates the account row in `bank` from a separate connection, as another customer would. Returns the time taken, formatted for
-        display.
-        """
+    async def state(self) -> State:
+        return State(*await self.balances(), await self.prepared_count("bank"), await self.row_state())
+
+    async def wait_for_row(self, timeout_s: float) -> Wait:
+        """Updates the account row in `bank` from a separate connection, as another customer would."""
         connection = await asyncpg.connect(self.bank)
         began_s = time.perf_counter()
         try:
             await connection.execute(f"SET lock_timeout = '{timeout_s:g}s'; {UPDATE.format(0)}")
-            return f"{time.perf_counter() - began_s:.2f} s"
+            return Wait(time.perf_counter() - began_s, timeout_s)
         except asyncpg.LockNotAvailableError:
-            return f"longer than {timeout_s:g} s"
+            return Wait(math.inf, timeout_s)
         finally:
             await connection.close()
 

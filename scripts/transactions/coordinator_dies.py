@@ -1,26 +1,14 @@
-"""Demonstrates a problem of two-phase commit: the coordinator dies between the votes and the decision.
-
-A process makes a payment. Once the `bank` database has voted, the process is killed with kill -9. For Quorate, the coordinator's leader
-node is killed too. Meanwhile, another customer tries to update the same row. Sample output:
-
-    COORDINATOR  ANOTHER CUSTOMER WAITS  BANK   SHOP
-    naive        longer than 10 s        1,000  1,000
-    quorate      5.38 s                  1,000  1,000
-
-Only the naive coordinator knew its decision, so its branches stay prepared and their rows stay locked until an operator ends them.
-Quorate's log survives on the other nodes. They detect that the process has died and decide to roll back, and any process that declares the
-databases applies that decision.
-"""
+"""Demonstrates a problem of two-phase commit: the coordinator dies between the votes and the decision."""
 
 import asyncio
 import sys
 from pathlib import Path
 
-from bank_and_shop import UPDATE, BankAndShop, naive_payment, run
+from bank_and_shop import BALANCE, UPDATE, BankAndShop, naive_payment, run
 from sqlalchemy import text
 
 from quorate import connect
-from quorate.testkit.demo import table
+from quorate.testkit.demo import Finding, conclude, introduce, table
 from quorate.transactions import Coordinator, Database
 
 FINISHED_WITHIN_S = 60
@@ -50,10 +38,15 @@ async def kill_leader(setup: BankAndShop) -> None:
 
 
 async def coordinator_dies(setup: BankAndShop, seconds: float) -> None:
+    introduce(
+        "A process pays 100 from one PostgreSQL database (bank) to another (shop), and is killed with kill -9 once bank has voted yes. "
+        "Another customer then updates the same row. The naive coordinator lives in that process. Quorate's is replicated, and its leader "
+        "node is killed too."
+    )
     urls = setup.url("bank"), setup.url("shop")
     coordinator = Coordinator(setup.cluster.endpoints, service="demo")
     declare(coordinator, *urls)
-    rows = [("COORDINATOR", "ANOTHER CUSTOMER WAITS", "BANK", "SHOP")]
+    waits, states = {}, {}
     for name, arguments in ("naive", ("", setup.bank, setup.shop)), ("quorate", (setup.cluster.endpoints, *urls)):
         await setup.reset()
         async with coordinator:  # This stands in for another process of the same service.
@@ -64,9 +57,23 @@ async def coordinator_dies(setup: BankAndShop, seconds: float) -> None:
                 await process.wait()
             if name == "quorate":
                 await kill_leader(setup)
-            waited = await setup.wait_for_row(seconds if name == "naive" else FINISHED_WITHIN_S)
-            rows.append((name, waited, *(f"{balance:,}" for balance in await setup.balances())))
-    table(*rows)
+            waits[name] = await setup.wait_for_row(seconds if name == "naive" else FINISHED_WITHIN_S)
+            states[name] = await setup.state()
+    table(("COORDINATOR", "ANOTHER CUSTOMER WAITS", "BANK", "SHOP"), *((name, str(waits[name]), *states[name].balances) for name in waits))
+    naive, replicated = states.values()
+    conclude(
+        Finding(
+            "A participant that has voted yes cannot decide alone. If the only coordinator dies, the row stays locked until an operator "
+            "ends the transaction.",
+            f"the customer waited {waits['naive']}, and the row is {naive.row}; prepared transactions in bank: {naive.prepared_count}",
+            naive.row == "locked" and naive.prepared_count > 0,
+        ),
+        Finding(
+            "A replicated coordinator outlives the process and its own leader. It rolls the payment back, which frees the row.",
+            f"the customer waited {waits['quorate']}, and the balances are {' and '.join(replicated.balances)}",
+            waits["quorate"].has_ended and replicated.bank == replicated.shop == BALANCE,
+        ),
+    )
 
 
 if __name__ == "__main__":

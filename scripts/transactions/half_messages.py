@@ -1,19 +1,15 @@
-"""Shows transactional messages: a half message is delivered only if the sender's database commits, even if the sender crashes.
-
-A process updates `shop` and sends a message in one transaction. It is killed with kill -9 during its COMMIT, when the broker has the
-half message. The broker then has another process check the database. The first order's COMMIT fails, and the second order's succeeds.
-"""
+"""Shows transactional messages: a half message is delivered only if the sender's database commits, even if the sender crashes."""
 
 import asyncio
 import sys
 from pathlib import Path
 from secrets import token_hex
 
-from bank_and_shop import UPDATE, BankAndShop, run
+from bank_and_shop import BALANCE, UPDATE, BankAndShop, run
 from sqlalchemy import text
 
 from quorate import connect
-from quorate.testkit.demo import table, until
+from quorate.testkit.demo import Finding, conclude, introduce, table, until
 from quorate.transactions import Coordinator
 from quorate.transactions.topics.client.administration import TopicsAdministration
 
@@ -37,10 +33,16 @@ async def half_count(setup: BankAndShop) -> int:
 
 
 async def half_messages(setup: BankAndShop) -> None:
+    introduce(
+        "A process credits 100 in a PostgreSQL database (shop) and sends an order in the same transaction. The broker holds the order as a "
+        "half message, which consumers cannot see. The process is killed with kill -9 during its COMMIT, so the broker has another process "
+        "check the database. The first COMMIT fails, and the second succeeds."
+    )
     coordinator = Coordinator(setup.cluster.endpoints, service="demo")
     coordinator.database("shop", setup.url("shop"), mode="local")  # This process answers the broker's status checks.
     rows = [("STEP", "SHOP", "HALF MESSAGES", "THE CONSUMER HAS RECEIVED")]
     received: list[str] = []
+    credits: dict[str, int] = {}
 
     async def consume() -> None:
         async for message in coordinator.messages("orders", group="billing"):
@@ -70,8 +72,24 @@ async def half_messages(setup: BankAndShop) -> None:
             if commits:
                 await until(lambda: bool(received), "the delivery of the message")
             await look(f"{order}: the status check finds that it {'committed' if commits else 'rolled back'}")
+            credits[order] = (await setup.state()).shop - BALANCE - sum(credits.values())
         consuming.cancel()
     table(*rows)
+    evidence = {
+        order: f"{order} credited {cents}, and was {'' if order in received else 'not '}delivered" for order, cents in credits.items()
+    }
+    conclude(
+        Finding(
+            "If the sender's database rolls back, the broker discards the half message.",
+            evidence["order 1"],
+            not credits["order 1"] and "order 1" not in received,
+        ),
+        Finding(
+            "If it commits, the message is delivered, although the sender died before it could tell the broker.",
+            evidence["order 2"],
+            credits["order 2"] > 0 and "order 2" in received,
+        ),
+    )
 
 
 if __name__ == "__main__":

@@ -1,15 +1,4 @@
-"""Demonstrates a problem of two-phase commit: a participant votes yes and is then unavailable in phase two.
-
-The `bank` database votes and then refuses connections for a while. The `shop` database commits. Sample output, after `bank` has recovered:
-
-    COORDINATOR  BANK   SHOP   PREPARED IN BANK
-    before       1,000  1,000  0
-    naive        1,000  1,100  1
-    quorate      900    1,100  0
-
-The naive coordinator gets an error in phase two and never retries, which leaves a surplus of 100 and a locked row. Quorate's decision is in
-the log, so any process that can reach the database applies it.
-"""
+"""Demonstrates a problem of two-phase commit: a participant votes yes and is then unavailable in phase two."""
 
 import asyncio
 import logging
@@ -19,11 +8,15 @@ import asyncpg
 from bank_and_shop import UPDATE, BankAndShop, naive_payment, run
 from sqlalchemy import text
 
-from quorate.testkit.demo import table
+from quorate.testkit.demo import Finding, conclude, introduce, table
 from quorate.transactions import Coordinator
 
 
 async def second_phase(setup: BankAndShop, seconds: float) -> None:
+    introduce(
+        "A payment moves 100 from one PostgreSQL database (bank) to another (shop). After voting yes, bank refuses connections for "
+        f"{seconds:g} s, so only shop receives the decision to commit. The table shows both databases after bank has recovered."
+    )
     coordinator = Coordinator(setup.cluster.endpoints, service="demo")
     bank, shop = (coordinator.database(name, setup.url(name), mode="xa") for name in ("bank", "shop"))
 
@@ -33,10 +26,7 @@ async def second_phase(setup: BankAndShop, seconds: float) -> None:
                 async with database.session() as session:
                     await session.execute(text(UPDATE.format(cents)))
 
-    async def state(name: str) -> tuple[str, ...]:
-        return name, *(f"{balance:,}" for balance in await setup.balances()), str(await setup.prepared_count("bank"))
-
-    rows = [("COORDINATOR", "BANK", "SHOP", "PREPARED IN BANK"), await state("before")]
+    states = {"before": await setup.state()}
     for name in "naive", "quorate":
         await setup.reset()
         async with coordinator:
@@ -51,8 +41,22 @@ async def second_phase(setup: BankAndShop, seconds: float) -> None:
             await setup.restore("bank")
             if name == "quorate":
                 await setup.has_finished()
-            rows.append(await state(name))
-    table(*rows)
+            states[name] = await setup.state()
+    rows = [(name, *state.balances, str(state.prepared_count)) for name, state in states.items()]
+    table(("COORDINATOR", "BANK", "SHOP", "PREPARED IN BANK"), *rows)
+    before, naive, logged = states.values()
+    conclude(
+        Finding(
+            "A coordinator that does not log its decision cannot finish phase two, so the payment stays half applied.",
+            f"the total went from {before.total:,} to {naive.total:,}, and the row in bank is {naive.row}",
+            naive.total != before.total and naive.prepared_count > 0,
+        ),
+        Finding(
+            "Quorate logs the decision and retries it until the database is back, so the payment completes.",
+            f"the total is {logged.total:,}, and the row in bank is {logged.row}",
+            logged.total == before.total and logged.bank < before.bank and not logged.prepared_count,
+        ),
+    )
 
 
 if __name__ == "__main__":

@@ -15,6 +15,8 @@ __all__ = ["checkout", "newcomer"]
 
 pytestmark = pytest.mark.timeout(2 * INSTALL_S)
 
+DEPEND_ON_TIMING = ("2PC: blocking", "DNS")
+"""The topics whose lessons a busy machine can keep from being observed."""
 SERVERS = {"PostgreSQL": PostgreSQL, "Redis": RedisServer, "ZooKeeper": ZooKeeperServer}
 
 
@@ -38,4 +40,8 @@ def test_the_command_shows_its_topic(topic: Topic, newcomer: Tour) -> None:
     output = newcomer.run(topic.command, codes=[topic.exit_code])
 
     assert re.search("(?s:.*?)".join(EVIDENCE[topic.name]), re.sub(" +", " ", output), re.MULTILINE), output
+    if re.match(r"python scripts/(primitives|transactions)/(?!three_phases)", topic.command):
+        lessons = output.partition("What this shows:")[2]
+        assert "Observed: " in lessons, output
+        assert topic.name in DEPEND_ON_TIMING or "NOT OBSERVED" not in lessons, output
     assert not re.search("Traceback|Warning:", output), output

@@ -23,7 +23,7 @@ def play(name: str, *words: str) -> dict[str, list[str]]:
     done = subprocess.run([sys.executable, str(FOLDER / f"{name}.py"), *words], capture_output=True, text=True, timeout=RUN_S, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     rows = [re.split(r" {2,}", line.strip()) for line in done.stdout.splitlines()]
-    return {first: rest for first, *rest in rows}
+    return {first: rest for first, *rest in rows if rest}
 
 
 def test_a_lock_is_held_as_long_as_a_naive_payment_lasts_and_no_longer_than_a_deadline() -> None:

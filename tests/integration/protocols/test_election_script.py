@@ -18,6 +18,6 @@ def test_the_script_shows_elections_with_and_without_a_log() -> None:
     done = subprocess.run([sys.executable, str(SCRIPT)], capture_output=True, text=True, timeout=60, check=False)
 
     assert 0 == done.returncode, done.stderr
-    rows = {line.split()[0]: line for line in done.stdout.splitlines()}
+    rows = {line.split()[0]: line for line in done.stdout.splitlines() if line}
     assert all(" and " in rows[name] and rows[name].endswith("accepted") for name in ALGORITHMS)
     assert all(" and " not in rows[name] and "rejected" in rows[name] for name in ("raft", "zab"))

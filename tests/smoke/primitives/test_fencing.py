@@ -16,7 +16,7 @@ def test_the_write_of_a_paused_holder_is_refused_only_if_the_next_holder_has_cla
     )
 
     assert 0 == done.returncode, done.stdout + done.stderr
-    rows = [re.split(r" {2,}", line.strip()) for line in done.stdout.splitlines()[3:6]]
+    rows = [re.split(r" {2,}", line.strip()) for line in done.stdout.partition("UNFENCED")[2].splitlines()[3:6]]
     # Tokens are revisions, and the end of the first one's lease takes one too: before the second has joined, or after.
     first, second = map(int, re.findall(r"writes, token (\d+)", done.stdout))
     assert first < second
