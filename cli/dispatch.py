@@ -48,6 +48,7 @@ COMMANDS = {
     "testkit.proxy": ("proxy",),
     "testkit.chaos": ("chaos",),
     "testkit.simulation": ("sim",),
+    "testkit.playground": ("playground",),
     "testkit.compare": ("compare",),
     "testkit.verification": ("verify",),
     "primitives.locks": ("lock", "locks", "elect"),

@@ -19,6 +19,7 @@ HONOURED: dict[str, Collection[str]] = {
     **dict.fromkeys(("up", "down"), ("--data",)),
     "worker": (),
     "restore": ("--compose",),
+    "playground": (),
     "logs": ("--data", "--compose"),
     "kill": WHOLE_CLUSTER - {"--endpoints"},
     "start": ONE_GROUP - {"--endpoints"},

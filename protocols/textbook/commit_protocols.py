@@ -3,7 +3,8 @@
     2PC   PREPARE -> votes -> COMMIT | ABORT                                Gray, Notes on Data Base Operating Systems, 1978
     3PC   CAN_COMMIT -> votes -> PRE_COMMIT -> acknowledgements -> COMMIT   Skeen, Nonblocking Commit Protocols, SIGMOD 1981
 
-A 2PC participant that has voted yes and hears nothing more can only wait. A 3PC participant runs the termination protocol instead. The
+The coordinator aborts if a vote is missing, or if it restarts before it has decided (presumed abort). A 2PC participant that has voted yes
+and hears nothing more can only ask the coordinator again and wait. A 3PC participant runs the termination protocol instead. The
 participants that can reach each other elect the one whose name sorts first, and that participant decides based on their states. If any of
 them has pre-committed, they all commit. Otherwise no participant can have committed, so they all abort.
 
@@ -22,7 +23,9 @@ from random import Random
 DELAY_MS = 1, 5
 """The range of the random delay of a message."""
 SILENCE_MS = 100
-"""The time without a message from the coordinator after which a 3PC participant starts the termination protocol."""
+"""The time without a message from the coordinator after which a participant asks for the decision (2PC) or terminates (3PC)."""
+RESPONSE_MS = 60
+"""How long the coordinator waits for the votes, and then for the acknowledgements of a pre-commit."""
 COLLECT_MS = 40
 """How long the elected participant waits for the other participants to report their states. The time allows for several round trips."""
 COORDINATOR = "coordinator"
@@ -52,8 +55,12 @@ class Kind(Enum):
     ACKNOWLEDGE = "pre-committed"
     COMMIT = "commit"
     ABORT = "abort"
+    INQUIRE = "what is the decision?"
     STATE = "which state are you in?"
     STATE_IS = "my state"
+
+
+DECISIONS = {State.COMMITTED: Kind.COMMIT, State.ABORTED: Kind.ABORT}
 
 
 class CommitSimulation:
@@ -121,27 +128,50 @@ class Coordinator:
     """
 
     def __init__(self, world: CommitSimulation) -> None:
+        self.state = State.WORKING
+        """How far the transaction has come. This is the persistent state."""
         self._world = world
         self._votes: set[str] = set()
         self._acknowledged: set[str] = set()
         self.on_point: Callable[[str], None] = lambda point: None
 
     def begin(self) -> None:
+        self.state = State.READY
+        self._world.after(RESPONSE_MS, lambda: self._decide(State.ABORTED, only_in=State.READY))
         self._broadcast("asked", Kind.ASK)
+
+    def recover(self, state: State) -> None:
+        """Continues after a restart. A pre-committed transaction is left to the participants, which may already have aborted it."""
+        self.state = state
+        self._decide(State.ABORTED, only_in=State.READY)
 
     def receive(self, sender: str, kind: Kind, state: State | None) -> None:
         everybody = set(self._world.participants)
         match kind:
-            case Kind.VOTE if self._votes != everybody:
+            case Kind.VOTE if self.state is State.READY:
                 self._votes.add(sender)
                 if self._votes == everybody and self._world.phases == 3:
+                    self.state = State.PRE_COMMITTED
+                    self._world.after(RESPONSE_MS, self._on_acknowledgements_missing)
                     self._broadcast("pre-committed", Kind.PRE_COMMIT)
                 elif self._votes == everybody:
-                    self._broadcast("committed", Kind.COMMIT)
-            case Kind.ACKNOWLEDGE if self._acknowledged != everybody:
+                    self._decide(State.COMMITTED, only_in=State.READY)
+            case Kind.ACKNOWLEDGE:
                 self._acknowledged.add(sender)
                 if self._acknowledged == everybody:
-                    self._broadcast("committed", Kind.COMMIT)
+                    self._decide(State.COMMITTED, only_in=State.PRE_COMMITTED)
+            case Kind.INQUIRE if self.state.is_final:
+                self._world.send(COORDINATOR, sender, DECISIONS[self.state])
+
+    def _on_acknowledgements_missing(self) -> None:
+        """Commits, on the assumption that the silent participants have crashed. All of them have voted yes."""
+        if not self._world.needs_majority or 2 * len(self._acknowledged) > len(self._world.participants):
+            self._decide(State.COMMITTED, only_in=State.PRE_COMMITTED)
+
+    def _decide(self, outcome: State, *, only_in: State) -> None:
+        if self.state is only_in:
+            self.state = outcome
+            self._broadcast(outcome.value, DECISIONS[outcome])
 
     def _broadcast(self, point: str, kind: Kind) -> None:
         """Sends a message to one participant after another. The coordinator may crash or be partitioned between any two of them."""
@@ -162,15 +192,20 @@ class Participant:
         self._heard_ms = 0
         self._collected: dict[str, State] | None = None
 
+    def recover(self, state: State) -> None:
+        """Continues after a restart, from the persistent state."""
+        self.state = state
+        if state is not State.WORKING:
+            self._world.after(SILENCE_MS, self._check_coordinator)
+
     def receive(self, sender: str, kind: Kind, state: State | None) -> None:
         world = self._world
         self._heard_ms = world.now_ms
         match kind:
-            case Kind.ASK:
+            case Kind.ASK if self.state is State.WORKING:
                 self._become(State.READY)
                 world.send(self.name, sender, Kind.VOTE)
-                if world.phases == 3:
-                    world.after(SILENCE_MS, self._check_coordinator)
+                world.after(SILENCE_MS, self._check_coordinator)
             case Kind.PRE_COMMIT if self.state is State.READY:
                 self._become(State.PRE_COMMITTED)
                 world.send(self.name, sender, Kind.ACKNOWLEDGE)
@@ -191,12 +226,16 @@ class Participant:
     # Termination
 
     def _check_coordinator(self) -> None:
-        """Asks the other participants for their states if the coordinator has gone silent (3PC only)."""
+        """If the coordinator has gone silent, asks it for the decision (2PC), or asks the other participants for their states (3PC)."""
         world = self._world
         if self.state.is_final or self.name in world.crashed:
             return
         if world.now_ms - self._heard_ms < SILENCE_MS:
             world.after(SILENCE_MS - (world.now_ms - self._heard_ms), self._check_coordinator)
+            return
+        if world.phases == 2:
+            world.send(self.name, COORDINATOR, Kind.INQUIRE)
+            world.after(SILENCE_MS, self._check_coordinator)
             return
         self._collected = {self.name: self.state}
         for other in world.participants:

@@ -1,18 +1,23 @@
 """The state on which scenario commands operate: a simulated cluster that advances only on command, and the output so far."""
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
-from quorate.protocols.core import Message, NodeId, Transfer
+from quorate.protocols.core import Effects, Message, NodeId, Transfer
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.swarm import QUIET, Settings
+from quorate.testkit.engine_simulator.trace import Trace
+from quorate.testkit.engine_simulator.workload import Outcome
 from quorate.testkit.engine_simulator.world.machine import Image
 from quorate.testkit.engine_simulator.world.network import Network
 from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.engine_simulator.world.schedule import Schedule
 from quorate.testkit.engine_simulator.world.world import World
 
 OptionValues = Mapping[str, int]
 """An engine's options, by name."""
+IN_FLIGHT_MAX = 2_000
+"""Far more messages than a scenario needs. Without a limit, a few `duplicate` commands would exhaust the memory."""
 
 
 class CommandError(ValueError):
@@ -23,19 +28,71 @@ class CommandError(ValueError):
     usage = ""
 
 
+@dataclass(slots=True, eq=False)
+class InFlight:
+    """A message that has been sent, but has neither arrived nor been lost."""
+
+    number: int
+    """A number that no other message of the scenario has."""
+    source: NodeId
+    destination: NodeId
+    message: Message
+    is_delayed: bool = False
+    """True if the message arrives only when a command names its position."""
+
+
+@dataclass(slots=True)
+class Write:
+    """A value that a client has proposed. `outcome` is None until the node responds."""
+
+    value: str
+    outcome: Outcome | None = None
+    index: int = 0
+
+
+class ScenarioTrace(Trace):
+    """A trace that also keeps its lines for `expect output`, and the events behind them for the playground."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        super().__init__(schedule, timed=False)
+        self.unmatched: list[str] = []
+        """The lines after the one that `expect output` matched last."""
+        self.events: list[tuple[str, str | Effects]] = []
+        """Who did what. The effects of a node stand for all the lines that describe them."""
+
+    def record(self, who: str, what: str) -> None:
+        if self.on:
+            super().record(who, what)
+            self.unmatched.append(self.lines[-1])
+            self.events.append((who, what))
+
+    def takes(self, name: NodeId, effects: Effects) -> None:
+        before = len(self.events)
+        super().takes(name, effects)
+        self.events[before:] = [(name, effects)]
+
+
 class ManualNetwork(Network):
     """A network that holds messages until a command delivers or drops them."""
 
-    waiting: list[tuple[NodeId, NodeId, Message]]
+    waiting: list[InFlight]
 
     def send(self, source: NodeId, destination: NodeId, message: Message) -> bool:
         if not self.is_cut(source, destination):
-            self.waiting.append((source, destination, message))
+            self.add(source, destination, message)
         return True
+
+    def add(self, source: NodeId, destination: NodeId, message: Message) -> None:
+        if len(self.waiting) >= IN_FLIGHT_MAX:
+            raise CommandError(f"more than {IN_FLIGHT_MAX:,} messages would be in flight; deliver or drop some first")
+        self.sent += 1
+        self.waiting.append(InFlight(self.sent, source, destination, message))
 
 
 class ScenarioWorld(World):
     """A simulated cluster in which nothing happens until a scenario command causes it."""
+
+    trace: ScenarioTrace
 
     def __init__(
         self, engine: Engine, nodes: int, option_values: OptionValues, own: Mapping[NodeId, OptionValues], node_class: type[Node]
@@ -48,7 +105,9 @@ class ScenarioWorld(World):
         settings = Settings(nodes=nodes, rule=QUIET, hint_ppm=0, compact_every=0, fsync_ns=1)
         # Commands can move clocks far beyond the drift bound, so the lease invariant is disabled. Only an actual stale read is a violation.
         configured = replace(engine, lease=None, options=lambda settings: engine.configure(**option_values))
-        super().__init__(configured, settings, seed=1, node_class=node_class, trace=True, timed=False)
+        super().__init__(configured, settings, seed=1, node_class=node_class)
+        self.trace = ScenarioTrace(self.schedule)
+        self.writes: list[Write] = []
 
     def make_network(self) -> Network:
         self.mailbox = ManualNetwork(self.seed, self.schedule, self.deliver, self.settings.rule)
@@ -72,7 +131,11 @@ class ScenarioContext:
 
     def __init__(self, engine: Engine, node_class: type[Node]) -> None:
         self.engine = engine
-        self._node_class = node_class
+        self.node_class = node_class
+        self.variant = engine.name
+        """The name by which the `on` command refers to this run: the engine's name, or ENGINE:ABLATION."""
+        self.variants = [engine.name]
+        """The names of all runs that the scenario is written for."""
         self._world: ScenarioWorld | None = None
 
     @property
@@ -82,13 +145,16 @@ class ScenarioContext:
         return self._world
 
     @property
+    def has_cluster(self) -> bool:
+        return self._world is not None
+
+    @property
     def nodes(self) -> dict[NodeId, Node]:
         return {} if self._world is None else self._world.nodes
 
     def start_cluster(self, nodes: int, option_values: OptionValues, own: Mapping[NodeId, OptionValues]) -> None:
         """Replaces the simulated cluster with a new one that has `nodes` nodes, and starts all of them."""
-        self._world = world = ScenarioWorld(self.engine, nodes, option_values, own, self._node_class)
-        world.trace.on = False
+        self._world = world = ScenarioWorld(self.engine, nodes, option_values, own, self.node_class)
         for node in world.nodes.values():
             world.start(node)
         world.trace.on = True

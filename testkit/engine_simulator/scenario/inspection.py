@@ -1,11 +1,13 @@
 """Scenario verbs that print or assert the state of the cluster."""
 
+from quorate.protocols.core import Kind, original
 from quorate.testkit.engine_simulator.scenario.context import ScenarioContext
 from quorate.testkit.engine_simulator.scenario.language import Arguments, ExpectationFailed, verb
 from quorate.testkit.engine_simulator.trace import describe_entries
 from quorate.testkit.engine_simulator.world.node import Node
 
 NOBODY = "nobody"
+CONDITIONS = ("leader", "term", "committed", "role", "voters", "down", "values", "output", "agreement")
 
 
 def describe_node(node: Node) -> str:
@@ -38,13 +40,15 @@ def log(context: ScenarioContext, arguments: Arguments) -> None:
         context.record(name, base + describe_entries(log.entries[index] for index in sorted(log.entries)))
 
 
-@verb("expect leader|term|committed|voters|down|agreement ...")
+@verb(f"expect {'|'.join(CONDITIONS)} ...")
 def expect(context: ScenarioContext, arguments: Arguments) -> None:
-    """Fails unless a condition holds, and prints nothing. `leader NODE` and `leader nobody` check the leader. `term NUMBER` and `committed
-    INDEX` check the NODEs listed after them, or all running nodes. `voters NODE...` checks the leader's configuration. `down NODE...`
-    checks that the nodes are down. `agreement` checks that all running nodes have applied the same entries.
+    """Fails unless a condition holds, and prints nothing. `leader NODE` and `leader nobody` check the leader. `term NUMBER`, `committed
+    INDEX` and `role ROLE` check the NODEs listed after them, or all running nodes. `voters NODE...` checks the leader's configuration.
+    `down NODE...` checks that the nodes are down. `values NODE [VALUE...]` checks the clients' values in NODE's log. `output TEXT` checks
+    that a line of output contains TEXT, after the line that the previous `expect output` found. `agreement` checks that all running nodes
+    have applied the same entries.
     """
-    match arguments.one_of("the condition", ("leader", "term", "committed", "voters", "down", "agreement")):
+    match arguments.one_of("the condition", CONDITIONS):
         case "leader":
             wanted, leader = arguments.word("NODE or nobody"), context.world.leader()
             expect_equal(wanted if wanted == NOBODY else arguments.known(wanted), NOBODY if leader is None else leader.name, "the leader")
@@ -52,6 +56,13 @@ def expect(context: ScenarioContext, arguments: Arguments) -> None:
             expect_on_each(context, arguments, arguments.number("NUMBER"), "term")
         case "committed":
             expect_on_each(context, arguments, arguments.number("INDEX"), "commit")
+        case "role":
+            expect_on_each(context, arguments, arguments.word("ROLE"), "role")
+        case "values":
+            node = arguments.node()
+            expect_equal(arguments.rest(), values_of(node), f"the values of {node.name}")
+        case "output":
+            expect_output(context, " ".join([arguments.word("TEXT"), *arguments.rest()]))
         case "voters":
             leader = context.world.leader()
             known = () if leader is None or leader.core is None else leader.core.configuration.voters
@@ -67,7 +78,20 @@ def expect(context: ScenarioContext, arguments: Arguments) -> None:
                 )
 
 
-def expect_on_each(context: ScenarioContext, arguments: Arguments, wanted: int, field: str) -> None:
+def values_of(node: Node) -> list[str]:
+    entries = (original(node.written.entries[index]) for index in sorted(node.written.entries))
+    return [entry.data.decode() for entry in entries if entry.kind == Kind.COMMAND]
+
+
+def expect_output(context: ScenarioContext, text: str) -> None:
+    lines = context.world.trace.unmatched
+    found = next((index for index, line in enumerate(lines) if text in line), None)
+    if found is None:
+        raise ExpectationFailed(f"no line of the output contains {text!r}")
+    del lines[: found + 1]
+
+
+def expect_on_each(context: ScenarioContext, arguments: Arguments, wanted: int | str, field: str) -> None:
     for name in arguments.names() if arguments.more else [name for name, node in context.nodes.items() if node.core is not None]:
         node = context.nodes[name]
         expect_equal(wanted, "down" if node.core is None else getattr(node.core.status, field), f"{field} of {name}")
@@ -79,4 +103,4 @@ def expect_equal(wanted: object, found: object, what: str) -> None:
 
 
 def show(value: object) -> str:
-    return " ".join(value) if isinstance(value, list) else str(value)
+    return " ".join(value) or "none" if isinstance(value, list) else str(value)

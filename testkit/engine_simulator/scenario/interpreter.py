@@ -7,10 +7,11 @@ docs/testing/scenarios.md explains how to write a scenario, and docs/reference/s
 
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
-from quorate.testkit.engine_simulator.scenario import disks, inspection, links, processes, requests
+from quorate.testkit.engine_simulator.scenario import disks, inspection, links, processes, requests, variants
 from quorate.testkit.engine_simulator.scenario.context import CommandError, ScenarioContext
 from quorate.testkit.engine_simulator.scenario.language import VERBS, Arguments, ExpectationFailed, verb
 from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION
 from quorate.testkit.fault_names import resolve
 
 SEPARATOR = "----"
@@ -18,7 +19,10 @@ SEPARATOR = "----"
 QUIET_KINDS = ("*", "answers", "stops:")
 """The output lines that the `quietly` command keeps, identified by their second word."""
 
-MODULES = (processes, links, disks, requests, inspection)
+PASSIVE_VERBS = ("engines", "on")
+"""The verbs that do nothing to the cluster by themselves, and may therefore come before `cluster`."""
+
+MODULES = (processes, links, disks, requests, inspection, variants)
 """The modules that define verbs. Importing them populates VERBS."""
 
 
@@ -45,7 +49,7 @@ class Scenario:
                 out.append(SEPARATOR)
                 out += self._block(block)
                 block, skipping = [], True
-            elif not line:
+            elif not line.strip():
                 skipping = False
                 out.append(line)
             elif not skipping:
@@ -60,18 +64,37 @@ class Scenario:
     def _block(self, commands: list[tuple[str, str]]) -> list[str]:
         shown: list[str] = []
         for where, command in commands:
-            try:
-                execute(self._context, command.split())
-            except CommandError as error:
-                usage = f"; usage: {error.usage}" if error.usage else ""
-                raise ScenarioError(f"{where}: {error} (in the command {command!r}){usage}") from None
-            except ExpectationFailed as failure:
-                raise ScenarioError(f"{where}: {command}: {failure}") from None
-            except Violation as violation:
-                self._context.record("VIOLATION", f"{violation.invariant}: {violation.detail}")
-            shown += self._context.world.trace.lines
-            self._context.world.trace.lines.clear()
+            run_command(self._context, command, where)
+            shown += take_output(self._context)
         return shown or ["ok"]
+
+
+def run_command(context: ScenarioContext, command: str, where: str) -> Violation | None:
+    """Executes one line of a scenario. If that violates an invariant, prints the violation and returns it.
+
+    Raises ScenarioError, with a message that begins with `where`, if the command is invalid or its expectation fails.
+    """
+    try:
+        execute(context, command.split())
+    except CommandError as error:
+        usage = f"; usage: {error.usage}" if error.usage else ""
+        raise ScenarioError(f"{where}: {error} (in the command {command!r}){usage}") from None
+    except ExpectationFailed as failure:
+        raise ScenarioError(f"{where}: {command}: {failure}") from None
+    except Exception as problem:
+        violation = problem if isinstance(problem, Violation) else Violation(CORE_ASSERTION, f"{type(problem).__name__}: {problem}")
+        context.record("VIOLATION", f"{violation.invariant}: {violation.detail}")
+        return violation
+    return None
+
+
+def take_output(context: ScenarioContext) -> list[str]:
+    """Returns the lines that have been printed since the last call."""
+    if not context.has_cluster:
+        return []
+    trace = context.world.trace
+    lines, trace.lines = trace.lines, []
+    return lines
 
 
 def execute(context: ScenarioContext, command: list[str]) -> None:
@@ -88,7 +111,18 @@ def execute(context: ScenarioContext, command: list[str]) -> None:
     except CommandError as error:
         error.usage = error.usage or found.usage
         raise
-    context.run_due_events()
+    if name not in PASSIVE_VERBS:
+        context.run_due_events()
+
+
+@verb("on ENGINE[:ABLATION] COMMAND")
+def on(context: ScenarioContext, arguments: Arguments) -> None:
+    """Runs COMMAND only in the run of this engine, which the `engines` command must have listed."""
+    name, command = arguments.word("ENGINE"), [arguments.word("the command"), *arguments.rest()]
+    if name not in context.variants:
+        raise CommandError(f"the `engines` command lists {' and '.join(context.variants)}, but not {name!r}")
+    if name == context.variant:
+        execute(context, command)
 
 
 @verb("quietly COMMAND")

@@ -1,9 +1,9 @@
 """Scenario verbs for links and in-flight messages. The partition shapes are defined in faults/shapes.py."""
 
-from quorate.protocols.core import Message, NodeId
+from quorate.protocols.core import NodeId
 from quorate.testkit.engine_simulator.faults import shapes
-from quorate.testkit.engine_simulator.scenario.context import CommandError, ScenarioContext
-from quorate.testkit.engine_simulator.scenario.language import Arguments, verb
+from quorate.testkit.engine_simulator.scenario.context import CommandError, InFlight, ScenarioContext
+from quorate.testkit.engine_simulator.scenario.language import Arguments, number, verb
 from quorate.testkit.engine_simulator.trace import describe
 
 SETTLE_ROUNDS_MAX = 200
@@ -13,25 +13,38 @@ idle.
 GROUP_SEPARATOR = "/"
 """The separator between two groups of nodes."""
 
-PendingMessage = tuple[NodeId, NodeId, Message]
-
 
 # --- messages ---
 
 
-def matching(context: ScenarioContext, arguments: Arguments) -> list[PendingMessage]:
-    """Returns the in-flight messages on the links that the arguments name, or on all links if there are no arguments."""
-    waiting = context.world.mailbox.waiting
+def matching(context: ScenarioContext, arguments: Arguments) -> list[InFlight]:
+    """Returns the messages that the arguments select, in the order in which they were sent. No argument selects all links.
+
+    `LINK#2` selects the second message on the link. A delayed message is selected only in that way.
+    """
     if not arguments.more:
-        return list(waiting)
-    pairs = arguments.pairs()
-    return [one for one in waiting if one[:2] in pairs]
+        return moving(context)
+    waiting, selected = context.world.mailbox.waiting, set[InFlight]()
+    for word in arguments.rest():
+        link, has_position, position = word.partition("#")
+        pairs = Arguments(context.nodes, [link]).pairs()
+        on_link = [one for one in waiting if (one.source, one.destination) in pairs]
+        if has_position:
+            selected.update(on_link[number(position, "the position after #", least=1) - 1 :][:1])
+        else:
+            selected.update(one for one in on_link if not one.is_delayed)
+    return [one for one in waiting if one in selected]
 
 
-def deliver_messages(context: ScenarioContext, messages: list[PendingMessage]) -> None:
+def moving(context: ScenarioContext) -> list[InFlight]:
+    """Returns the messages in flight that are not delayed."""
+    return [one for one in context.world.mailbox.waiting if not one.is_delayed]
+
+
+def deliver_messages(context: ScenarioContext, messages: list[InFlight]) -> None:
     for one in messages:
         context.world.mailbox.waiting.remove(one)
-        context.world.deliver(*one)
+        context.world.deliver(one.source, one.destination, one.message)
         context.run_due_events()
 
 
@@ -39,9 +52,9 @@ def deliver_all(context: ScenarioContext) -> None:
     """Delivers messages until none is in flight."""
     for _ in range(SETTLE_ROUNDS_MAX):
         context.run_due_events()
-        if not context.world.mailbox.waiting:
+        if not (messages := moving(context)):
             return
-        deliver_messages(context, list(context.world.mailbox.waiting))
+        deliver_messages(context, messages)
     context.record("--", f"still not settled after {SETTLE_ROUNDS_MAX} rounds")
 
 
@@ -62,20 +75,28 @@ def drop(context: ScenarioContext, arguments: Arguments) -> None:
     """Drops the messages in flight."""
     for one in matching(context, arguments):
         context.world.mailbox.waiting.remove(one)
-        context.record("--", f"lost {one[0]}>{one[1]} {describe(one[2])}")
+        context.record("--", f"lost {one.source}>{one.destination} {describe(one.message)}")
 
 
 @verb("duplicate [LINK...]")
 def duplicate(context: ScenarioContext, arguments: Arguments) -> None:
     """Duplicates the messages in flight."""
-    context.world.mailbox.waiting += matching(context, arguments)
+    for one in matching(context, arguments):
+        context.world.mailbox.add(one.source, one.destination, one.message)
+
+
+@verb("delay [LINK...]")
+def delay(context: ScenarioContext, arguments: Arguments) -> None:
+    """Delays the messages in flight, so that later ones overtake them. A delayed message arrives only when `deliver` names its position."""
+    for one in matching(context, arguments):
+        one.is_delayed = True
 
 
 @verb("waiting")
 def waiting(context: ScenarioContext, arguments: Arguments) -> None:
     """Prints the messages in flight."""
-    for source, destination, message in context.world.mailbox.waiting:
-        context.record(f"{source}>{destination}", describe(message))
+    for one in context.world.mailbox.waiting:
+        context.record(f"{one.source}>{one.destination}", describe(one.message))
 
 
 # --- connectivity ---

@@ -5,13 +5,15 @@ from inspect import signature
 from quorate.protocols.core import NodeId
 from quorate.testkit.engine_simulator.scenario.context import CommandError, ScenarioContext
 from quorate.testkit.engine_simulator.scenario.language import Arguments, number, verb
-from quorate.testkit.engine_simulator.scenario.links import deliver_all
+from quorate.testkit.engine_simulator.scenario.links import deliver_all, deliver_messages, moving
 from quorate.testkit.engine_simulator.world.node import Node
 
 NODES_MAX = 9
 TICKS_MAX = 10_000
 """The maximum number of ticks per command, which keeps a command from running for minutes."""
 CAMPAIGN_TICKS_MAX = 1_000
+STEP_TICKS_MAX = 500
+"""Longer than any default timeout, so a cluster that does nothing for this long is blocked or idle."""
 DRIFT_PPM_MAX = 900_000
 """The maximum clock drift, in parts per million. Beyond this, a clock would almost stop or run twice as fast, which is not
 realistic drift.
@@ -33,7 +35,7 @@ def cluster(context: ScenarioContext, arguments: Arguments) -> None:
         name, dot, option = key.rpartition(".")
         known = list(signature(context.engine.configure).parameters)
         if not equals or option not in known:
-            raise CommandError(f"expected option=value, got {word!r}; the options of {context.engine.name} are {' '.join(known)}")
+            raise CommandError(f"expected option=value, got {word!r}; the options of {context.engine.name} are {' '.join(known) or 'none'}")
         (own.setdefault(name, {}) if dot else every)[option] = number(figure, option, least=-1)
     try:
         context.start_cluster(count, every, own)
@@ -55,7 +57,7 @@ def advance_tick(context: ScenarioContext, node: Node) -> None:
 def tick(context: ScenarioContext, arguments: Arguments) -> None:
     """Advances NODE's clock by COUNT ticks (default 1). NODE handles each tick separately."""
     node = arguments.running()
-    for _ in range(arguments.number("COUNT", otherwise=1)):
+    for _ in range(ticks(arguments) if arguments.more else 1):
         advance_tick(context, node)
 
 
@@ -90,6 +92,21 @@ def run(context: ScenarioContext, arguments: Arguments) -> None:
     for _ in range(ticks(arguments)):
         advance_time(context)
         deliver_all(context)
+
+
+@verb("step")
+def step(context: ScenarioContext, arguments: Arguments) -> None:
+    """Delivers the messages in flight. If there are none, advances global time until a node does something."""
+    if messages := moving(context):
+        deliver_messages(context, messages)
+        return
+    lines = context.world.trace.lines
+    before = len(lines)
+    for _ in range(STEP_TICKS_MAX):
+        advance_time(context)
+        if len(lines) > before:
+            return
+    context.record("--", f"nothing happens in {STEP_TICKS_MAX} ticks")
 
 
 def ticks(arguments: Arguments) -> int:

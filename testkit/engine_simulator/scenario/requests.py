@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from quorate.protocols.core import AddLearner, Configuration, ForcePrimary, Member, MembershipChange, NodeId, PromoteLearner, RemoveMember
-from quorate.testkit.engine_simulator.scenario.context import CommandError, ScenarioContext
+from quorate.testkit.engine_simulator.scenario.context import CommandError, ScenarioContext, Write
 from quorate.testkit.engine_simulator.scenario.language import Arguments, verb
 from quorate.testkit.engine_simulator.workload import Operation, Outcome
 from quorate.testkit.engine_simulator.world.world import member
@@ -26,11 +26,24 @@ def response_printer(context: ScenarioContext, label: str) -> Callable[[Operatio
     return settle
 
 
-@verb("propose NODE VALUE")
+@verb("propose NODE|leader VALUE")
 def propose(context: ScenarioContext, arguments: Arguments) -> None:
-    """Asks NODE to replicate VALUE."""
-    node, value = arguments.node(), arguments.word("VALUE")
-    submit(context, node.name, Operation("write", response_printer(context, f'"{value}"'), data=value.encode()))
+    """Asks NODE, or the leader with the highest term, to replicate VALUE."""
+    name, value = arguments.word("the node"), arguments.word("VALUE")
+    node = context.world.leader() if name == "leader" else context.nodes[arguments.known(name)]
+    write, print_response = Write(value), response_printer(context, f'"{value}"')
+    context.world.writes.append(write)
+
+    def settle(operation: Operation, outcome: Outcome, leader: NodeId | None) -> None:
+        write.outcome, write.index = outcome, operation.index
+        print_response(operation, outcome, leader)
+
+    if node is None or node.core is None:
+        write.outcome = Outcome.REFUSED
+    if node is None:
+        context.record("--", "nobody leads")
+    else:
+        submit(context, node.name, Operation("write", settle, data=value.encode()))
 
 
 @verb("read NODE")

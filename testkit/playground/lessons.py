@@ -1,0 +1,53 @@
+"""The prepared scenarios: the lessons, and for each ablation a short run that shows what breaks.
+
+Their expectations are checked whenever they are opened, so a change of an engine cannot make a caption untrue unnoticed.
+"""
+
+from functools import cache
+from importlib.resources import files
+
+from quorate.testkit.engine_simulator.scenario import ScenarioError, variants
+from quorate.testkit.playground.protocols import engine_of, title_of
+from quorate.testkit.playground.replay import Replay, in_small_steps, replay
+from quorate.testkit.playground.script import parse
+
+LESSONS = (
+    *("election", "log-repair", "old-term", "push-or-pull", "lost-write"),
+    *("paxos", "livelock", "multi-paxos", "fast-paxos"),
+    *("2pc-blocking", "3pc-partition"),
+)
+"""The names of the lessons, in the order in which they are best taken."""
+COUNTEREXAMPLES = "counterexamples.txt"
+
+
+def source(file: str) -> str:
+    return files(__package__).joinpath("scenarios", file).read_text("utf-8")
+
+
+def titles() -> dict[str, str]:
+    return {name: parse(source(f"{name}.txt"), name).title for name in LESSONS}
+
+
+@cache
+def counterexamples() -> dict[str, list[str]]:
+    """Returns the commands with which each variant violates an invariant, while its intact engine does not."""
+    rows = (line.partition(" ") for line in source(COUNTEREXAMPLES).splitlines() if not line.startswith("#"))
+    return {variant: commands.split("; ") for variant, _, commands in rows}
+
+
+def open_scenario(text: str, file: str, names: tuple[str, ...] = ()) -> Replay:
+    return replay(in_small_steps(parse(text, file, names), file))
+
+
+def open_lesson(name: str) -> Replay:
+    """Runs a lesson, or the counterexample of a variant."""
+    if name in LESSONS:
+        return open_scenario(source(f"{name}.txt"), name)
+    if name not in counterexamples():
+        raise ScenarioError(f"unknown lesson {name!r:.100}; the lessons are {', '.join(LESSONS)}")
+    row, engine = variants.ablation_of(name), engine_of(name)
+    assert row is not None, name
+    start, *commands = counterexamples()[name]
+    caption = f"# Both runs get the same actions. Only the first has the safeguard that {row.safeguard} ({row.source})."
+    blocks = (f"# {title_of(name)}", f"{caption}\nengines {engine} {name}\n{start}", "\n".join((caption, *commands)))
+    return open_scenario("\n\n".join(blocks), name)

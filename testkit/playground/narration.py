@@ -1,0 +1,192 @@
+"""Says in plain English what a step did. Every sentence comes from an event, a write or a message of the engine, or from a fault."""
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from quorate.protocols.core import Effects, Note
+from quorate.testkit.engine_simulator.faults.shapes import Pair
+from quorate.testkit.engine_simulator.scenario.context import ScenarioWorld
+from quorate.testkit.playground.frames import IDLE, cut_links
+from quorate.testkit.playground.messages import HEARTBEAT, describe_message, list_entries, show_field
+from quorate.testkit.playground.protocols import Presentation
+
+SENTENCES_MAX = 30
+RECEIVERS = "\0"
+"""Marks the place of the receivers in a sentence until they are all known. No value can contain this character."""
+
+EVENTS = {
+    "pre_vote": "timed out",
+    "campaign": "began to campaign in {Term} {term}",
+    "voted": "",  # The reply says the same.
+    "became_leader": "became the leader of {Term} {term}",
+    "became_follower": "followed {leader} in {Term} {term}",
+    "became_follower without a leader": "took the follower role in {Term} {term}",
+    "stepped_down": "stepped down",
+    "quorum_lost": "heard from no majority for a whole election timeout",
+    "truncated": "removed the entries after index {index} from the log",
+    "append_lost": "noticed that {peer} is missing entries",
+    "accept_lost": "noticed that {peer} is missing entries",
+    "ship_lost": "noticed that {peer} is missing entries",
+    "follower_lost_log": "noticed that {peer} has lost entries that it had acknowledged",
+    "ack_beyond_log": "ignored an acknowledgement of entries beyond the end of the log",
+    "message_unknown": "ignored a message of an unknown type from {sender}",
+    "divergence_refused": "refused to remove committed entries for {sender}",
+    "configuration_appended": "appended a configuration with the members {members}",
+    "configuration_committed": "committed the configuration at index {index}",
+    "removed": "left the cluster",
+    "transfer_started": "began to transfer the leadership to {to}",
+    "transfer_done": "saw that {to} has taken over",
+    "transfer_failed": "gave up the leadership transfer",
+    "transfer_declined": "declined to take over",
+    "take_over_declined": "declined to take over",
+    "compacted": "compacted the log up to index {index}",
+    "snapshot_transfer": "began to send the snapshot at index {index} to {to}",
+    "snapshot_transferred": "finished the attempt to send a snapshot to {to}",
+    "snapshot_installed": "installed the snapshot at index {index}",
+    "snapshot_void": "discarded a snapshot of an abandoned history",
+    "snapshot_inside_window": "postponed compaction until a membership change takes effect",
+    "looking": "began to look for a leader ({reason})",
+    "elected": "won the election",
+    "following": "accepted {leader} as the winner",
+    "epoch_proposed": "chose epoch {term}, which is above any that a majority has accepted",
+    "synchronizing": "began to synchronize the followers",
+    "up_to_date": "finished synchronizing with {leader}",
+    "follower_silent": "closed the connection to {peer}, which is silent",
+    "link_broken": "closed the connection to {peer}",
+    "asking": "timed out",
+    "preparing": "began phase 1 of ballot {term}",
+    "promised": "",  # The promise says the same.
+    "preempted": "gave up the ballot, because ballot {by} is higher",
+    "gap_filled": "filled the gap in slot {slot} with a no-op",
+    "chosen_out_of_order": "learned that slot {slot} is chosen, before an earlier slot",
+    "fast_round": "opened a fast round from slot {first}",
+    "fast_round_ends": "ended the fast round",
+    "collision": "saw a collision: no value can get a fast quorum in slot {slot}",
+    "collides_too_often": "paused the fast rounds, because they collide too often",
+    "recovers": "began to recover slot {slot} from a collision without the coordinator",
+    "value_lacking": "lacked the value that was voted for in slot {slot}",
+    "votes_lost": "missed the votes in slot {slot}",
+    "value_proposed_again": "proposed a value again",
+    "value_given_up": "gave up a value, whose outcome is unknown",
+    "became_primary": "became the primary of generation {term}",
+    "follows": "followed the primary {primary}",
+    "promoted_by_hand": "was promoted by an operator",
+    "retired": "retired in favour of {heir}",
+    "errant_truncated": "discarded the committed entries after index {index}, which the new primary lacks",
+    "started_over": "discarded all data to copy the new primary",
+    "semisync_on": "began to wait for replicas before committing",
+    "semisync_off": "stopped waiting for replicas before committing",
+    "chosen": "learned that {value} is chosen",
+    "logged": "logged the state {state}",
+}
+"""What a node did when it reported each kind of event. The past tense fits one node as well as several."""
+
+SIMULATOR_LINES = {
+    r"(n\d+) crashes": r"\1 crashed.",
+    r"(n\d+) starts, .*": r"\1 started from the data on its disk.",
+    r'(n\d+) answers (".*"): done.*': r"\1 acknowledged \2 to the client.",
+    r'(n\d+) answers (".*"): refused.*': r"The client was told that \2 was not written.",
+    r'(n\d+) answers (".*"): unknown': r"The client does not know whether \2 was written.",
+    r"(n\d+) answers (.*): done.*": r"\1 completed the request: \2.",
+    r"-- lost (n\d+)>(n\d+) (\w+).*": r"\3 from \1 to \2 was lost.",
+    r"-- nobody leads": "There is no leader.",
+    r"-- nothing happens.*": IDLE,
+    r"VIOLATION .*": "",  # The frame has its own field for a violation.
+    r"-- (.*)": r"\1.",
+    r"(.*)": r"\1.",
+}
+"""Rewrites the lines that the simulator prints. The first pattern that matches applies."""
+SILENT_COMMANDS = {
+    "duplicate": "The network made a copy.",
+    "delay": "The network holds this back, so that later messages overtake it.",
+    "pause": "{} was paused.",
+    "resume": "{} continued.",
+    "hold": "The disk of {} stopped syncing.",
+    "sync": "The disk of {} synced.",
+}
+
+
+class Act(NamedTuple):
+    """Something that a node did. `subject` is empty if `text` is a whole sentence."""
+
+    subject: str
+    text: str
+    is_routine: bool = False
+
+
+class Narrator:
+    """Collects what the commands of a step do."""
+
+    def __init__(self, presentation: Presentation) -> None:
+        self._presentation = presentation
+        self._acts: dict[Act, list[str]] = {}
+        """The acts in the order of their first occurrence, each with the receivers of its message."""
+
+    def observe(self, world: ScenarioWorld, command: str, cut_before: list[Pair]) -> None:
+        """Adds the events of a command that has just run. With `quietly`, messages and log writes are omitted."""
+        verb, *arguments = command.split()
+        cuts = cut_links(world)
+        sentences = [*_link_changes(cut_before, cuts, "healed"), *_link_changes(cuts, cut_before, "cut")]
+        if verb in SILENT_COMMANDS:
+            sentences.append(SILENT_COMMANDS[verb].format(*arguments))
+        self._acts.update({Act("", sentence): [] for sentence in sentences})
+        events = world.trace.events
+        if verb in ("deliver", "step"):  # The nodes act at the same time, so their notable events may come first.
+            events = sorted(events, key=lambda pair: isinstance(pair[1], str) or not pair[1].notes)
+        for who, event in events:
+            if isinstance(event, str):
+                self._acts.setdefault(Act("", _simulator_sentence(f"{who} {event}")), [])
+                continue
+            for note in event.notes:
+                self._acts.setdefault(Act(who, self._describe(note)), [])
+            if verb != "quietly":
+                self._observe_effects(who, event, cuts)
+
+    def _observe_effects(self, who: str, effects: Effects, cuts: list[Pair]) -> None:
+        if effects.entries:
+            self._acts.setdefault(Act(who, f"wrote {list_entries(effects.entries)} at index {effects.entries[0].index}"), [])
+        if effects.committed:
+            self._acts.setdefault(Act(who, f"committed {list_entries(effects.committed)}"), [])
+        for refused in effects.refused:
+            self._acts.setdefault(Act(who, f"could not complete a request: {refused.detail or refused.reason.value}"), [])
+        for send in (*effects.sends, *effects.sends_after_sync):
+            text = describe_message(send.message, RECEIVERS, self._presentation)
+            sentence = text.sentence + " (the link is cut)" * ((who, send.to) in cuts and RECEIVERS in text.sentence)
+            self._acts.setdefault(Act(who, sentence, text.style == HEARTBEAT), []).append(send.to)
+
+    def _describe(self, note: Note) -> str:
+        words = {name: show_field(name, value, self._presentation) for name, value in note.fields.items()}
+        term = next((words[name] for name in ("term", "epoch", "ballot", "generation") if name in words), "")
+        kind = note.kind + " without a leader" * (note.kind == "became_follower" and not note.fields["leader"])
+        reason = words.get("reason", "").replace("_", " ")
+        return EVENTS[kind].format_map({**words, "term": term, "reason": reason, "Term": self._presentation.term})
+
+    def take_story(self) -> list[str]:
+        """Returns the sentences since the last call. Heartbeats appear only if nothing else happened."""
+        acts, self._acts = {act: receivers for act, receivers in self._acts.items() if act.text}, {}
+        is_eventful = not all(act.is_routine for act in acts)
+        subjects: dict[str, list[str]] = {}
+        for act, receivers in acts.items():
+            if not (act.is_routine and is_eventful):
+                subjects.setdefault(act.text.replace(RECEIVERS, listed(receivers)), []).append(act.subject)
+        story = [f"{listed(names)} {text}." if names[0] else text for text, names in subjects.items()]
+        return story if len(story) <= SENTENCES_MAX else ["Earlier events are omitted.", *story[-SENTENCES_MAX:]]
+
+
+def listed(names: Iterable[str]) -> str:
+    *others, last = sorted(set(names)) or [""]
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def _simulator_sentence(line: str) -> str:
+    return next(found.expand(template) for pattern, template in SIMULATOR_LINES.items() if (found := re.fullmatch(pattern, line)))
+
+
+def _link_changes(these: list[Pair], others: list[Pair], verb: str) -> Iterator[str]:
+    """Describes the links that are among `these` but not among `others`."""
+    changed = [pair for pair in these if pair not in others]
+    names = [f"{one}–{other}" for one, other in changed if one < other and (other, one) in changed]
+    names += [f"{one}→{other}" for one, other in changed if (other, one) not in changed]
+    if names:
+        yield f"The link {names[0]} was {verb}." if len(names) == 1 else f"The links {listed(names)} were {verb}."

@@ -1,0 +1,135 @@
+"""Runs a script in the simulator, and returns a frame for each step and variant. The same script always gives the same frames."""
+
+from dataclasses import replace
+
+from quorate.testkit.engine_simulator.invariants.committed_log import Violation
+from quorate.testkit.engine_simulator.scenario import ScenarioError, variants
+from quorate.testkit.engine_simulator.scenario.context import CommandError, ScenarioContext
+from quorate.testkit.engine_simulator.scenario.interpreter import run_command, take_output
+from quorate.testkit.engine_simulator.scenario.links import SETTLE_ROUNDS_MAX, moving
+from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.playground.frames import Frame, cut_links, frame_of
+from quorate.testkit.playground.narration import Narrator
+from quorate.testkit.playground.protocols import PROTOCOLS, engine_of
+from quorate.testkit.playground.script import Script, Step, addressed, verb_of
+
+EVENTS_MAX = 100_000
+"""The number of ticks and deliveries in one run. It keeps a request from occupying the server for more than seconds."""
+INSPECTING_VERBS = ("expect", "state", "log", "waiting")
+
+
+class BoundedContext(ScenarioContext):
+    """A context that refuses to simulate more than `EVENTS_MAX` events."""
+
+    event_count = 0
+
+    def run_due_events(self) -> None:
+        self.event_count += 1
+        if self.event_count > EVENTS_MAX:
+            raise CommandError(f"the playground simulates at most {EVENTS_MAX:,} ticks and messages; start a new run")
+        super().run_due_events()
+
+
+class Run:
+    """The run of one variant. It stops at the first violation, because the simulated node is then in the middle of a step."""
+
+    def __init__(self, variant: str, script: Script) -> None:
+        self.context = BoundedContext(variants.load(variant), Node)
+        self.context.variants = script.variants
+        variants.select(self.context, variant)
+        self.variant = variant
+        self.output: list[str] = []
+        self._presentation = PROTOCOLS[engine_of(variant)]
+        self._narrator = Narrator(self._presentation)
+        self._violation: Violation | None = None
+
+    def execute(self, command: str, where: str) -> None:
+        context, verb = self.context, verb_of(command)
+        if self._violation is not None and verb != "expect":
+            return
+        cut_before = cut_links(context.world) if context.has_cluster else []
+        violation = run_command(context, command, where)
+        printed = take_output(context)
+        if context.has_cluster and self._violation is None:
+            self._violation = violation
+            self.output += printed
+            if verb not in INSPECTING_VERBS and addressed(command)[0] in ("", self.variant):
+                self._narrator.observe(context.world, addressed(command)[1], cut_before)
+            context.world.trace.events.clear()
+
+    def frame(self) -> Frame:
+        """Returns the current picture, with the story of what has happened since the last call."""
+        if not self.context.has_cluster:
+            raise ScenarioError(f"a scenario must begin with a `cluster` command for {self.variant}")
+        return frame_of(self.context.world, self._presentation, self._narrator.take_story(), self._violation)
+
+
+class Replay:
+    """The runs of a script's variants, which can be continued with further steps."""
+
+    def __init__(self, script: Script) -> None:
+        self.script = replace(script, steps=[])
+        self.frames: list[list[Frame]] = []
+        self.outputs: list[list[str]] = []
+        """What each step printed in the run of the first variant."""
+        self._runs = [Run(variant, script) for variant in script.variants]
+        self.continue_with(script)
+
+    def leads_to(self, script: Script) -> bool:
+        """Returns True if `script` begins with the commands that have been run."""
+        done, wanted = ([step.commands for step in each.steps] for each in (self.script, script))
+        return script.variants == self.script.variants and wanted[: len(done)] == done
+
+    def continue_with(self, script: Script) -> None:
+        """Runs the remaining steps of `script`. After a ScenarioError, this object must not be used again."""
+        for step in script.steps[len(self.frames) :]:
+            for run in self._runs:
+                run.output = []
+                for command in step.commands:
+                    run.execute(command, f"step {len(self.frames)}")
+            frames = [run.frame() for run in self._runs]
+            self.frames.append(frames if self.frames else [replace(frame, story=[]) for frame in frames])
+            self.outputs.append(self._runs[0].output)
+        self.script = script
+
+
+def replay(script: Script) -> Replay:
+    """Runs a script, and raises ScenarioError if it is invalid or one of its expectations fails."""
+    script.check()
+    return Replay(script)
+
+
+def in_small_steps(script: Script, file: str) -> Script:
+    """Divides the blocks of a scenario file into steps that each change the picture once. The first block, the set-up, stays whole.
+
+    `settle` becomes one `deliver` for each round of messages. The commands for one variant run at the same time as those for the other.
+    """
+    script.check()
+    runs = [Run(variant, script) for variant in script.variants]
+    steps: list[Step] = []
+    for block in script.steps:
+        parts: list[Step] = [Step([], block.caption)]
+        taken = dict.fromkeys(script.variants, 0)
+        for command, line in zip(block.commands, block.lines):
+            variant, bare = addressed(command)
+            affected = [run for run in runs if run.variant == variant] or runs
+            is_settling = bare == "settle" and bool(steps)
+            for _ in range(SETTLE_ROUNDS_MAX if is_settling else 1):
+                if is_settling and not any(moving(run.context) for run in affected):
+                    break
+                small = command.removesuffix("settle") + "deliver" if is_settling else command
+                is_visible = _changes_the_picture(affected, small, f"{file}:{line}") and bool(steps)
+                position = max(taken[run.variant] for run in affected) + is_visible
+                if position > len(parts):
+                    parts.append(Step([], block.caption))
+                parts[max(position - 1, 0)].commands.append(small)
+                taken.update(dict.fromkeys((run.variant for run in affected), position))
+        steps += parts
+    return replace(script, steps=steps)
+
+
+def _changes_the_picture(runs: list[Run], command: str, where: str) -> bool:
+    before = [replace(run.frame(), story=[]) for run in runs if run.context.has_cluster]
+    for run in runs:
+        run.execute(command, where)
+    return before != [replace(run.frame(), story=[]) for run in runs if run.context.has_cluster]
