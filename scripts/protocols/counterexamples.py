@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from random import Random
+from runpy import run_path
 from sys import stdout
 
 from quorate.testkit.demo import argument_parser
@@ -25,6 +26,7 @@ from quorate.testkit.playground.script import addressed, cluster_command, parse,
 HEADING = "# ENGINE:ABLATION, and the commands that show what breaks. scripts/protocols/counterexamples.py writes this file.\n"
 ROOT = Path(__file__).parents[2]
 SCENARIOS = ROOT / "tests" / "scenarios"
+SCHEDULES = ROOT / "tests" / "deterministic" / "protocols" / "ablation_schedules.py"
 FILE = ROOT / "testkit" / "playground" / "scenarios" / lessons.COUNTEREXAMPLES
 MOVE_COUNT = 40
 COMMON = ("step", "settle", "deliver {a}>{b}", "deliver {a}>", "propose {leader} {value}", "restart {a}", "heal")
@@ -39,6 +41,11 @@ RARE = (
     *("quietly wait 55; quietly drop; campaign {a}; step; step", "quietly wait 55; quietly drop; campaign {a}; campaign {b}; step; step"),
     "isolate {leader}; propose {leader} {value}; quietly run 120; propose leader {value}; settle",
     "propose {leader} {value}; deliver {leader}>{a}; drop {leader}>; kill {leader}; quietly wait 55; quietly drop; campaign {b}; settle",
+    "isolate {leader}; pause {leader}; quietly run 120; propose leader {value}; settle; resume {leader}; lease {leader}; read {leader}",
+    "lease {leader}; cut {leader}>{a} {a}>{leader}; campaign {a}; settle; propose leader {value}; settle; lease {leader}",
+    "propose {leader} {value}; step; step; drop; kill {leader}; quietly wait 55; quietly drop; campaign {a}; step; step; step; step; read {a}",
+    "quietly wait 55; quietly drop; campaign {a}; step; step; deliver {a}>{b}; duplicate {b}>{a}; deliver {b}>{a}",
+    "quietly wait 55; quietly drop; hold {a}; campaign {a}; settle; propose {a} {value}; settle; kill {a} --lose-unsynced; restart {a}",
     "isolate {a}; propose {leader} {value}; settle; kill {leader}; heal; quietly run 120; restart {leader}",
 )
 
@@ -111,7 +118,12 @@ def main() -> None:
     options = argument_parser(__doc__, tries=100, seed=0).parse_args()
     found = {variant: commands for variant, commands in lessons.counterexamples().items() if shows(variant, commands)}
     wanted = [f"{engine}:{name}" for engine in PROTOCOLS for name, row in variants.ablations_of(engine).items() if row.kind == SAFETY]
-    texts = [*(lessons.source(f"{name}.txt") for name in lessons.LESSONS), *(path.read_text() for path in sorted(SCENARIOS.iterdir()))]
+    schedules = [schedule for schedule, *_ in run_path(str(SCHEDULES))["SCHEDULES"]]
+    texts = [
+        *schedules,
+        *(lessons.source(f"{name}.txt") for name in lessons.LESSONS),
+        *(path.read_text() for path in sorted(SCENARIOS.iterdir())),
+    ]
     for variant in (each for each in wanted if each not in found):
         rng = Random(f"{options.seed}/{variant}")
         sources = [*(partial(written_commands, text) for text in texts), *[partial(random_commands, rng)] * options.tries]

@@ -1,6 +1,7 @@
 """Renders the playground as one HTML file, which either talks to the server or replays a recording offline."""
 
 from dataclasses import asdict
+from typing import Any
 
 from quorate.cluster.http.templating import environment, policy, source
 from quorate.testkit.engine_simulator.scenario.variants import ablations_of
@@ -11,7 +12,7 @@ from quorate.testkit.playground.replay import Replay
 PACKAGE = "quorate.testkit.playground"
 
 
-def recording(replay: Replay, known_count: int = 0) -> dict[str, object]:
+def recording(replay: Replay, known_count: int = 0) -> dict[str, Any]:
     """Returns a replay as JSON data, without the first `known_count` steps."""
     script = replay.script
     steps = [

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate.testkit.engine_simulator.engines import load
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.scenario import VERBS, Scenario, ScenarioError
+from quorate.testkit.engine_simulator.scenario.variants import load
 from tests.support.paths import ROOT
 
 FOLDER = ROOT / "tests" / "scenarios"
@@ -107,6 +107,10 @@ MISTAKES = {
     "cluster 3 election_ticks=2": "election_ticks (2) must be at least 3 times heartbeat_ticks",
     "deliver n1>n9": "unknown node 'n9'",
     "deliver >": "a link must have the form 'n1>n2', 'n1>', '>n1' or 'n1', got '>'",
+    "tick n1 10001": "COUNT must be at most 10000",
+    "drop n1>n2#0": "the position after # must be at least 1, got 0",
+    "engines raft": "`engines` must come before `cluster`",
+    "on zab step": "the `engines` command lists raft, but not 'zab'",
     "cut": "`cut` requires at least one LINK argument",
     "partition n1 n2": "/ between two groups of nodes is missing",
     "partition n1 / n1": "expected two non-empty, disjoint groups of nodes separated by '/'",
@@ -153,6 +157,7 @@ def test_a_scenario_begins_with_a_cluster() -> None:
 LED = "cluster 3 election_ticks=10 heartbeat_ticks=2 lease_ticks=3\nelect n1\npropose n1 a\nquietly settle\nkill n3\n"
 
 HOLDS = ("leader n1", "term 1", "committed 2 n1 n2", "committed 2", "voters n1 n2 n3", "down n3", "agreement")
+HOLDS += ("role follower n2", "values n2 a", "output n3 crashes")
 FAILS = {
     "leader n2": "expected the leader to be n2, got n1",
     "leader nobody": "expected the leader to be nobody, got n1",
@@ -160,6 +165,9 @@ FAILS = {
     "committed 3": "expected commit of n1 to be 3, got 2",
     "committed 2 n3": "expected commit of n3 to be 2, got down",
     "voters n1 n2": "expected the voters to be n1 n2, got n1 n2 n3",
+    "role leader": "expected role of n2 to be leader, got follower",
+    "values n2": "expected the values of n2 to be none, got a",
+    "output n2 crashes": "no line of the output contains 'n2 crashes'",
     "down n2": "expected n2 to be down, got follower term=1",
 }
 
@@ -182,3 +190,14 @@ def test_an_expectation_that_fails_is_an_error_that_no_rewriting_accepts(expecta
 def test_nodes_that_have_applied_different_histories_fail_the_agreement_check() -> None:
     with pytest.raises(ScenarioError, match="the applied states differ: index 1 on n1, 0 on n2, 1 on n3"):
         Scenario(RAFT).run("cluster 3 election_ticks=10 heartbeat_ticks=2 lease_ticks=3\ncut n2\nelect n1\nexpect agreement\n----\n")
+
+
+def test_expected_output_must_appear_in_the_order_of_the_expectations() -> None:
+    with pytest.raises(ScenarioError, match="no line of the output contains 'n1 leads'"):
+        Scenario(RAFT).run(f"{LED}expect output n3 crashes\nexpect output n1 leads\n----\n")
+
+
+def test_the_engines_command_removes_the_safeguard_that_it_names() -> None:
+    assert "VIOLATION" in Scenario(RAFT).run("engines zab raft:VoteNotPersisted\ncluster 3\nelect n1\n----\n")
+    with pytest.raises(ScenarioError, match="this scenario is not written for raft"):
+        Scenario(RAFT).run("engines zab\ncluster 3\n----\n")

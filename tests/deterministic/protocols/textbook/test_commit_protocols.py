@@ -5,6 +5,8 @@ from collections.abc import Callable
 import pytest
 
 from quorate.protocols.textbook.commit_protocols import COORDINATOR, CommitSimulation, State
+from quorate.testkit.engine_simulator.scenario import Scenario
+from quorate.testkit.engine_simulator.scenario.variants import load
 
 NAMES = "a", "b", "c"
 POINTS = [f"{point} {name}" for point in ("asked", "pre-committed", "committed") for name in NAMES]
@@ -64,3 +66,35 @@ def test_with_a_majority_rule_participants_agree_and_the_minority_waits() -> Non
     states = world(3, needs_majority=True, at="pre-committed a", act=crash_and_part).states()
 
     assert {"a": State.PRE_COMMITTED, "b": State.ABORTED, "c": State.ABORTED} == states
+
+
+# --- on simulated nodes, which can restart and receive duplicates ---
+
+ON_NODES = {
+    "a missing vote aborts": ("2pc", "kill n3; propose n1 x; run 10; expect role aborted"),
+    "a lost decision is requested again": ("2pc", "propose n1 x; deliver; deliver; drop; run 15; expect role committed"),
+    "a restarted coordinator keeps its decision": (
+        "2pc",
+        "propose n1 x; deliver; deliver; drop; kill n1; run 30; expect role ready; restart n1; run 15; expect role committed",
+    ),
+    "a restarted participant asks for the decision": (
+        "2pc",
+        "propose n1 x; deliver; kill n3; settle; restart n3; expect role ready n3; run 15; expect role committed",
+    ),
+    "a duplicate does not undo a pre-commit": (
+        "3pc",
+        "propose n1 x; duplicate n1>n2; delay n1>n2#2; deliver; deliver; deliver; deliver n1>n2#1; expect role pre-committed",
+    ),
+    "a missing acknowledgement does not block": ("3pc", "propose n1 x; deliver; kill n3; run 8; expect role committed"),
+    "a coordinator in the minority does not commit": (
+        "3pc-majority",
+        "propose n1 x; deliver; isolate n1; run 30; expect role aborted n2 n3; expect role pre-committed n1",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", ON_NODES)
+def test_a_commit_protocol_survives_what_its_model_allows(name: str) -> None:
+    protocol, commands = ON_NODES[name]
+
+    assert "VIOLATION" not in Scenario(load(protocol)).run("\n".join(["cluster 3", *commands.split("; "), "----"]))

@@ -1,0 +1,78 @@
+"""The lessons and the examples of ablations show what they claim, and would notice if an engine stopped doing so."""
+
+import pytest
+
+from quorate.testkit.engine_simulator.ablations import SAFETY
+from quorate.testkit.engine_simulator.scenario import Scenario, ScenarioError, variants
+from quorate.testkit.playground import lessons
+from quorate.testkit.playground.protocols import PROTOCOLS, engine_of
+from quorate.testkit.playground.script import parse, verb_of
+from tests.support.documentation.pages import page, rows
+
+REGENERATE = "run `python scripts/protocols/counterexamples.py`"
+
+
+@pytest.mark.parametrize("name", lessons.LESSONS)
+def test_a_lesson_meets_its_expectations_and_violates_only_the_invariants_that_it_expects(name):
+    done = lessons.open_lesson(name)
+
+    commands = [command for step in done.script.steps for command in step.commands]
+    for variant, frame in zip(done.script.variants, done.frames[-1]):
+        assert any(command.startswith(f"on {variant} expect output VIOLATION") for command in commands) == bool(frame.violation)
+    assert all(any(frame.story for frame in frames) or before != frames for before, frames in zip(done.frames, done.frames[1:]))
+
+
+@pytest.mark.parametrize("name", lessons.LESSONS)
+def test_every_caption_after_the_set_up_is_backed_by_an_expectation(name):
+    script = parse(lessons.source(f"{name}.txt"), name)
+
+    assert script.title
+    assert 4 <= len(script.steps) <= 5
+    assert all(step.caption for step in script.steps)
+    assert [] == [step.caption for step in script.steps[1:] if "expect" not in map(verb_of, step.commands)]
+
+
+@pytest.mark.full(keep=2)
+@pytest.mark.parametrize("name", lessons.LESSONS)
+def test_a_lesson_is_an_ordinary_scenario(name):
+    text = lessons.source(f"{name}.txt")
+
+    assert "----\n" in Scenario(variants.load(parse(text, name).variants[0])).run(text)
+
+
+def test_a_lesson_refuses_to_open_if_an_engine_makes_a_caption_untrue():
+    text = lessons.source("election.txt").replace("engines raft", "engines raft:VotesTwice").replace("on raft", "on raft:VotesTwice")
+
+    with pytest.raises(ScenarioError, match=r"election:\d+: .* no line of the output contains 'n4 \* voted term=2 candidate=n1'"):
+        lessons.open_scenario(text, "election")
+
+
+def test_the_manual_lists_the_lessons_in_their_order():
+    assert list(lessons.LESSONS) == [name.strip("`") for name, *_ in rows(page("docs/testing/playground.md")) if name.startswith("`")]
+
+
+def test_the_write_that_log_shipping_loses_is_shown_as_lost():
+    shipping, raft = lessons.open_lesson("lost-write").frames[-1]
+
+    assert ["acknowledged", "lost", "acknowledged"] == [write.outcome for write in shipping.writes]
+    assert ["acknowledged", "unknown", "acknowledged"] == [write.outcome for write in raft.writes]
+
+
+@pytest.mark.full(keep=6)
+@pytest.mark.parametrize("variant", lessons.counterexamples())
+def test_the_example_of_an_ablation_violates_an_invariant_only_without_the_safeguard(variant):
+    intact, broken = lessons.open_lesson(variant).frames[-1]
+
+    assert ("", True) == (intact.violation, bool(broken.violation)), REGENERATE
+
+
+def test_every_engine_has_examples_and_every_other_safety_ablation_has_a_seed():
+    without = [
+        f"{engine}:{name}"
+        for engine in PROTOCOLS
+        for name, row in variants.ablations_of(engine).items()
+        if row.kind == SAFETY and row.seed is None and f"{engine}:{name}" not in lessons.counterexamples()
+    ]
+
+    assert [] == without, REGENERATE
+    assert {engine for engine in PROTOCOLS if variants.ablations_of(engine)} == set(map(engine_of, lessons.counterexamples()))
