@@ -43,7 +43,7 @@ RARE = (
     "propose {leader} {value}; deliver {leader}>{a}; drop {leader}>; kill {leader}; quietly wait 55; quietly drop; campaign {b}; settle",
     "isolate {leader}; pause {leader}; quietly run 120; propose leader {value}; settle; resume {leader}; lease {leader}; read {leader}",
     "lease {leader}; cut {leader}>{a} {a}>{leader}; campaign {a}; settle; propose leader {value}; settle; lease {leader}",
-    "propose {leader} {value}; step; step; drop; kill {leader}; quietly wait 55; quietly drop; campaign {a}; step; step; step; step; read {a}",
+    "propose {leader} {value}; step; step; kill {leader}; quietly wait 55; quietly drop; campaign {a}; step; step; step; step; read {a}",
     "quietly wait 55; quietly drop; campaign {a}; step; step; deliver {a}>{b}; duplicate {b}>{a}; deliver {b}>{a}",
     "quietly wait 55; quietly drop; hold {a}; campaign {a}; settle; propose {a} {value}; settle; kill {a} --lose-unsynced; restart {a}",
     "isolate {a}; propose {leader} {value}; settle; kill {leader}; heal; quietly run 120; restart {leader}",

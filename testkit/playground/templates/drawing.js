@@ -46,7 +46,7 @@ function placeMessage(from, to, labelWidth, taken, stage) {
   const length = Math.hypot(to.x - from.x, to.y - from.y), side = {x: (from.y - to.y) / length, y: (to.x - from.x) / length};
   let spot;
   for (const width of [labelWidth, PILL_HEIGHT]) {
-    for (const lane of [11, 0, 41]) {
+    for (const lane of [11, 0, 33, 41, -22, 55]) {
       for (const part of [0.4, 0.34, 0.46, 0.28, 0.52, 0.58, 0.22, 0.64, 0.7, 0.16, 0.76]) {
         const middle = between(from, to, part);
         spot = {x: middle.x + side.x * lane, y: middle.y + side.y * lane, width, height: PILL_HEIGHT};

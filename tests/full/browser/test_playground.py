@@ -27,7 +27,8 @@ PROBLEMS = """(() => {
   const overlap = (one, other) => one.left < other.right - 2 && other.left < one.right - 2
     && one.top < other.bottom - 2 && other.top < one.bottom - 2;
   for (const each of document.querySelectorAll("html, header, footer, #caption, .head, .logs")) {
-    if (each.scrollHeight > each.clientHeight + 1 || each.scrollWidth > each.clientWidth + 1) found.push(`scrolls: ${each.cloneNode().outerHTML}`);
+    const excess = Math.max(each.scrollHeight - each.clientHeight, each.scrollWidth - each.clientWidth);
+    if (excess > 1) found.push(`scrolls: ${each.cloneNode().outerHTML}`);
   }
   if (box(document.querySelector("header")).height > 50) found.push("the header wraps");
   for (const stage of document.querySelectorAll("svg")) {
@@ -63,7 +64,8 @@ class Page:
     def click(self, selector, text=""):
         x, y = self.evaluate(
             f"""(() => {{
-              const box = [...document.querySelectorAll({selector!r})].find((each) => each.textContent.includes({text!r})).getBoundingClientRect();
+              const found = [...document.querySelectorAll({selector!r})].find((each) => each.textContent.includes({text!r}));
+              const box = found.getBoundingClientRect();
               return [box.left + box.width / 2, box.top + box.height / 2];
             }})()"""
         )
