@@ -102,6 +102,11 @@ def test_on_windows_the_other_unix_commands_name_an_alternative_and_all_have_hel
         assert "Usage" in windows.quorate(*words, "--help")
 
 
+def test_on_windows_the_playground_works(windows: Imitation) -> None:
+    assert "is chosen" in windows.quorate("playground", "paxos", "--text")
+    windows.python("-c", "import quorate.testkit.playground.server")
+
+
 def test_on_windows_the_client_commands_work_over_tls(windows: Imitation, tmp_path: Path) -> None:
     windows.quorate("certificates", "create", tmp_path / "own", "--node", "n1")
     with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster:

@@ -18,7 +18,7 @@ from tests.support.waiting import PATIENCE_S, wait_until
 reason = missing()
 pytestmark = pytest.mark.skipif(bool(reason), reason=f"browser: {reason}")
 
-LAPTOP = {"width": 1366, "height": 650, "deviceScaleFactor": 1, "mobile": False}
+LAPTOP = {"width": 1280, "height": 650, "deviceScaleFactor": 1, "mobile": False}
 KEY_CODES = {"Tab": 9, "Enter": 13, "Escape": 27, " ": 32, "End": 35, "Home": 36, "ArrowLeft": 37, "ArrowRight": 39}
 PROBLEMS = """(() => {
   const found = [...probe.errors, ...probe.violations], box = (each) => each.getBoundingClientRect();
