@@ -8,7 +8,7 @@ from typing import NamedTuple
 from quorate.protocols.core import Entry, Kind, Message, original
 from quorate.protocols.shared.log import unpack
 from quorate.testkit.engine_simulator.textbook.commit import CommitMessage
-from quorate.testkit.playground.protocols import Presentation
+from quorate.testkit.playground.protocols import LOG, Presentation
 
 ELECTION, DATA, REPLY, REFUSAL, HEARTBEAT = "election", "data", "reply", "refusal", "heartbeat"
 TERM_FIELDS = ("ballot", "by", "generation")
@@ -171,7 +171,7 @@ def _case_of(key: str, values: dict[str, object]) -> str:
 
 def show_field(name: str, value: object, presentation: Presentation) -> str:
     if isinstance(value, bytes):
-        return list_entries(unpack(value)) if presentation.options else value.decode()
+        return list_entries(unpack(value)) if presentation.family == LOG else value.decode()
     if isinstance(value, int) and name in TERM_FIELDS:
         return presentation.show_term(value)
     return "none" if value is None else str(value)

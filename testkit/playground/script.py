@@ -13,7 +13,8 @@ from quorate.text import quoted
 VARIANTS_MAX = 2
 """The number of engines that fit side by side on a laptop's screen."""
 STEPS_MAX = 2_000
-"""Half an hour of playing. Each step adds a few kilobytes to the page."""
+"""More than half an hour of playing. With full logs, each step adds about 30 kB to the page."""
+COMMANDS_MAX = 3 * STEPS_MAX
 COMMAND_LENGTH_MAX = 300
 CAPTION_LENGTH_MAX = 2_000
 
@@ -41,6 +42,8 @@ class Script:
         check_variants(self.variants)
         if not 1 <= len(self.steps) <= STEPS_MAX:
             raise ScenarioError(f"a scenario must have from 1 to {STEPS_MAX:,} steps, got {len(self.steps):,}")
+        if sum(len(step.commands) for step in self.steps) > COMMANDS_MAX:
+            raise ScenarioError(f"a scenario must have at most {COMMANDS_MAX:,} commands")
         _check_line("the title", self.title, CAPTION_LENGTH_MAX)
         for step in self.steps:
             _check_line("a caption", step.caption, CAPTION_LENGTH_MAX)

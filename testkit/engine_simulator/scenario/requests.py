@@ -3,6 +3,7 @@
 The TARGET argument of a verb does not have to name an existing node. The engine decides how to handle an unknown target.
 """
 
+import re
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -76,8 +77,8 @@ def change(context: ScenarioContext, arguments: Arguments) -> None:
     wanted: MembershipChange
     if what == "add":
         target = arguments.word("TARGET")
-        if target[0] != "n" or not target[1:].isdecimal():
-            raise CommandError(f"a node name must be 'n' followed by a number, got {target!r}")
+        if not re.fullmatch("n[1-9][0-9]?", target):
+            raise CommandError(f"a node name must be 'n' followed by a number from 1 to 99, got {target!r}")
         promote = arguments.more and arguments.one_of("the last argument", ("promote",)) == "promote"
         known = context.nodes.get(target)
         if known is None:

@@ -77,7 +77,8 @@ class CommitNode(TextbookCore):
         self._party.receive(COORDINATOR if sender == FIRST else sender, message.kind, State(message.state) if message.state else None)
 
     def tick(self, elapsed: int) -> None:
-        self._world.run(self._world.now_ms + elapsed * TICK_MS)
+        """Advances by one tick even if the clock has jumped, as the election timers of the engines do."""
+        self._world.run(self._world.now_ms + TICK_MS)
 
     def take(self) -> Effects | None:
         state = self._party.state

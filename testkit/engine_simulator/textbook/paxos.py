@@ -42,8 +42,6 @@ class ProposerNode(TextbookCore):
         self.proposer: Proposer | None = None
         self._round = self._silent_ticks = 0
         self._acceptors = [member.name for member in members.members if member.name not in PROPOSERS]
-        if not self._acceptors:
-            raise ValueError(f"Basic Paxos needs at least {len(PROPOSERS) + 1} nodes, because n1 and n2 are proposers")
 
     def recover(self, saved: Message) -> None:
         assert isinstance(saved, Round), saved
@@ -112,7 +110,9 @@ class PaxosChecker(TextbookChecker):
 
     def __init__(self, engine: EngineTraits, bootstrap: Configuration, nodes: Mapping[NodeId, ObservedNode]) -> None:
         super().__init__(engine, bootstrap, nodes)
-        self._quorum = majority(max(1, len(bootstrap.members) - len(PROPOSERS)))
+        if len(bootstrap.members) <= len(PROPOSERS):
+            raise ValueError(f"Basic Paxos needs at least {len(PROPOSERS) + 1} nodes, because n1 and n2 are proposers")
+        self._quorum = majority(len(bootstrap.members) - len(PROPOSERS))
         self._voters: dict[Accepted, set[NodeId]] = {}
 
     def sends(self, node: ObservedNode, to: NodeId, message: object) -> None:

@@ -135,6 +135,7 @@ MISTAKES = {
     "got 'raft zab kraft'": Script(["raft", "zab", "kraft"], [Step(["cluster 3"])]),
     "from 1 to 2,000 steps, got 0": Script(["raft"], []),
     "from 1 to 2,000 steps, got 2,001": Script(["raft"], [Step(["cluster 3"])] * (STEPS_MAX + 1)),
+    "at most 6,000 commands": Script(["raft"], [Step(["cluster 3"] * 6_001)]),
     "must begin with a `cluster` command for zab": Script(["raft", "zab"], [Step(["on raft cluster 3"])]),
     "Basic Paxos needs at least 3 nodes": Script(["paxos"], [Step(["cluster 2"])]),
     "a command must not be empty": Script(["raft"], [Step(["cluster 3", " "])]),
