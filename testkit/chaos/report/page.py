@@ -3,12 +3,13 @@
 Nothing is omitted silently. Wherever items do not fit, the page says how many were left out. All content from a record is HTML-escaped.
 """
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from markupsafe import Markup
+from markupsafe import Markup, escape
 
 from quorate.cluster.http import templating
 from quorate.testkit.chaos.checks.resource_growth import RULE, growth_summary, growths
@@ -101,6 +102,7 @@ def render(record: RunRecord) -> str:
         kinds=KINDS,
         span=partial(format_duration, style="precise"),
         took=_took,
+        with_code=_with_code,
         states={each.state for spans in record.roles.values() for each in spans},
         families=sorted({bands.family(band) for band in record.faults}),
         strokes=[(name, curves.colour(record, name)) for name in (*record.nodes, PROXY) if name in record.progress or name in record.held],
@@ -228,6 +230,11 @@ def _label(key: str) -> str:
 def _fact(fact: Fact) -> str:
     """Formats a value from the run record, avoiding scientific notation for large numbers."""
     return f"{fact:,.1f}" if isinstance(fact, float) and abs(fact) >= 100 else formatting.fact(fact)
+
+
+def _with_code(sentence: str) -> Markup:
+    """Escapes a sentence, and sets its parts between backticks as code."""
+    return Markup(re.sub("`([^`]+)`", r"<code>\1</code>", str(escape(sentence))))
 
 
 def _listed(counts: Mapping[str, int]) -> str:

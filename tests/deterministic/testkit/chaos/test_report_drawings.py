@@ -246,13 +246,13 @@ def test_a_fault_is_shaded_across_all_plots_and_a_short_one_is_not_hidden_by_a_l
 
 
 def test_a_fault_that_ended_early_is_shaded_only_while_it_was_in_force() -> None:
-    early = FaultBand("f1", "cut", "cut", (), ("n1>n2",), 3_000, 3_200, ended_early="Somebody healed it.", planned_end_ms=9_000)
+    early = FaultBand("f1", "cut", "cut", (), ("n1>n2",), 3_000, 3_200, ended_early="`kill <n1>` ended it.", planned_end_ms=9_000)
     record = replace(passed(), faults=(early,), gaps=())
     text = render(record)
 
     assert [("cut", 3_000, 3_200)] == shades(record)
     assert ">planned, not in force: cut<" in text
-    assert "Ended early.</b> Somebody healed it." in text
+    assert "Ended early.</b> <code>kill &lt;n1&gt;</code> ended it." in text
     assert "<b>1</b> ended early" in text
 
 
