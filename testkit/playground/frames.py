@@ -23,7 +23,7 @@ ENTRIES_MAX = 24
 """The number of log positions in a frame. Without a limit, the size of a recording would grow quadratically."""
 WRITES_MAX = 5
 MESSAGES_MAX = 100
-"""More messages than this cannot be told apart in a drawing."""
+"""More messages than this cannot be distinguished in a drawing."""
 OUTCOMES = {None: "pending", Outcome.DONE: "acknowledged", Outcome.REFUSED: "refused", Outcome.UNKNOWN: "unknown"}
 IDLE = "Time passed, but no node had anything to do."
 NODE_STATE = re.compile(r"<(n\d+)#[^>]*>")
@@ -108,7 +108,7 @@ def cut_links(world: ScenarioWorld) -> list[Pair]:
 
 
 def _outcome(world: ScenarioWorld, write: Write) -> str:
-    """Returns what the client was told. An acknowledged write is lost once the leader has committed something else in its place."""
+    """Returns the outcome that the client received. An acknowledged write is lost once the leader has committed something else in its place."""
     leader = world.leader()
     entry = leader.written.entries.get(write.index) if leader is not None and write.index <= leader.commit else None
     is_lost = write.outcome is Outcome.DONE and entry is not None and original(entry).data != write.value.encode()

@@ -86,7 +86,7 @@ SIMULATOR_LINES = {
     r"(n\d+) crashes": r"\1 crashed.",
     r"(n\d+) starts, .*": r"\1 started from the data on its disk.",
     r'(n\d+) answers (".*"): done.*': r"\1 acknowledged \2 to the client.",
-    r'(n\d+) answers (".*"): refused.*': r"The client was told that \2 was not written.",
+    r'(n\d+) answers (".*"): refused.*': r"The client learned that \2 was not written.",
     r'(n\d+) answers (".*"): unknown': r"The client does not know whether \2 was written.",
     r"(n\d+) answers (.*): done.*": r"\1 completed the request: \2.",
     r"-- lost (n\d+)>(n\d+) (\w+).*": r"\3 from \1 to \2 was lost.",

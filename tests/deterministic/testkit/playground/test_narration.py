@@ -50,7 +50,7 @@ STORIES = {
     "raft: elect n1; propose leader x": ["n1 wrote [x] at index 2.", "n1 sent [x] to n2 and n3, to follow entry 1 of term 1."],
     "raft: elect n1; step": ["n1 sent a heartbeat to n2 and n3."],
     "raft: propose leader x": ["There is no leader."],
-    "raft: propose n2 x": ["n2 could not complete a request: not leader.", 'The client was told that "x" was not written.'],
+    "raft: propose n2 x": ["n2 could not complete a request: not leader.", 'The client learned that "x" was not written.'],
     "raft: cut n1>n2 n2>n1 n1>n3": ["The links n1–n2 and n1→n3 were cut."],
     "raft: elect n1; cut n1>n3; step": ["n1 sent a heartbeat to n2.", "n1 sent a heartbeat to n3 (the link is cut)."],
     "raft: campaign n1; drop n1>n3#1": ["PreVote from n1 to n3 was lost."],
@@ -61,7 +61,7 @@ STORIES = {
         "n1 logged the state aborted.",
         "n1 could not complete a request: the transaction was aborted.",
         "n1 told n2 and n3 to abort.",
-        'The client was told that "x" was not written.',
+        'The client learned that "x" was not written.',
     ],
 }
 
