@@ -21,7 +21,6 @@ COPY . ./
 # Git on Windows checks out a symbolic link as a text file that holds the link's target.
 RUN cp --remove-destination docs/operations/runbooks.md cluster/dashboard/templates/runbooks.md \
  && install -D --mode=644 docker-compose.proxy.toml /etc/quorate/proxy.toml \
- && install --mode=644 deploy/compose/5-nodes.proxy.toml /etc/quorate \
  && pip wheel --no-deps --wheel-dir wheel . && pip install --no-deps wheel/*.whl && rm -rf /build/*
 
 WORKDIR /data

@@ -506,6 +506,8 @@ def _restore_compose(invocation: Invocation, file: str, *, is_confirmed: bool, w
     import shutil
     import tempfile
 
+    from quorate.cluster.storage.backups import BackupReader
+
     project = invocation.compose_project()
     if not is_confirmed:
         raise UsageError(f"restoring deletes the current {project.engine} data of {project.description}; add --replace to confirm")
@@ -514,6 +516,9 @@ def _restore_compose(invocation: Invocation, file: str, *, is_confirmed: bool, w
             shutil.copyfileobj(opened, copy)
         for warning in project.restore(copy, with_users=with_users).splitlines():
             output.error_line(warning)
+        copy.seek(0)
+        if (engine := BackupReader(copy.read, file).header.engine) != project.engine:
+            output.error_line(f"warning: the backup is of a {engine} cluster, but {project.description} keeps its engine, {project.engine}")
     project.wait_ready(*project.names)
     text = f"Restored the backup on {', '.join(project.names)}, which now form a new {project.engine} cluster."
     invocation.report({"nodes": project.names, "engine": project.engine}, text)

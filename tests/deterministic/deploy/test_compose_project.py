@@ -32,8 +32,7 @@ def commands_in(text):
 @pytest.mark.parametrize("files", [[MAIN_FILE], [PROXY_FILE], [MAIN_FILE, ETCD_FILE]], ids=" ".join)
 def test_every_node_reaches_every_other_through_its_own_link_of_the_proxy(docker, files, size):
     project = docker.follow(f"QUORATE_NODES={size} docker compose {' '.join(f'--file {file}' for file in files)} up --detach")
-    file = {"proxy.toml": "docker-compose.proxy.toml"}.get(name := docker.services["proxy"]["command"][1].rpartition("/")[2])
-    proxy = tomllib.loads((ROOT / (file or f"deploy/compose/{name}")).read_text())
+    proxy = tomllib.loads(docker.services["proxy"]["environment"].get("PROXY_TOML") or (ROOT / "docker-compose.proxy.toml").read_text())
 
     assert [f"n{number + 1}" for number in range(size)] == list(project.names) == list(proxy["nodes"])
     assert (files == [PROXY_FILE], ETCD_FILE in files) == (project.has(Capability.CLIENT_PROXY), project.has(Capability.ETCD))

@@ -91,6 +91,26 @@ def test_a_refused_scenario_runs_after_the_suggested_command(project, name, tmp_
         require_passed(made.verdict, made.reasons)
 
 
+@pytest.mark.exhaustive
+def test_a_user_with_only_docker_restores_five_nodes_with_the_variables_set(project, tmp_path):
+    project.environment |= {"QUORATE_ENGINE": "zab", "QUORATE_NODES": "5"}
+    project.shell(f"{UP} && quorate --compose put greeting hello --timeout 60 && quorate --compose backup {tmp_path}/backup")
+
+    project.shell("docker compose down --volumes")
+    for name in FIVE_NODES:
+        project.shell(f"docker compose run --rm -T {name} restore - <{tmp_path}/backup")
+
+    assert project.shell(f"{UP} && quorate --compose get greeting --timeout 60").endswith("\nhello\n")
+    wait_for_voters(project, FIVE_NODES)
+
+
+@pytest.mark.exhaustive
+def test_a_restore_warns_of_the_backup_of_another_engine(project, tmp_path):
+    project.shell(f"{UP} && quorate --compose backup {tmp_path}/backup && docker compose up --no-build --detach")
+
+    assert "of a zab cluster" in project.shell(f"quorate --compose restore - --replace <{tmp_path}/backup")
+
+
 def test_the_status_names_a_node_that_has_lost_its_volumes(project):
     project.shell(f"{UP} && quorate --compose put greeting hello --timeout 60 && docker compose down --timeout 0")
     project.shell(f"docker volume rm {project.project}_n3 {project.project}_n3-engines && {UP}")
