@@ -176,7 +176,7 @@ def test_healing_repairs_what_docker_commands_broke_and_followed_logs_continue(c
 
 def test_a_container_that_exits_by_itself_is_a_violation(compose, tmp_path):
     with started(compose, f"quorate --compose chaos run jitter-and-reorder --out {tmp_path}", ", for 6 s") as run:
-        compose.kill("n3")
+        compose.shell(f"docker exec {compose.container('n3')} python -c 'import os; os.kill(1, 15)' || true")  # Docker is not asked to.
         run.communicate()
 
     assert (1, ["n3"]) == (run.returncode, [each.node for each in record.read(tmp_path / "run.json").endings])

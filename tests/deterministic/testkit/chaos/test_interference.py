@@ -1,10 +1,13 @@
 """A record states only the faults that were in force, and a verdict blames the cluster only for what it did under the planned faults."""
 
+import json
 from dataclasses import replace
+from subprocess import CompletedProcess
 
 import pytest
 
 from quorate.clock import NS_PER_S
+from quorate.cluster.targets import docker
 from quorate.cluster.targets.exits import ExitMonitor, UnexpectedExit
 from quorate.cluster.targets.records import Process
 from quorate.testkit.chaos import recording
@@ -261,3 +264,23 @@ def test_one_program_learns_which_exits_another_one_requested():
     ours.check("n1", Process("down", "b"))
 
     assert [("a", True), ("b", False)] == [(each.identity, each.was_requested) for each in ours.unexpected]
+
+
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        ("kill:9 die:137", True),
+        ("die:137", True),
+        ("kill:15 die:0", True),
+        ("oom: die:137", False),
+        ("kill:1 die:1", False),
+        ("die:0 start: kill:9 die:137", False),
+        ("", False),
+    ],
+)
+def test_the_events_of_a_container_tell_a_requested_exit_from_a_crash(events, expected, monkeypatch):
+    pairs = [each.split(":") for each in events.split()]
+    lines = [json.dumps({"Action": action, "Actor": {"Attributes": {"signal": number, "exitCode": number}}}) for action, number in pairs]
+    monkeypatch.setattr(docker, "_run", lambda command: CompletedProcess(command, 0, "\n".join(lines)))
+
+    assert expected == docker.was_exit_requested("id/2027-01-01T00:00:00Z")

@@ -59,8 +59,8 @@ async def check_early_end(ours: Target, theirs: Target, text: str, action: str, 
             case _:
                 await other.begin(parse(action), ttl_s=TTL_S)
         await until(lambda: injection.was_cut_short, f"the end of `{text}` is noticed")
+        assert (await other.heal()).healed  # A fault cannot be ended until a restarted proxy is listening.
         await injector.end(injection)
-        assert (await other.heal()).healed
 
     assert 1 == sum(each.startswith(f"`{text}` lasted at most") for each in reports), reports
 
