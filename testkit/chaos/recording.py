@@ -12,7 +12,7 @@ from quorate.cluster.targets import exits as local
 from quorate.testkit.chaos.checks.liveness import fault_impacts
 from quorate.testkit.chaos.checks.node_failures import explain_exit
 from quorate.testkit.chaos.faults.injection import Injection
-from quorate.testkit.chaos.faults.kinds import DeviceFault, Kill, Pause
+from quorate.testkit.chaos.faults.kinds import DeviceFault, Kill, Pause, Restart
 from quorate.testkit.chaos.faults.ledger import ForeignFault, places_of
 from quorate.testkit.chaos.observe import ClusterMonitor, NodeTimeline
 from quorate.testkit.chaos.record import Counts, Fact, FaultBand, FaultImpact, NodeExit, Progress, ResourceSample, RoleSpan
@@ -38,8 +38,10 @@ def as_observed(band: FaultBand, injection: Injection | None, began_ns: int) -> 
         return band
     if injection.links or isinstance(injection.fault, DeviceFault):  # The injector may first have waited for a leader.
         band = replace(band, start_ms=_ms(injection.began_ns, began_ns))
-    if injection.links and injection.ended_ns is not None:  # The plan then waits for the nodes to catch up.
-        band = replace(band, end_ms=_ms(injection.ended_ns, began_ns))
+    # The plan then waits for the nodes to catch up. That time belongs to a fault only if the node had to be restarted or restored.
+    needs_recovery = isinstance(injection.fault, Restart) or not (injection.ends_itself or isinstance(injection.fault, Pause))
+    if injection.ended_ns is not None and not needs_recovery:
+        band = replace(band, end_ms=max(band.start_ms, _ms(injection.ended_ns, began_ns)))
     place_count, sentences, ends_ms = len(places_of(injection)), [], []
     for node, end in sorted(injection.early_ends.items()):
         ends_ms.append(max(band.start_ms, _ms(end.last_seen_ns, began_ns)))

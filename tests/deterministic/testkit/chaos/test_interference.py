@@ -207,12 +207,23 @@ def test_a_link_fault_is_not_in_force_below_a_newer_foreign_one(links, is_newer,
     assert (end_ms, INCONCLUSIVE) == (run.band(injection).end_ms, run.verdict(injection)[0])
 
 
-def test_a_link_fault_is_recorded_without_the_waits_around_it():
+@pytest.mark.parametrize(
+    ("text", "start_ms", "end_ms"),
+    [
+        ("isolate leader", 2_000, 9_000),
+        ("clock leader +1s", 2_000, 9_000),
+        ("pause n1", 0, 9_000),
+        ("transfer", 0, 9_000),
+        ("kill n1", 0, 15_000),
+        ("restart n1", 0, 15_000),
+    ],
+)
+def test_a_fault_is_recorded_without_the_waits_around_it_unless_its_node_must_recover(text, start_ms, end_ms):
     run = Run()
-    injection = run.begin("isolate leader", at=2)
+    injection = run.begin(text, at=2)
     run.end(injection, 9)
 
-    assert (2_000, 9_000) == (run.band(injection).start_ms, run.band(injection).end_ms)
+    assert (start_ms, end_ms) == (run.band(injection).start_ms, run.band(injection).end_ms)
 
 
 @pytest.mark.parametrize(
