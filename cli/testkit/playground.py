@@ -26,7 +26,9 @@ def playground(
             "--engine", metavar="NAME[:ABLATION]", help="The engine or protocol to show. Give two to compare them. Default: raft."
         ),
     ] = None,
-    nodes: Annotated[int | None, typer.Option("--nodes", min=1, max=NODES_MAX, help="The number of nodes. Default: 3.")] = None,
+    nodes: Annotated[
+        int | None, typer.Option("--nodes", min=1, max=NODES_MAX, help="The number of nodes. Default: 3, or 5 for paxos.")
+    ] = None,
     port: Annotated[int | None, typer.Option("--port", min=0, max=65_535, help="The port on 127.0.0.1. Default: a free one.")] = None,
     no_browser: Annotated[bool, typer.Option("--no-browser", help="Only print the page's address.")] = False,
     text: Annotated[bool, typer.Option("--text", help="Print the lesson or file in the terminal, and exit.")] = False,
@@ -91,17 +93,22 @@ def _load(scenario: str | None, engines: list[str], nodes: int | None) -> "Repla
     from quorate.inputs.files import expand_path, read_text
     from quorate.testkit.engine_simulator.scenario import ScenarioError
     from quorate.testkit.playground import lessons
+    from quorate.testkit.playground.protocols import PROTOCOLS
     from quorate.testkit.playground.replay import replay
-    from quorate.testkit.playground.script import for_variants, fresh
+    from quorate.testkit.playground.script import can_run_on, for_variants, fresh
 
     try:
         if scenario is None:
             return replay(fresh(engines or ["raft"], nodes))
-        if scenario in lessons.LESSONS or scenario in lessons.counterexamples():
+        if scenario in lessons.LESSONS or scenario.startswith(tuple(f"{engine}:" for engine in PROTOCOLS)):
             start = lessons.open_lesson(scenario)
         else:
             path = expand_path(scenario)
             start = lessons.open_scenario(read_text(path), path.name, tuple(engines))
+        if not can_run_on(start.script, engines):
+            raise UsageError(
+                f"{scenario} is written for {' and '.join(start.script.variants)}; --engine can choose only those, or their ablations"
+            )
         return start if engines in ([], start.script.variants) else replay(for_variants(start.script, engines))
     except FileNotFoundError:
         raise UsageError(f"{scenario!r} is neither a file nor a lesson; the lessons are {', '.join(lessons.LESSONS)}") from None

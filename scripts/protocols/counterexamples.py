@@ -18,6 +18,7 @@ from quorate.testkit.engine_simulator.scenario import ScenarioError, variants
 from quorate.testkit.engine_simulator.scenario.context import ScenarioContext
 from quorate.testkit.engine_simulator.scenario.interpreter import run_command
 from quorate.testkit.engine_simulator.world.node import Node
+from quorate.testkit.engine_simulator.world.world import CORE_ASSERTION
 from quorate.testkit.playground import lessons
 from quorate.testkit.playground.protocols import LOG, PROTOCOLS, engine_of
 from quorate.testkit.playground.replay import INSPECTING_VERBS
@@ -59,7 +60,10 @@ def start(variant: str) -> ScenarioContext:
 def violated_at(variant: str, commands: list[str]) -> int | None:
     """Returns the number of commands up to the first violation, or None. Raises ScenarioError if a command is not possible."""
     context = start(variant)
-    return next((count for count, command in enumerate(commands, 1) if run_command(context, command, "")), None)
+    for count, command in enumerate(commands, 1):
+        if violation := run_command(context, command, ""):
+            return 0 if violation.invariant == CORE_ASSERTION else count  # An exception in the engine teaches nothing.
+    return None
 
 
 def shows(variant: str, commands: list[str]) -> bool:

@@ -3,8 +3,10 @@
 import re
 from collections import Counter
 from dataclasses import dataclass
+from itertools import takewhile
 
 from quorate.protocols.core import FAST, Entry, Kind, NodeId, original
+from quorate.protocols.logship import Logship
 from quorate.protocols.shared.voting.ballots import HardState
 from quorate.protocols.textbook.paxos import NO_BALLOT
 from quorate.protocols.zab import Zab
@@ -26,8 +28,16 @@ MESSAGES_MAX = 100
 """More messages than this cannot be distinguished in a drawing."""
 OUTCOMES = {None: "pending", Outcome.DONE: "acknowledged", Outcome.REFUSED: "refused", Outcome.UNKNOWN: "unknown"}
 IDLE = "Time passed, but no node had anything to do."
-NODE_STATE = re.compile(r"<(n\d+)#[^>]*>")
-"""The state of a node in a violation's text, which the picture already shows."""
+PLAINER_DETAILS = {
+    r"<(n\d+)#[^>]*>": r"\1",
+    r"\[\]": "no node",
+    r"\['(n[^\]]*)'\]": r"\1",
+    r"', '": ", ",
+    r" \(\d+, .*?'\)": "",
+    r"b'(.*?)'": r"\1",
+}
+"""Rewrites the Python values in the details of a violation."""
+SHIPPING_ROLES = {"leader": "primary", "follower": "replica"}
 COMMIT_HINTS = {"ready": "holds locks", "pre-committed": "holds locks"}
 
 
@@ -96,9 +106,9 @@ def frame_of(world: ScenarioWorld, presentation: Presentation, story: list[str],
         messages,
         len(world.mailbox.waiting),
         cut_links(world),
-        [WriteView(write.value, _outcome(world, write)) for write in world.writes[-WRITES_MAX:]],
+        [WriteView(write.value, _outcome(world, write)) for write in _shown_writes(world)],
         story,
-        "" if violation is None else NODE_STATE.sub(r"\1", f"{violation.invariant}: {violation.detail}"),
+        "" if violation is None else _violation_text(violation, presentation),
         story == [IDLE],
     )
 
@@ -107,8 +117,26 @@ def cut_links(world: ScenarioWorld) -> list[Pair]:
     return [(one, other) for one in world.nodes for other in world.nodes if one != other and world.network.is_cut(one, other)]
 
 
+def _violation_text(violation: Violation, presentation: Presentation) -> str:
+    """Returns the invariant, and those clauses of the details that make sense without the source code."""
+    detail = violation.detail
+    for pattern, replacement in PLAINER_DETAILS.items():
+        detail = re.sub(pattern, replacement, detail)
+    detail = re.sub(
+        r"\b(?:term|ballot|generation) (\d+)", lambda found: f"{presentation.term} {presentation.show_term(int(found[1]))}", detail
+    )
+    clauses = takewhile(lambda clause: not re.search(r"[=<{]|\(\d|\d{7}|Error|None", clause), detail.split("; "))
+    return ": ".join(filter(None, (violation.invariant, "; ".join(clauses))))
+
+
+def _shown_writes(world: ScenarioWorld) -> list[Write]:
+    """Returns the latest writes, preceded by the latest of the earlier ones that were lost."""
+    lost = [write for write in world.writes[:-WRITES_MAX] if _outcome(world, write) == "lost"]
+    return lost[-WRITES_MAX:] + world.writes[-WRITES_MAX:]
+
+
 def _outcome(world: ScenarioWorld, write: Write) -> str:
-    """Returns the outcome that the client received. An acknowledged write is lost once the leader has committed something else in its place."""
+    """Returns the outcome for the client. An acknowledged write is lost once the leader has committed another entry there."""
     leader = world.leader()
     entry = leader.written.entries.get(write.index) if leader is not None and write.index <= leader.commit else None
     is_lost = write.outcome is Outcome.DONE and entry is not None and original(entry).data != write.value.encode()
@@ -129,7 +157,10 @@ def _node_view(node: Node, presentation: Presentation, indexes: range) -> NodeVi
     if core is None:
         return NodeView(node.name, role, [], node.commit, log)
     term = f"{presentation.term} {presentation.show_term(core.status.term)}"
-    return NodeView(node.name, role, [term, _vote(node, presentation)], core.status.commit, log)
+    if isinstance(core, Zab) and role == "candidate":
+        role = "elected"
+    role = SHIPPING_ROLES.get(role, role) if isinstance(core, Logship) else role
+    return NodeView(node.name, role, [term, "disk is stalled" if node.disk.held else _vote(node, presentation)], core.status.commit, log)
 
 
 def _vote(node: Node, presentation: Presentation) -> str:

@@ -9,7 +9,7 @@ from importlib.resources import files
 from quorate.testkit.engine_simulator.scenario import ScenarioError, variants
 from quorate.testkit.playground.protocols import engine_of, title_of
 from quorate.testkit.playground.replay import Replay, in_small_steps, replay
-from quorate.testkit.playground.script import parse
+from quorate.testkit.playground.script import check_variants, parse
 
 LESSONS = (
     *("election", "log-repair", "old-term", "push-or-pull", "lost-write"),
@@ -17,6 +17,7 @@ LESSONS = (
     *("2pc-blocking", "3pc-partition"),
 )
 """The names of the lessons, in the order in which they are best taken."""
+EARLY_STOP = "The second stops at the first broken invariant, which may be long before a client would notice."
 COUNTEREXAMPLES = "counterexamples.txt"
 
 
@@ -41,13 +42,18 @@ def open_scenario(text: str, file: str, names: tuple[str, ...] = ()) -> Replay:
 
 def open_lesson(name: str) -> Replay:
     """Runs a lesson, or the counterexample of a variant."""
+    name = "livelock" if name == "paxos:NoBackoff" else name
     if name in LESSONS:
         return open_scenario(source(f"{name}.txt"), name)
-    if name not in counterexamples():
+    if ":" not in name:
         raise ScenarioError(f"unknown lesson {name!r:.100}; the lessons are {', '.join(LESSONS)}")
+    check_variants([name])
     row, engine = variants.ablation_of(name), engine_of(name)
     assert row is not None, name
+    if name not in counterexamples():
+        command = f"quorate sim --engine {engine} --ablation {row.name} --seed {row.seed} --trace"
+        raise ScenarioError(f"{name} has no short example; for a long one, run `{command}`")
     start, *commands = counterexamples()[name]
-    caption = f"# Both runs get the same actions. Only the first has the safeguard that {row.safeguard} ({row.source})."
+    caption = f"# Only the first run has the safeguard that {row.safeguard} ({row.source}). {EARLY_STOP}"
     blocks = (f"# {title_of(name)}", f"{caption}\nengines {engine} {name}\n{start}", "\n".join((caption, *commands)))
     return open_scenario("\n\n".join(blocks), name)

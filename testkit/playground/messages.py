@@ -29,6 +29,8 @@ class MessageText:
     name: str
     style: str
     label: str
+    brief: str
+    """The label in a crowded picture: the candidate that the message supports, if it names one."""
     sentence: str
     """What the sender did, without the subject."""
     meaning: str
@@ -117,13 +119,11 @@ WORDING = {
     "logship.StartOver": Wording(REFUSAL, "StartOver", "told {to} to discard all data"),
     "logship.TakeOver": Wording(ELECTION, "TakeOver", "told {to} to become the primary"),
     "textbook.Prepare": Wording(ELECTION, "Prepare {ballot}", "asked {to} to promise ballot {ballot}"),
-    "textbook.Promise": Wording(
-        ELECTION, "Promise, has {value}", "promised ballot {ballot} to {to}, but had accepted {value} in {accepted}"
-    ),
+    "textbook.Promise": Wording(ELECTION, "had {value}", "promised ballot {ballot} to {to}, but had accepted {value} in {accepted}"),
     "textbook.Promise empty": Wording(ELECTION, "Promise {ballot}", "promised ballot {ballot} to {to}"),
-    "textbook.Accept": Wording(DATA, "Accept {ballot} {value}", "asked {to} to accept {value} in ballot {ballot}"),
-    "textbook.Accepted": Wording(REPLY, "Accepted {value}", "accepted {value} in ballot {ballot}"),
-    "textbook.Refused": Wording(REFUSAL, "Refused {ballot}", "refused ballot {ballot}, having promised {promised}"),
+    "textbook.Accept": Wording(DATA, "Accept {value}", "asked {to} to accept {value} in ballot {ballot}"),
+    "textbook.Accepted": Wording(REPLY, "Accepted", "accepted {value} in ballot {ballot}"),
+    "textbook.Refused": Wording(REFUSAL, "Refused", "refused ballot {ballot}, having promised {promised}"),
     "ASK": Wording(ELECTION, "Prepare?", "asked {to} to prepare"),
     "VOTE": Wording(REPLY, "Yes", "voted yes"),
     "PRE_COMMIT": Wording(DATA, "Pre-commit", "told {to} that everyone has voted yes (pre-commit)"),
@@ -149,7 +149,9 @@ def describe_message(message: Message, to: str, presentation: Presentation) -> M
     wording = WORDING.get(f"{key} {_case_of(key, values)}") or WORDING[key]
     words = {**shown, "to": to, "Term": presentation.term}
     label, sentence = wording.label.format_map(words), wording.sentence.format_map(words)
-    return MessageText(name, wording.style, label, sentence, "" if meaning.startswith(f"{name}(") else meaning, shown)
+    return MessageText(
+        name, wording.style, label, shown.get("leader", ""), sentence, "" if meaning.startswith(f"{name}(") else meaning, shown
+    )
 
 
 def _case_of(key: str, values: dict[str, object]) -> str:

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from quorate.protocols.core import Effects, Note
+from quorate.protocols.core import Effects, Note, Send
 from quorate.testkit.engine_simulator.faults.shapes import Pair
 from quorate.testkit.engine_simulator.scenario.context import ScenarioWorld
 from quorate.testkit.playground.frames import IDLE, cut_links
@@ -71,6 +71,7 @@ EVENTS = {
     "value_given_up": "gave up a value, whose outcome is unknown",
     "became_primary": "became the primary of generation {term}",
     "follows": "followed the primary {primary}",
+    "follows without a leader": "became a replica",
     "promoted_by_hand": "was promoted by an operator",
     "retired": "retired in favour of {heir}",
     "errant_truncated": "discarded the committed entries after index {index}, which the new primary lacks",
@@ -88,7 +89,8 @@ SIMULATOR_LINES = {
     r'(n\d+) answers (".*"): done.*': r"\1 acknowledged \2 to the client.",
     r'(n\d+) answers (".*"): refused.*': r"The client learned that \2 was not written.",
     r'(n\d+) answers (".*"): unknown': r"The client does not know whether \2 was written.",
-    r"(n\d+) answers (.*): done.*": r"\1 completed the request: \2.",
+    r"(n\d+) answers (a .*read): done at (\d+)": r"\1 served \2 at index \3.",
+    r"(n\d+) answers .*: (done|refused).*": "",  # The engine's own events say more.
     r"-- lost (n\d+)>(n\d+) (\w+).*": r"\3 from \1 to \2 was lost.",
     r"-- nobody leads": "There is no leader.",
     r"-- nothing happens.*": IDLE,
@@ -97,14 +99,22 @@ SIMULATOR_LINES = {
     r"(.*)": r"\1.",
 }
 """Rewrites the lines that the simulator prints. The first pattern that matches applies."""
+DELIVERING_VERBS = ("deliver", "step")
 SILENT_COMMANDS = {
-    "duplicate": "The network made a copy.",
-    "delay": "The network holds this back, so that later messages overtake it.",
+    "duplicate": "The network duplicated a message.",
+    "delay": "The network delayed a message. Later ones overtake it until you deliver it.",
     "pause": "{} was paused.",
     "resume": "{} continued.",
     "hold": "The disk of {} stopped syncing.",
     "sync": "The disk of {} synced.",
 }
+
+
+class Before(NamedTuple):
+    """The state of the network before a command."""
+
+    cuts: list[Pair]
+    message_count: int
 
 
 class Act(NamedTuple):
@@ -123,48 +133,53 @@ class Narrator:
         self._acts: dict[Act, list[str]] = {}
         """The acts in the order of their first occurrence, each with the receivers of its message."""
 
-    def observe(self, world: ScenarioWorld, command: str, cut_before: list[Pair]) -> None:
+    def observe(self, world: ScenarioWorld, command: str, before: Before) -> None:
         """Adds the events of a command that has just run. With `quietly`, messages and log writes are omitted."""
         verb, *arguments = command.split()
-        cuts = cut_links(world)
-        sentences = [*_link_changes(cut_before, cuts, "healed"), *_link_changes(cuts, cut_before, "cut")]
+        cuts, events, count = cut_links(world), world.trace.events, len(self._acts)
+        for sentence in (*_link_changes(before.cuts, cuts, "healed"), *_link_changes(cuts, before.cuts, "cut")):
+            self._add("", sentence)
         if verb in SILENT_COMMANDS:
-            sentences.append(SILENT_COMMANDS[verb].format(*arguments))
-        self._acts.update({Act("", sentence): [] for sentence in sentences})
-        events = world.trace.events
-        if verb in ("deliver", "step"):  # The nodes act at the same time, so their notable events may come first.
-            events = sorted(events, key=lambda pair: isinstance(pair[1], str) or not pair[1].notes)
+            self._add("", SILENT_COMMANDS[verb].format(*arguments))
+        if verb in DELIVERING_VERBS:  # The nodes act at the same time, so their notable events may come first.
+            events = sorted(events, key=lambda pair: not (isinstance(pair[1], Effects) and pair[1].notes))
         for who, event in events:
             if isinstance(event, str):
-                self._acts.setdefault(Act("", _simulator_sentence(f"{who} {event}")), [])
-                continue
-            for note in event.notes:
-                self._acts.setdefault(Act(who, self._describe(note)), [])
-            if verb != "quietly":
-                self._observe_effects(who, event, cuts)
+                self._add("", _simulator_sentence(f"{who} {event}"))
+            for note in event.notes if isinstance(event, Effects) else ():
+                self._add(who, self._describe(note))
+            if isinstance(event, Effects) and verb != "quietly":
+                self._observe_effects(who, event, is_held=world.nodes[who].disk.held)
+            if isinstance(event, Send) and verb != "quietly":
+                text = describe_message(event.message, RECEIVERS, self._presentation)
+                remark = " (the link is cut)" * ((who, event.to) in cuts and RECEIVERS in text.sentence)
+                self._add(who, text.sentence + remark, is_routine=text.style == HEARTBEAT).append(event.to)
+        if count == len(self._acts) and verb not in DELIVERING_VERBS:
+            self._add("", f"The command `{command}` ran, and no node reacted.", is_routine=True)
+        elif count == len(self._acts) and before.message_count > len(world.mailbox.waiting):
+            self._add("", "The messages arrived, and needed no response.", is_routine=True)
 
-    def _observe_effects(self, who: str, effects: Effects, cuts: list[Pair]) -> None:
-        if effects.entries:
-            self._acts.setdefault(Act(who, f"wrote {list_entries(effects.entries)} at index {effects.entries[0].index}"), [])
+    def _add(self, subject: str, text: str, *, is_routine: bool = False) -> list[str]:
+        return self._acts.setdefault(Act(subject, text, is_routine), []) if text else []
+
+    def _observe_effects(self, who: str, effects: Effects, *, is_held: bool) -> None:
+        if entries := effects.entries:
+            self._add(who, f"wrote {list_entries(entries)} at index {entries[0].index}" + ", but could not sync the disk" * is_held)
         if effects.committed:
-            self._acts.setdefault(Act(who, f"committed {list_entries(effects.committed)}"), [])
+            self._add(who, f"committed {list_entries(effects.committed)}")
         for refused in effects.refused:
-            self._acts.setdefault(Act(who, f"could not complete a request: {refused.detail or refused.reason.value}"), [])
-        for send in (*effects.sends, *effects.sends_after_sync):
-            text = describe_message(send.message, RECEIVERS, self._presentation)
-            sentence = text.sentence + " (the link is cut)" * ((who, send.to) in cuts and RECEIVERS in text.sentence)
-            self._acts.setdefault(Act(who, sentence, text.style == HEARTBEAT), []).append(send.to)
+            self._add(who, f"could not complete a request: {refused.detail or refused.reason.value}")
 
     def _describe(self, note: Note) -> str:
         words = {name: show_field(name, value, self._presentation) for name, value in note.fields.items()}
         term = next((words[name] for name in ("term", "epoch", "ballot", "generation") if name in words), "")
-        kind = note.kind + " without a leader" * (note.kind == "became_follower" and not note.fields["leader"])
+        kind = note.kind + " without a leader" * (None in (note.fields.get("leader", ""), note.fields.get("primary", "")))
         reason = words.get("reason", "").replace("_", " ")
         return EVENTS[kind].format_map({**words, "term": term, "reason": reason, "Term": self._presentation.term})
 
     def take_story(self) -> list[str]:
         """Returns the sentences since the last call. Heartbeats appear only if nothing else happened."""
-        acts, self._acts = {act: receivers for act, receivers in self._acts.items() if act.text}, {}
+        acts, self._acts = self._acts, {}
         is_eventful = not all(act.is_routine for act in acts)
         subjects: dict[str, list[str]] = {}
         for act, receivers in acts.items():

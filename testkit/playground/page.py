@@ -31,7 +31,7 @@ def catalogue() -> dict[str, object]:
             "title": each.title,
             "family": each.family,
             "ablations": {
-                name: {"safeguard": row.safeguard, "seed": row.seed, "has_example": f"{engine}:{name}" in lessons.counterexamples()}
+                name: {"safeguard": row.safeguard, "has_example": f"{engine}:{name}" in lessons.counterexamples()}
                 for name, row in sorted(ablations_of(engine).items())
             },
         }

@@ -9,7 +9,7 @@ from quorate.testkit.engine_simulator.scenario.interpreter import run_command, t
 from quorate.testkit.engine_simulator.scenario.links import SETTLE_ROUNDS_MAX, moving
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.playground.frames import Frame, cut_links, frame_of
-from quorate.testkit.playground.narration import Narrator
+from quorate.testkit.playground.narration import Before, Narrator
 from quorate.testkit.playground.protocols import PROTOCOLS, engine_of
 from quorate.testkit.playground.script import Script, Step, addressed, verb_of
 
@@ -43,18 +43,19 @@ class Run:
         self._narrator = Narrator(self._presentation)
         self._violation: Violation | None = None
 
-    def execute(self, command: str, where: str) -> None:
+    def execute(self, command: str, where: str, *, is_alone: bool = False) -> None:
+        """Runs a command. What an inspecting command prints becomes part of the story only if the step has no other command."""
         context, verb = self.context, verb_of(command)
         if self._violation is not None and verb != "expect":
             return
-        cut_before = cut_links(context.world) if context.has_cluster else []
+        before = Before(cut_links(context.world), len(context.world.mailbox.waiting)) if context.has_cluster else Before([], 0)
         violation = run_command(context, command, where)
         printed = take_output(context)
         if context.has_cluster and self._violation is None:
             self._violation = violation
             self.output += printed
-            if verb not in INSPECTING_VERBS and addressed(command)[0] in ("", self.variant):
-                self._narrator.observe(context.world, addressed(command)[1], cut_before)
+            if (is_alone or verb not in INSPECTING_VERBS) and addressed(command)[0] in ("", self.variant):
+                self._narrator.observe(context.world, addressed(command)[1], before)
             context.world.trace.events.clear()
 
     def frame(self) -> Frame:
@@ -86,7 +87,7 @@ class Replay:
             for run in self._runs:
                 run.output = []
                 for command in step.commands:
-                    run.execute(command, f"step {len(self.frames)}")
+                    run.execute(command, f"step {len(self.frames)}", is_alone=len(step.commands) == 1)
             frames = [run.frame() for run in self._runs]
             self.frames.append(frames if self.frames else [replace(frame, story=[]) for frame in frames])
             self.outputs.append(self._runs[0].output)
@@ -100,11 +101,14 @@ def replay(script: Script) -> Replay:
 
 
 def in_small_steps(script: Script, file: str) -> Script:
-    """Divides the blocks of a scenario file into steps that each change the picture once. The first block, the set-up, stays whole.
+    """Divides the blocks of a scenario file into steps that each change the picture once. The first step, the set-up, stays whole.
 
     `settle` becomes one `deliver` for each round of messages. The commands for one variant run at the same time as those for the other.
     """
-    script.check()
+    try:
+        script.check()
+    except ScenarioError as error:
+        raise ScenarioError(f"{file}: {error}") from None
     runs = [Run(variant, script) for variant in script.variants]
     steps: list[Step] = []
     for block in script.steps:

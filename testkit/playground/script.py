@@ -67,6 +67,8 @@ def check_variants(names: Sequence[str]) -> None:
             variants.ablation_of(name)
     except CommandError as error:
         raise ScenarioError(str(error)) from None
+    if len({PROTOCOLS[engine_of(name)].family for name in names}) > 1:
+        raise ScenarioError(f"{' and '.join(names)} solve different problems, so they cannot run side by side")
 
 
 def addressed(command: str) -> tuple[str, str]:
@@ -98,6 +100,12 @@ def fresh(names: list[str], node_count: int | None = None) -> Script:
     return Script(names, [Step(combine({name: [cluster_command(name, node_count)] for name in names}))])
 
 
+def can_run_on(script: Script, names: Sequence[str]) -> bool:
+    """Returns False if the script was written for other engines. On these, its prepared order of events would be meaningless."""
+    is_prepared = any(step.caption for step in script.steps) or any(verb_of(each) != "cluster" for each in script.steps[0].commands)
+    return not is_prepared or set(map(engine_of, names)) <= set(map(engine_of, script.variants))
+
+
 def for_variants(script: Script, names: list[str]) -> Script:
     """Returns the same actions for other variants, without the captions and expectations, which were written for the old ones."""
     check_variants(names)
@@ -121,6 +129,7 @@ def for_variants(script: Script, names: list[str]) -> Script:
 def parse(text: str, file: str, names: Sequence[str] = ()) -> Script:
     """Returns a script with one step for each block of a scenario file. The comments of a block become its caption.
 
+    The first step is the set-up. It is the first of several blocks if that has a caption, and otherwise only starts the cluster.
     The variants are those of the `engines` command, or else the engine with which the file's name begins, or else `names`.
     """
     script, step = Script([], []), Step([])
@@ -143,11 +152,21 @@ def parse(text: str, file: str, names: Sequence[str] = ()) -> Script:
         else:
             step.commands.append(line)
             step.lines.append(number)
+    if script.steps and (len(script.steps) == 1 or not script.steps[0].caption):
+        _separate_set_up(script.steps)
     prefix = file.partition("_")[0]
     script.variants = script.variants or ([prefix] if prefix in PROTOCOLS else list(names))
     if not script.variants:
         raise ScenarioError(f"{file} names no engine; begin the file with a command such as `engines raft`")
     return script
+
+
+def _separate_set_up(steps: list[Step]) -> None:
+    """Divides the first step after its last `cluster` command."""
+    first = steps[0]
+    count = max((count for count, command in enumerate(first.commands, 1) if verb_of(command) == "cluster"), default=0)
+    if 0 < count < len(first.commands):
+        steps[:1] = [Step(first.commands[part], first.caption, first.lines[part]) for part in (slice(count), slice(count, None))]
 
 
 def scenario_file(script: Script, outputs: Sequence[Sequence[str]]) -> str:

@@ -17,7 +17,7 @@ from quorate.testkit.engine_simulator.scenario.processes import NODES_MAX
 from quorate.testkit.playground import lessons
 from quorate.testkit.playground.page import recording, render
 from quorate.testkit.playground.replay import Replay, replay
-from quorate.testkit.playground.script import Script, for_variants, fresh, scenario_file
+from quorate.testkit.playground.script import Script, can_run_on, for_variants, fresh, scenario_file
 
 HOST = "127.0.0.1"
 BODY_BYTES_MAX = 4 << 20
@@ -80,9 +80,11 @@ class Playground:
     async def run(self, request: web.Request) -> web.Response:
         asked = Edited.model_validate_json(await request.read())
         done = self._replay(asked.script)
-        return web.json_response(
-            recording(self._replay(for_variants(done.script, asked.variants)) if asked.variants else done, asked.known_count)
-        )
+        if asked.variants and can_run_on(done.script, asked.variants):
+            done = self._replay(for_variants(done.script, asked.variants))
+        elif asked.variants:
+            done = replay(fresh(asked.variants))
+        return web.json_response(recording(done, asked.known_count))
 
     async def save(self, request: web.Request) -> web.Response:
         done = self._replay(Edited.model_validate_json(await request.read()).script)

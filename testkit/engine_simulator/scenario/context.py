@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from quorate.protocols.core import Effects, Message, NodeId, Transfer
+from quorate.protocols.core import Effects, Message, NodeId, Send, Transfer
 from quorate.testkit.engine_simulator.engines.engine import Engine
 from quorate.testkit.engine_simulator.swarm import QUIET, Settings
 from quorate.testkit.engine_simulator.trace import Trace
@@ -57,8 +57,8 @@ class ScenarioTrace(Trace):
         super().__init__(schedule, timed=False)
         self.unmatched: list[str] = []
         """The lines after the one that `expect output` matched last."""
-        self.events: list[tuple[str, str | Effects]] = []
-        """Who did what. The effects of a node stand for all the lines that describe them."""
+        self.events: list[tuple[str, str | Effects | Send]] = []
+        """Who did what. The effects of a node stand for the lines that describe them, and a `Send` is a message that has left it."""
 
     def record(self, who: str, what: str) -> None:
         if self.on:
@@ -76,8 +76,11 @@ class ManualNetwork(Network):
     """A network that holds messages until a command delivers or drops them."""
 
     waiting: list[InFlight]
+    trace: ScenarioTrace
 
     def send(self, source: NodeId, destination: NodeId, message: Message) -> bool:
+        if self.trace.on:
+            self.trace.events.append((source, Send(destination, message)))
         if not self.is_cut(source, destination):
             self.add(source, destination, message)
         return True
@@ -106,7 +109,7 @@ class ScenarioWorld(World):
         # Commands can move clocks far beyond the drift bound, so the lease invariant is disabled. Only an actual stale read is a violation.
         configured = replace(engine, lease=None, options=lambda settings: engine.configure(**option_values))
         super().__init__(configured, settings, seed=1, node_class=node_class)
-        self.trace = ScenarioTrace(self.schedule)
+        self.trace = self.mailbox.trace = ScenarioTrace(self.schedule)
         self.writes: list[Write] = []
 
     def make_network(self) -> Network:

@@ -46,7 +46,7 @@ function placeMessage(from, to, labelWidth, taken, stage) {
   const length = Math.hypot(to.x - from.x, to.y - from.y), side = {x: (from.y - to.y) / length, y: (to.x - from.x) / length};
   let spot;
   for (const width of [labelWidth, PILL_HEIGHT]) {
-    for (const lane of [11, 0, 33, 41, -22, 55]) {
+    for (const lane of width > PILL_HEIGHT ? [11, 0, 33] : [11, 0, 33, -22, 55]) {
       for (const part of [0.4, 0.34, 0.46, 0.28, 0.52, 0.58, 0.22, 0.64, 0.7, 0.16, 0.76]) {
         const middle = between(from, to, part);
         spot = {x: middle.x + side.x * lane, y: middle.y + side.y * lane, width, height: PILL_HEIGHT};
@@ -95,7 +95,7 @@ function drawNode(node, place, pane) {
 
 function drawMessage(message, hasLabel, places, taken, stage, pane) {
   const from = places[message.source], to = places[message.destination] ?? {x: 0, y: 0};
-  const label = hasLabel && shortened(message.text.label, 22);
+  const label = hasLabel ? shortened(message.text.label, 22) : message.text.brief;
   const spot = placeMessage(from, to, label ? ruler.measureText(label).width + PILL_HEIGHT + 6 : PILL_HEIGHT, taken, stage);
   taken.push(spot);
   const angle = Math.atan2(to.y - from.y, to.x - from.x) * 180 / Math.PI, end = to.x < from.x - 1 ? -1 : 1;
@@ -112,7 +112,7 @@ function drawMessage(message, hasLabel, places, taken, stage, pane) {
 // Draws the cluster, and returns its messages by number. With `earlier`, the new messages fly out from their senders.
 function drawCluster(frame, pane, earlier) {
   const box = pane.stage.getBoundingClientRect();
-  const scale = Math.max(0.4, Math.min(box.width / 620, box.height / 250, 1.6));
+  const scale = Math.max(0.4, Math.min(box.width / 620, box.height / (pane.hasProposers ? 62 * Math.max(4, frame.nodes.length - 2) : 250), 1.6));
   const stage = {width: box.width / scale, height: box.height / scale};
   const places = placeNodes(frame.nodes, pane.hasProposers, stage.width, stage.height), taken = Object.values(places);
   const haveLabels = frame.messages.length <= LABELS_MAX * (panes.length > 1 ? 1 : 2);
@@ -162,6 +162,7 @@ function drawSide(frame, earlier, pane) {
   pane.logs.scrollLeft = pane.logs.scrollWidth;
   pane.writes.replaceChildren(...frame.writes.map(({value, outcome}) =>
     html("li", {}, html("b", {}, shortened(value, 12)), " ", html("span", {class: outcome}, outcome))));
+  pane.writes.scrollTop = frame.writes[0]?.outcome === "lost" ? 0 : pane.writes.scrollHeight;
   pane.story.replaceChildren(...[
     frame.violation && html("li", {class: "violation"}, `This run has stopped. It broke the invariant that ${frame.violation}.`),
     ...items(frame.story),

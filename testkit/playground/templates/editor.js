@@ -62,7 +62,8 @@ editor.headOf = (index) => {
   const choose = (chosen) => switchTo(recording.variants.map((each, at) => at === index ? chosen : each));
   const families = [...new Set(order.map((name) => protocols[name].family))];
   const engines = html("select", {
-    id: `engine-${index}`, class: "engine", "aria-label": "Engine", change: () => choose(distinct(engines.value, recording.variants[1 - index])),
+    id: `engine-${index}`, class: "engine", "aria-label": "Engine",
+    change: () => engines.value === recording.variants[1 - index] ? switchTo([...recording.variants].reverse()) : choose(engines.value),
   }, families.map((label) => html("optgroup", {label}, order.filter((name) => protocols[name].family === label)
     .map((name) => option(name, protocols[name].title)))));
   const safeguards = html("select", {
@@ -73,14 +74,7 @@ editor.headOf = (index) => {
   return [engines, Object.keys(ablations).length && safeguards, ablation && html("button", {id: `break-${index}`, click: () => showBreak(variant)}, "What breaks?")];
 };
 
-function showBreak(variant) {
-  const [engine, ablation] = variant.split(":"), {has_example, seed} = protocols[engine].ablations[ablation];
-  if (has_example) return replace("/lesson", () => ({name: variant})).then(() => $("error").hidden && play());
-  enqueue(() => {
-    throw new Error(seed === null ? "Without this safeguard, no invariant breaks, but progress can stop. The lesson about livelock shows it."
-      : `There is no short example for this safeguard. For a long one, run: quorate sim --engine ${engine} --ablation ${ablation} --seed ${seed} --trace`);
-  });
-}
+const showBreak = (variant) => replace("/lesson", () => ({name: variant})).then(() => $("error").hidden && play());
 
 editor.actionsFor = (pane, frame, node, message) => {
   // Messages and timers belong to one engine, whereas faults and writes apply to both sides.
@@ -97,7 +91,8 @@ editor.actionsFor = (pane, frame, node, message) => {
   });
   return [
     isUp ? button("Kill", `kill ${name}`) : button("Restart", `restart ${name}`),
-    isUp && pane.hasLog && node.role !== "leader"
+    node.role === "paused" && button("Resume", `resume ${name}`),
+    isUp && pane.hasLog && !["leader", "primary"].includes(node.role)
       && (isManual ? button("Promote", `${own}change ${name} promote_by_hand ${name}`) : button("Time out", `${own}campaign ${name}`)),
     isUp && ["Write here", () => $("write").reportValidity() && write(name)],
     button("Isolate", `isolate ${name}`), ...links,
@@ -107,14 +102,14 @@ editor.onLink = (one, other, isCut) => act(`${isCut ? "heal" : "cut"} ${one}>${o
 editor.help = () => {
   const removed = recording.variants.map((variant) => variant.split(":")).filter(([, ablation]) => ablation)
     .map(([engine, ablation]) => `${ablation} removes the safeguard that ${protocols[engine].ablations[ablation].safeguard}.`);
-  const legend = "In the logs, a filled entry is committed, the bar marks the commit index, and the small number is the term.";
+  const legend = "In the logs, an entry is filled once the node knows that it is committed, the bar is the commit index, and the small number is the term.";
   return `${recording.have_logs[0] ? "Press" : "Write a value, and press"} Play or the arrow keys. Select a node, a link or a message to intervene. `
     + (removed.join(" ") || (recording.have_logs[0] ? legend : ""));
 };
 editor.extend = () => append("step");
 editor.onShown = (commands) => {
   const [first, second] = recording.variants, family = protocols[engineOf(first)].family;
-  $("command").placeholder = commands;
+  for (const count of [3, 5]) $(`new-${count}`).textContent = `${count} ${panes[0].hasProposers ? "acceptors" : "nodes"}`;
   $("command").title = `This step: ${commands}. Type any scenario command and press Enter.`;
   if ($("compare").dataset.variants !== `${recording.variants}`) {
     $("compare").dataset.variants = recording.variants;
@@ -123,6 +118,13 @@ editor.onShown = (commands) => {
   }
   $("compare").value = second ? engineOf(second) : "";
   $("lesson").value = lessons.find(([, title]) => title === recording.title)?.[0] ?? "";
+};
+
+// A reload continues the run.
+addEventListener("pagehide", () => sessionStorage.setItem("run", JSON.stringify({script: scriptOf(recording.steps), position})));
+editor.onStarted = () => {
+  const saved = JSON.parse(sessionStorage.getItem("run"));
+  if (saved && performance.getEntriesByType("navigation")[0]?.type === "reload") replace("/run", () => ({script: saved.script}), saved.position);
 };
 
 function write(target) {
@@ -145,7 +147,9 @@ $("value").value = "a";
 $("lesson").append(option("", "Free run"), ...lessons.map(([name, title], index) => option(name, `${index + 1}. ${title}`)));
 $("lesson").onchange = ({target: {value}}) => value ? replace("/lesson", () => ({name: value})) : replace("/new", () => ({variants: recording.variants}));
 $("compare").onchange = ({target: {value}}) => switchTo([recording.variants[0], ...value ? [distinct(value, recording.variants[0])] : []]);
-for (const count of [3, 5]) $(`new-${count}`).onclick = () => replace("/new", () => ({variants: recording.variants, node_count: count}));
+for (const count of [3, 5]) {
+  $(`new-${count}`).onclick = () => replace("/new", () => ({variants: recording.variants, node_count: count + 2 * panes[0].hasProposers}));
+}
 $("open").onclick = () => $("file").click();
 $("file").onchange = ({target}) => {
   const [file] = target.files;

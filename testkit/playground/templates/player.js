@@ -3,11 +3,13 @@
 const data = JSON.parse(document.getElementById("data").textContent);
 const $ = (id) => document.getElementById(id);
 const STEP_MS = 1100;
+const TITLE_LENGTH_MAX = 60;  // A longer title is a description, which the first step shows.
 const STORIES_MAX = 12;
 const READING_MS_PER_CHARACTER = 35;
 
 const editor = {
-  extend: null, help: () => "", actionsFor: () => [], headOf: (index) => [html("h2", {}, recording.names[index])], onLink() {}, onShown() {},
+  extend: null, help: () => "", actionsFor: () => [], headOf: (index) => [html("h2", {}, recording.names[index])], 
+  onLink() {}, onShown() {}, onStarted() {},
 };
 let recording, panes, position = 0;
 let player = null;  // Identifies the running playback, if there is one.
@@ -60,8 +62,9 @@ function draw(isAnimated = false) {
   const step = recording.steps[position], last = recording.steps.length - 1;
   const captions = [...new Set(recording.steps.map((each) => each.caption).filter(Boolean))];
   const part = step.caption && captions.length > 1 ? ` (${captions.indexOf(step.caption) + 1}/${captions.length})` : "";
+  const isTitleShown = position === 0 || recording.title.length <= TITLE_LENGTH_MAX;
   const words = step.caption || editor.help();
-  $("title").textContent = step.caption || !editor.extend ? recording.title + part : "";
+  $("title").textContent = (step.caption || !editor.extend) && isTitleShown ? recording.title + part : "";
   if ($("words").textContent !== words) $("words").textContent = words;
   for (const pane of panes) {
     const frame = step.frames[pane.index], focused = pane.stage.querySelector(":focus")?.dataset.key;
@@ -109,7 +112,7 @@ async function play() {
   if (player) return pause();
   const own = player = {}, isAtEnd = () => position === recording.steps.length - 1;
   $("play").textContent = "Pause";
-  if (isAtEnd() && !editor.extend) await enqueue(() => { position = 0; draw(); }).then(() => sleep(STEP_MS));
+  if (isAtEnd() && (!editor.extend || position && recording.steps[position].caption)) await enqueue(() => { position = 0; draw(); }).then(() => sleep(STEP_MS));
   while (player === own) {
     await enqueue(forward);
     const {caption, frames} = recording.steps[position];
@@ -124,17 +127,25 @@ const KEYS = {
   ArrowRight: stepOnce, ArrowLeft: () => goTo(() => position - 1), Home: () => goTo(() => 0), End: () => goTo(() => Infinity), " ": play,
 };
 addEventListener("keydown", (event) => {
-  if (event.key === "Escape") return panes.find((pane) => pane.selected)?.onSelect(null);
-  const isOwnKey = event.target.matches("input, select") || event.key === " " && event.target.matches("button");
+  if (event.key === "Escape") return event.target.matches("input") ? event.target.blur() : panes.find((pane) => pane.selected)?.onSelect(null);
+  const isOwnKey = event.target.matches("input:not([type=range])") || event.target.matches("button") && event.key === " "
+    || event.target.matches("select") && !event.key.startsWith("Arrow");
   if (isOwnKey || event.altKey || event.ctrlKey || event.metaKey || !KEYS[event.key]) return;
   event.preventDefault();
   KEYS[event.key]();
 });
+// A control that was used with the mouse gives up the focus, or else Space would repeat it instead of playing.
+let usesPointer = false;
+addEventListener("pointerdown", () => usesPointer = true, true);
+addEventListener("keydown", () => usesPointer = false, true);
+addEventListener("click", (event) => usesPointer && event.target.matches("button") && event.target.blur(), true);
+addEventListener("change", (event) => usesPointer && event.target.matches("select") && event.target.blur(), true);
 $("back").onclick = KEYS.ArrowLeft;
 $("step").onclick = stepOnce;
 $("play").onclick = play;
 $("position").oninput = ({target: {valueAsNumber}}) => goTo(() => valueAsNumber);
 addEventListener("DOMContentLoaded", () => {
   load(data.recording);
+  editor.onStarted();
   new ResizeObserver(() => draw()).observe($("panes"));
 });

@@ -43,6 +43,8 @@ MISTAKES = {
     "--text": "need a lesson or a scenario file",
     "--engine etcd": "unknown engine 'etcd'",
     "--engine raft:Nothing": "raft has no ablation 'Nothing'",
+    "election --engine kraft": "election is written for raft and zab",
+    "raft:NoPreVote": "for a long one, run `quorate sim --engine raft --ablation NoPreVote --seed ",
     "election --nodes 5": "--nodes cannot be combined with a lesson",
     "election --text --port 80": "--port applies to the live page",
     "election --list": "cannot be combined with --list",

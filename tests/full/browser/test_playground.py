@@ -95,7 +95,7 @@ class Page:
         self.evaluate("document.activeElement.blur()")
 
     def choose(self, menu, value):
-        self.evaluate(f"$({menu!r}).value = {value!r}; $({menu!r}).dispatchEvent(new Event('change'))")
+        self.evaluate(f"$({menu!r}).focus(); $({menu!r}).value = {value!r}; $({menu!r}).dispatchEvent(new Event('change'))")
         self.settle()
 
     def roles(self):
@@ -187,6 +187,7 @@ def test_a_leader_is_killed_and_replaced_with_the_keyboard_alone(page):
 def test_play_continues_with_animations_until_it_is_paused(page, url):
     page.use_theme("light", motion="no-preference")
     page.tab.open(url)
+    page.click("#new-5")
     page.press(" ")
     wait_until(lambda: "leader" in page.roles())
     page.press(" ")
@@ -271,3 +272,15 @@ def test_a_run_is_saved_reopened_and_replayed_offline_with_its_values_as_text(pa
     assert [f"{value} acknowledged"] == page.texts(".writes li")
     assert ([], [], []) == (page.texts("img"), page.texts(".actions button"), page.evaluate("performance.getEntriesByType('resource')"))
     assert [] == page.evaluate(PROBLEMS)
+
+
+def test_a_reload_continues_the_run_and_another_engine_does_not_inherit_a_lesson(page):
+    page.choose("lesson", "2pc-blocking")
+    page.press("ArrowRight", "ArrowRight")
+    page.evaluate("window.isOld = true")
+    page.tab.call("Page.reload")
+    wait_until(lambda: page.evaluate("!window.isOld && document.getElementById('counter')?.textContent.startsWith('Step 2 of')"))
+    assert ["ready"] * 8 == page.roles()
+
+    page.choose("engine-1", "3pc-majority")
+    assert ["Step 0 of 0"] == page.texts("#counter")

@@ -1,5 +1,7 @@
 """The lessons and the examples of ablations show what they claim, and would notice if an engine stopped doing so."""
 
+import re
+
 import pytest
 
 from quorate.testkit.engine_simulator.ablations import SAFETY
@@ -19,7 +21,7 @@ def test_a_lesson_meets_its_expectations_and_violates_only_the_invariants_that_i
     commands = [command for step in done.script.steps for command in step.commands]
     for variant, frame in zip(done.script.variants, done.frames[-1]):
         assert any(command.startswith(f"on {variant} expect output VIOLATION") for command in commands) == bool(frame.violation)
-    assert all(any(frame.story for frame in frames) or before != frames for before, frames in zip(done.frames, done.frames[1:]))
+    assert all(any(frame.story or frame.violation for frame in frames) for frames in done.frames[1:])
 
 
 @pytest.mark.parametrize("name", lessons.LESSONS)
@@ -64,6 +66,7 @@ def test_the_example_of_an_ablation_violates_an_invariant_only_without_the_safeg
     intact, broken = lessons.open_lesson(variant).frames[-1]
 
     assert ("", True) == (intact.violation, bool(broken.violation)), REGENERATE
+    assert not re.search(r"['<={]|Error|(term|ballot|generation) \d{3}", broken.violation.replace("'s", "").replace("'alpha'", ""))
 
 
 def test_every_engine_has_examples_and_every_other_safety_ablation_has_a_seed():

@@ -54,14 +54,21 @@ STORIES = {
     "raft: cut n1>n2 n2>n1 n1>n3": ["The links n1–n2 and n1→n3 were cut."],
     "raft: elect n1; cut n1>n3; step": ["n1 sent a heartbeat to n2.", "n1 sent a heartbeat to n3 (the link is cut)."],
     "raft: campaign n1; drop n1>n3#1": ["PreVote from n1 to n3 was lost."],
+    "raft: elect n1; hold n2; propose n1 x; deliver n1>n2": ["n2 wrote [x] at index 2, but could not sync the disk."],
+    "raft: elect n1; hold n2; propose n1 x; deliver n1>n2; sync n2": [
+        "The disk of n2 synced.",
+        "n2 confirmed the log up to index 2 to n1.",
+    ],
+    "raft: elect n1; log n1": ["n1 [1/1 no-op]."],
+    "raft: slow-disk n1 5": ["The command `slow-disk n1 5` ran, and no node reacted."],
     "raft: kill n1; restart n1": ["n1 started from the data on its disk."],
     "multipaxos: elect n2; propose n2 {x}": ["n2 wrote [{x}] at index 2.", "n2 asked n1 and n3 to accept [{x}] in ballot 1.2."],
     "2pc: step": ["Time passed, but no node had anything to do."],
     "2pc: kill n3; propose n1 x; settle; step": [
         "n1 logged the state aborted.",
         "n1 could not complete a request: the transaction was aborted.",
-        "n1 told n2 and n3 to abort.",
         'The client learned that "x" was not written.',
+        "n1 told n2 and n3 to abort.",
     ],
 }
 

@@ -132,6 +132,7 @@ MISTAKES = {
     "unknown engine 'etcd'; the engines are raft": Script(["etcd"], [Step(["cluster 3"])]),
     "raft has no ablation 'TearsBatches'": Script(["raft:TearsBatches"], [Step(["cluster 3"])]),
     "choose one engine, or two that differ": Script(["raft", "raft"], [Step(["cluster 3"])]),
+    "raft and paxos solve different problems": Script(["raft", "paxos"], [Step(["cluster 3"])]),
     "got 'raft zab kraft'": Script(["raft", "zab", "kraft"], [Step(["cluster 3"])]),
     "from 1 to 2,000 steps, got 0": Script(["raft"], []),
     "from 1 to 2,000 steps, got 2,001": Script(["raft"], [Step(["cluster 3"])] * (STEPS_MAX + 1)),
@@ -158,3 +159,15 @@ def test_the_work_of_a_run_is_bounded(monkeypatch):
 
     with pytest.raises(ScenarioError, match="at most 100 ticks and messages"):
         replay(script_of(["raft"], "run 10000"))
+
+
+def test_a_lost_write_stays_in_the_picture():
+    commands = "settle; isolate n1; propose n1 x; change n2 promote_by_hand n2; settle" + "; propose leader y" * 6
+
+    writes = replay(script_of(["logship"], commands)).frames[-1][0].writes
+
+    assert [("x", "lost"), *[("y", "acknowledged")] * 5] == [(write.value, write.outcome) for write in writes]
+
+
+def test_a_file_with_a_single_block_has_steps():
+    assert 4 == len(lessons.open_scenario("# A note\ncluster 3\nelect n1\npropose n1 a\ndeliver\n----\n", "raft_mine.txt").frames)
