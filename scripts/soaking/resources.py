@@ -94,6 +94,7 @@ def report(samples: Sequence[Sample], *, owns_cluster: bool = True) -> bool:
             has_leak |= bool(finding)
             rows.append((process, resource, *(f"{median(each):.1f}" if each else "-" for each in quarters(values)), finding))
     demo.table(("PROCESS", "RESOURCE", "QUARTER 1", "2", "3", "4", ""), *rows)
+    print("The table shows the median usage in each quarter of the run. A leak would make a row keep growing.")
     for process, usage in samples[-1].usage.items():
         if "pid" in usage:
             first = next(sample for sample in samples if sample.usage[process]["pid"] == usage["pid"])

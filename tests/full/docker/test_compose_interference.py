@@ -80,3 +80,16 @@ async def test_an_interrupted_script_heals_only_its_own_faults(compose):
         await injector.heal()
 
     assert (130, {}, "paused") == (script.returncode, view.transactions, view.nodes["n2"].process)
+
+
+async def test_a_kill_that_a_restart_policy_undoes_is_noticed(compose):
+    """The node exits as in a power failure, and nothing asks Docker to keep it down."""
+    ours, container = ComposeCluster(), compose.container("n2")
+    compose.shell(f"docker update --restart always {container}")
+    try:
+        async with FaultInjector(ours) as injector, injector.watching(print):
+            with patch.object(ours, "kill"):  # As when Docker is between two starts of the container, so that there is nothing to kill.
+                injection = await injector.begin(parse("kill n2 --torn-tail"))
+            await until(lambda: injection.was_cut_short, "the restart is noticed")
+    finally:
+        compose.shell(f"docker update --restart no {container}")
