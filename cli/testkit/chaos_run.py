@@ -233,8 +233,12 @@ def _show(record: "RunRecord", directory: Path) -> None:
 
 def _interval(band: "FaultBand", record: "RunRecord") -> tuple[str, str]:
     """Returns when a fault began, and for how long it was in force."""
+    from quorate.testkit.chaos.overrides import overrides_of
+
     lasted_ms = (record.duration_ms if band.end_ms is None else band.end_ms) - band.start_ms
     early = " (ended early)" if band.planned_end_ms else " (in part)" if band.ended_early else ""
+    if band in record.faults and overrides_of(band, record.faults, record.duration_ms):
+        early += " (partly overridden)"
     return f"{band.start_ms / 1_000:.1f} s", f"{lasted_ms / 1_000:.1f} s{early}"
 
 

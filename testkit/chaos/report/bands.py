@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from markupsafe import Markup
 
+from quorate.testkit.chaos.overrides import overrides_of
 from quorate.testkit.chaos.record import CLIENT, FaultBand, RunRecord
 from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Panel, Scale, fitting, row_name, title
 from quorate.testkit.reports import svg
@@ -82,7 +83,14 @@ def _panel(
         height = len(lines) * ROW
         drawn.append(svg.line(LEFT, y - 1, WIDTH, y - 1, "lane") + row_name(y, height, name, whole))
         for line in lines:
-            drawn += [_band(band, scale, y, record.duration_ms, is_foreign=is_foreign) for band in line]
+            for band in line:
+                drawn.append(_band(band, scale, y, record.duration_ms, is_foreign=is_foreign))
+                # The links of a row have the same faults, so an override by one of those faults applies to the whole row.
+                drawn += [
+                    _draw_interval(scale, y, each.start_ms, each.end_ms, "band overridden", f"overridden by {each.by.text}")
+                    for each in overrides_of(band, bands, record.duration_ms)
+                    if not is_foreign
+                ]
             y += ROW
         y += GAP
     return Panel(svg.group(*drawn), y), max(0, len(rows) - ROWS_MAX)

@@ -13,6 +13,7 @@ from markupsafe import Markup, escape
 
 from quorate.cluster.http import templating
 from quorate.testkit.chaos.checks.resource_growth import RULE, growth_summary, growths
+from quorate.testkit.chaos.overrides import overrides_of
 from quorate.testkit.chaos.record import PROXY, Fact, FaultImpact, FrameTrace, Ms, RunRecord, RunVerdict
 from quorate.testkit.chaos.report import bands, costs, curves
 from quorate.testkit.chaos.report.lamport import lamport
@@ -91,6 +92,7 @@ def render(record: RunRecord) -> str:
         steadiness_rule=RULE,
         steady=growth_summary(record.held) if record.held else "",
         touched={band.id: _listed(band.touched) for band in record.faults},
+        overrides={band.id: overrides_of(band, record.faults, record.duration_ms) for band in record.faults},
         faults=sorted(
             [*((band, False) for band in record.faults), *((band, True) for band in record.foreign_faults)],
             key=lambda each: each[0].start_ms,

@@ -256,6 +256,16 @@ def test_a_fault_that_ended_early_is_shaded_only_while_it_was_in_force() -> None
     assert "<b>1</b> ended early" in text
 
 
+def test_a_link_fault_is_not_shown_in_force_where_a_newer_one_overrode_it() -> None:
+    older = FaultBand("f1", "isolate", "isolate n1", (), ("n1>n2", "n1>n3"), 1_000, 6_000)
+    newer = FaultBand("f2", "delay", "delay 20ms", (), ("n1>n2", "n2>n3"), 2_000, 4_000)
+    later = FaultBand("f3", "drop", "drop 5%", (), ("n1>n2",), 6_000, 8_000)
+    text = render(replace(passed(), faults=(older, newer, later), gaps=()))
+
+    assert 1 == text.count('class="band overridden"')
+    assert ["From 2 s to 4 s, <code>delay 20ms</code> overrode it on 1 link."] == re.findall("From [^<]*<code>.*? overrode.*?link.", text)
+
+
 def test_a_fault_that_the_run_did_not_inject_has_its_own_row_shade_and_entry_in_the_table() -> None:
     foreign = FaultBand("foreign-1", "pause", "n2 was paused", ("n2",), (), 2_000, 4_000)
     record = replace(passed(), faults=(), gaps=(), foreign_faults=(foreign,))
