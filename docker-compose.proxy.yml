@@ -23,6 +23,9 @@ x-environment: &environment
   QUORATE_ENGINE: ${QUORATE_ENGINE:-raft}
   # Each engine has its own directory. In the image, /engines/raft is a link to /data.
   QUORATE_DATA: /engines/${QUORATE_ENGINE:-raft}
+  QUORATE_LOG__SEGMENT_MIB: ${QUORATE_LOG__SEGMENT_MIB:-64}
+  QUORATE_LOG__SNAPSHOT_MIB: ${QUORATE_LOG__SNAPSHOT_MIB:-32}
+  QUORATE_LOG__KEEP_MIB: ${QUORATE_LOG__KEEP_MIB:-8}
   QUORATE_FAULTS__PROXY: proxy:8474
   QUORATE_FAULTS__FILES: "true"
   QUORATE_FAULTS__ADMIN: "true"

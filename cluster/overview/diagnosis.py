@@ -11,6 +11,8 @@ from quorate.units import format_duration
 
 GROUPS_SHOWN = 8
 """The maximum number of groups that `quorate status` lists for each leader. `--json` lists all groups."""
+COMPOSE_CLUSTER = "compose"
+"""The name that the Compose files give their cluster."""
 MANUAL_PROMOTION_ADVICE = "This engine has no elections: restart the primary, or see `quorate member promote-by-hand --help`."
 
 
@@ -55,12 +57,20 @@ def healing_advice(view: View, kind: str = "") -> str:
     if faults is None or not (texts := [fault.text for fault in faults.active if kind in ("", fault.kind)]):
         return ""
     options = ""
+    subject, pronoun = ("An injected fault is", "it") if len(texts) == 1 else ("Injected faults are", "them")
+    advice = f"{subject} active ({_abbreviate(texts)}); end {pronoun} with"
+    if not view.is_local and _is_compose_from_host(view):  # The nodes know the proxy by a name that only containers can resolve.
+        return f"{advice} `quorate --compose chaos heal` in the directory of the Compose project."
     if not view.is_local:  # Without these options, the command would act on the local cluster.
         options = f" --endpoints {','.join(node.client for node in view.nodes)}"
         if any(fault.kind == LINK for fault in faults.active):
             options += f" --proxy {faults.proxy or 'HOST:PORT'}"
-    subject, pronoun = ("An injected fault is", "it") if len(texts) == 1 else ("Injected faults are", "them")
-    return f"{subject} active ({_abbreviate(texts)}); end {pronoun} with `quorate chaos heal{options}`."
+    return f"{advice} `quorate chaos heal{options}`."
+
+
+def _is_compose_from_host(view: View) -> bool:
+    is_compose = any(node.reported is not None and node.reported.cluster == COMPOSE_CLUSTER for node in view.nodes)
+    return is_compose and all(node.client.startswith(("127.", "localhost:")) for node in view.nodes)
 
 
 def describe_state(view: View) -> str:

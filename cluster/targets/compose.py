@@ -6,8 +6,9 @@ QUORATE_ENGINE, need not be set any more. For the same reason, containers are on
 
 import json
 import os
+import subprocess
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from signal import Signals
 from threading import Lock
@@ -17,11 +18,12 @@ from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.targets import docker
-from quorate.cluster.targets.compose_variables import ETCD_FILE, MAIN_FILE, PROXY_FILE, up_command, variables
+from quorate.cluster.targets.compose_variables import ETCD_FILE, MAIN_FILE, PROXY_FILE, SETTINGS, setting_variable, up_command, variables
 from quorate.cluster.targets.docker import Compose, Container
 from quorate.cluster.targets.records import Capability, LocalError, Process
 from quorate.cluster.targets.target import OPERATOR_ACTION_MARKER, POLL_S, REMEDY_DEFAULT, STOP_S, Target
 from quorate.errors import QuorateError, Unavailable
+from quorate.platforms import lock_file
 from quorate.waits import waiting_for
 
 STATE_AGE_S_MAX = 0.5
@@ -37,6 +39,10 @@ MEMBERS_S = 0.25
 """The timeout of the request for the members. It serves only a warning, so a paused node must not delay the command."""
 SIZES = (3, 5)
 """The values of QUORATE_NODES."""
+ENGINES_PATH = "/engines/"
+"""The volume that has the data directory of each engine, and room for the copies that faults make."""
+SIGNALLED = 128
+"""Docker adds this to the number of the signal that ended a process."""
 FIND_DATA = "data=${QUORATE_DATA//[-_ ]/}; export QUORATE_DATA=${data,,}"
 """The shell commands that select the engine's data directory, as the entry point in the Compose files does."""
 DELETE_DATA = 'mkdir -p "$QUORATE_DATA" && find "$QUORATE_DATA/" -mindepth 1 -delete'
@@ -126,7 +132,10 @@ class ComposeCluster(Target):
         return "".join(filter(str.isalpha, self.setting("engine"))) or "raft"  # A node also accepts spellings such as Multi-Paxos.
 
     def setting(self, name: str) -> str:
-        return self._first.environment.get(f"QUORATE_{name.upper().replace('.', '__')}", "").lower()
+        return self._first.environment.get(setting_variable(name), "").lower()
+
+    def has(self, capability: Capability) -> bool:
+        return self.setting("data").startswith(ENGINES_PATH) if capability is Capability.FILES else super().has(capability)
 
     @property
     def warning(self) -> str:
@@ -161,11 +170,17 @@ class ComposeCluster(Target):
                     return [member.name for member in reply.groups[DEFAULT_GROUP].members]
         return []
 
-    def _up(self, engine: str, node_count: int, files: Sequence[Path] = (), *options: str) -> str:
+    def _up(self, engine: str, node_count: int, files: Sequence[Path] = (), *options: str, settings: Mapping[str, str] = {}) -> str:
         values = {"QUORATE_ENGINE": engine, "QUORATE_NODES": str(node_count), **variables(self._nodes, self._proxy)}
+        values |= {setting_variable(name): value for name, value in settings.items()}
         return up_command(self._compose.name, values, files or self._first.files, *options)
 
-    def reconfiguration(self, *, engine: str = "", node_count: int = 0, capabilities: Collection[Capability] = ()) -> str:
+    def reconfiguration(
+        self, *, engine: str = "", node_count: int = 0, capabilities: Collection[Capability] = (), settings: Mapping[str, str] = {}
+    ) -> str:
+        settings = {name: value for name, value in settings.items() if self.setting(name) != value.lower()}
+        if not SETTINGS.keys() >= set(map(setting_variable, settings)):
+            return ""
         lacking = {each for each in capabilities if not self.has(each)}
         size = next((each for each in SIZES if each >= max(node_count, len(self._initial_members))), 0)
         if not size or Capability.FILES in lacking or {Capability.CLIENT_PROXY, Capability.ETCD} <= set(capabilities):
@@ -173,7 +188,9 @@ class ComposeCluster(Target):
         wanted = [PROXY_FILE] if Capability.CLIENT_PROXY in lacking else [MAIN_FILE, ETCD_FILE] if Capability.ETCD in lacking else []
         folder = self._first.files[0].parent if self._first.files else Path()
         is_outdated = bool(lacking & {Capability.PROXY, Capability.DEVICES})
-        commands = [self._up(engine or self.engine, size, [folder / name for name in wanted], *["--build"] * is_outdated)]
+        commands = [
+            self._up(engine or self.engine, size, [folder / name for name in wanted], *["--build"] * is_outdated, settings=settings)
+        ]
         if wanted and (PROXY_FILE in wanted or self.has(Capability.CLIENT_PROXY)):  # The client ports move between containers.
             commands.insert(0, f"{self._compose.name} down")
         if engine in ("", self.engine):  # Otherwise, the members are in the other engine's data, if it has any.
@@ -247,6 +264,26 @@ class ComposeCluster(Target):
         self._chosen((name,))
         return self._current(self._nodes[name]).process
 
+    def exit_code(self, name: str) -> int | None:
+        """Returns the exit code of the node `name`, or `None` if it is running. A value `-N` means that signal N killed the process."""
+        node = self._current(self._nodes[name])
+        return None if node.process.is_alive else SIGNALLED - node.exit_code if node.exit_code > SIGNALLED else node.exit_code
+
+    def _beside(self, name: str, script: str, log: Path, *, has_network: bool = False) -> "AbstractContextManager[subprocess.Popen[bytes]]":
+        """Runs a shell script in a temporary container that has the volumes of a node, and its data directory in `QUORATE_DATA`."""
+        node = self._nodes[name]
+        network = node.network if has_network else "none"
+        return docker.running_like(node, f"{FIND_DATA}; {script}", log, f"--volumes-from={node.id}", f"--network={network}")
+
+    @contextmanager
+    def _preventing_starts(self) -> Iterator[None]:
+        """Makes `start` wait until the block ends, in this and every other process."""
+        self.claims_path.mkdir(parents=True, exist_ok=True)
+        with (self.claims_path / "start.lock").open("ab") as file:
+            lock_file(file.fileno(), wait=True)
+            self._forget_states()
+            yield
+
     def _was_exit_requested(self, name: str, identity: str) -> bool:
         return docker.was_exit_requested(identity)
 
@@ -284,7 +321,9 @@ class ComposeCluster(Target):
         proxy = [self._proxy] if self._proxy is not None else []
         self._apply(proxy, ["paused"], "unpause")
         self.check_exits()
-        started = self._apply([*proxy, *nodes.values()], ["down"], "start")
+        is_claimed = any((self.claims_path / name).exists() for name in nodes)  # A fault claims a node before it changes its files.
+        with self._preventing_starts() if is_claimed else nullcontext():
+            started = self._apply([*proxy, *nodes.values()], ["down"], "start")
         names = tuple(name for name, node in nodes.items() if node.service in started)
         for name in names:
             self.endings.started(name, self.process(name))

@@ -12,7 +12,10 @@ from pathlib import Path
 from quorate.cluster.targets.docker import Container
 
 MAIN_FILE, PROXY_FILE, ETCD_FILE = "docker-compose.yml", "docker-compose.proxy.yml", "docker-compose.etcd.yml"
+SETTINGS = {"QUORATE_LOG__SEGMENT_MIB": "64", "QUORATE_LOG__SNAPSHOT_MIB": "32", "QUORATE_LOG__KEEP_MIB": "8"}
+"""The node settings that the Compose files take from variables of the same name, and their defaults."""
 DEFAULTS = {
+    **SETTINGS,
     "QUORATE_IMAGE": "quorate:local",
     "QUORATE_CONTROL": "8474",
     **{f"QUORATE_PORT_{number}": f"700{number}" for number in range(1, 6)},
@@ -22,10 +25,16 @@ DEFAULTS = {
 """The defaults in the Compose files of all variables but the engine and the size."""
 
 
+def setting_variable(name: str) -> str:
+    """Returns the variable of a node setting such as `log.keep_mib`."""
+    return f"QUORATE_{name.upper().replace('.', '__')}"
+
+
 def variables(nodes: Mapping[str, Container], proxy: Container | None) -> dict[str, str]:
-    """Returns the image and the ports that the containers were created with, except those that `up` would choose anyway."""
+    """Returns the image, ports and settings that the containers were created with, except those that `up` would choose anyway."""
     found = {"QUORATE_IMAGE": next(iter(nodes.values())).image, "QUORATE_CONTROL": proxy.host_address("8474") if proxy else ""}
     for name, node in nodes.items():
+        found |= {variable: node.environment.get(variable, "") for variable in SETTINGS}
         found[f"QUORATE_PORT_{name[1:]}"] = node.environment.get("QUORATE_CLIENT__ADVERTISE", "")
         found[f"QUORATE_HTTP_PORT_{name[1:]}"] = node.host_address("7201")
         found[f"QUORATE_ETCD_PORT_{name[1:]}"] = node.host_address("2379")

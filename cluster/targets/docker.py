@@ -5,10 +5,12 @@ with `docker`, because the two versions of Compose format them differently and v
 """
 
 import json
+import secrets
 import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
@@ -38,13 +40,17 @@ class Container:
     project: str
     service: str
     image: str
+    image_id: str
+    """The image that the container runs, even if a later build has taken its name."""
     files: Sequence[Path]
     """The Compose files that the container was created from."""
     command: Sequence[str]
     environment: Mapping[str, str]
     published: Mapping[str, str]
     """The host address of each published port, keyed by the container's port."""
+    network: str
     process: Process
+    exit_code: int
     health: str
     """The result of the health check, which is `starting`, `healthy` or `unhealthy`. It is empty unless the container is running."""
 
@@ -107,11 +113,14 @@ def _container(described: Mapping[str, Any]) -> Container:
         project=labels[f"{LABEL}project"],
         service=labels[f"{LABEL}service"],
         image=config["Image"],
+        image_id=described["Image"],
         files=[Path(labels.get(f"{LABEL}project.working_dir", ""), each) for each in files if each],
         command=config["Cmd"] or (),
         environment=dict(each.split("=", 1) for each in config["Env"] or () if "=" in each),
         published=published,
+        network=described["HostConfig"]["NetworkMode"],
         process=process,
+        exit_code=state["ExitCode"],
         health=(state.get("Health") or {}).get("Status", "") if process.state == "running" else "",
     )
 
@@ -151,9 +160,33 @@ def volumes(project: str) -> dict[str, str]:
 
 def run_like(container: Container, script: str, stdin: IO[bytes], *options: str) -> "subprocess.CompletedProcess[str]":
     """Runs a shell script in a temporary container that has the image and the variables of `container`, and no network."""
+    return _run(_like(container, script, "--network=none", *options), stdin=stdin, timeout_s=None, what="a temporary container")
+
+
+@contextmanager
+def running_like(container: Container, script: str, log: Path, *options: str) -> Iterator["subprocess.Popen[bytes]"]:
+    """Starts a script like `run_like`, with its output in `log`. The block ends by closing the script's standard input and waiting for it.
+
+    The input also closes if this process is killed, so a script that then exits is never left behind.
+    """
+    name = f"{container.project}-{container.service}-{secrets.token_hex(4)}"
+    command = _like(container, script, f"--name={name}", *options)
+    with log.open("wb") as output:
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, stderr=output, start_new_session=True)
+    try:
+        yield process
+    finally:
+        try:
+            process.communicate(timeout=COMMAND_S)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.wait()
+            _run(["docker", "rm", "--force", name])
+
+
+def _like(container: Container, script: str, *options: str) -> list[str]:
     options += tuple(f"--env={name}={value}" for name, value in container.environment.items())
-    command = ["docker", "run", "--rm", "--interactive", "--network=none", "--entrypoint=bash", *options, container.image, "-c", script]
-    return _run(command, stdin=stdin, timeout_s=None, what="a temporary container")
+    return ["docker", "run", "--rm", "--interactive", "--no-healthcheck", "--entrypoint=bash", *options, container.image_id, "-c", script]
 
 
 def _output(command: Sequence[str], stderr: int = subprocess.PIPE) -> str:

@@ -163,8 +163,10 @@ class Target(ABC):
     def _remedy(self, capability: Capability) -> str:
         return self._remedies.get(capability, REMEDY_DEFAULT)
 
-    def reconfiguration(self, *, engine: str = "", node_count: int = 0, capabilities: Collection[Capability] = ()) -> str:
-        """Returns the shell command that gives the target an engine, a minimum size and capabilities, and keeps everything else.
+    def reconfiguration(
+        self, *, engine: str = "", node_count: int = 0, capabilities: Collection[Capability] = (), settings: Mapping[str, str] = {}
+    ) -> str:
+        """Returns the shell command that gives the target an engine, a minimum size, capabilities and settings, and keeps everything else.
 
         The result is an empty string if no command is known to do that.
         """

@@ -103,8 +103,7 @@ class ClusterUnderTest:
             check_possible(target, scenario.faults)
         except BadRequest as error:
             raise UnsuitableCluster(error.message) from None
-        if (destructive := next(filter(can_lose_data, scenario.faults), None)) and _has_keys(target):
-            raise UnsuitableCluster(f"`{destructive}` could destroy the keys of {target.description}; {_to_start_own(target)}")
+        _check_keys_are_safe(target, scenario)
         return cls(target, scenario, is_ours=False)
 
     @property
@@ -158,6 +157,8 @@ class ClusterUnderTest:
                     raise UnsuitableCluster(f"{name} cannot participate in the cluster: {reply.ready_detail}")
         await asyncio.to_thread(self.cluster.wait_ready, *self.names)
         await asyncio.to_thread(self.cluster.wait_leader)
+        if not self.is_ours:  # Nodes that were still starting did not report their keys earlier.
+            await asyncio.to_thread(_check_keys_are_safe, self.cluster, self._scenario)
         statuses = await asyncio.to_thread(self.cluster.statuses)
         reported_ms = max((each.election_timeout_ms for each in statuses.values() if each is not None), default=0)
         self.election_timeout_ms = float(reported_ms or ELECTION_TIMEOUT_MS_DEFAULT)
@@ -356,10 +357,15 @@ def _check_project(project: ComposeCluster, scenario: Scenario, engine: str) -> 
     if not lacking:
         return
     own = f"replace --compose with --engine {engine or project.engine}, so that the run starts its own cluster"
-    has_settings = all(project.setting(name) == str(value).lower() for name, value in flatten(scenario.settings))
-    command = project.reconfiguration(engine=engine, node_count=scenario.nodes, capabilities=needed) if has_settings else ""
+    settings = {name: str(value) for name, value in flatten(scenario.settings)}
+    command = project.reconfiguration(engine=engine, node_count=scenario.nodes, capabilities=needed, settings=settings)
     kept = f" (the {project.engine} data returns with QUORATE_ENGINE={project.engine})" if engine not in ("", project.engine) else ""
     raise UnsuitableCluster(f"{project.description} {', '.join(lacking)}; {f'run `{command}`{kept}, or {own}' if command else own}")
+
+
+def _check_keys_are_safe(target: Target, scenario: Scenario) -> None:
+    if (destructive := next(filter(can_lose_data, scenario.faults), None)) and _has_keys(target):
+        raise UnsuitableCluster(f"`{destructive}` could destroy the keys of {target.description}; {_to_start_own(target)}")
 
 
 def _has_keys(target: Target) -> bool:

@@ -46,7 +46,7 @@ class FakeDocker:
 
     def __init__(self, patch):
         self.services, self.files, self.variables = {}, [], {}
-        self.members_by_engine = {}
+        self.members_by_engine, self.key_count = {}, 0
         self.health, self.silent, self.now_s = "healthy", set(), 0.0
         patch.chdir(ROOT)
         patch.delenv("COMPOSE_FILE", raising=False)
@@ -87,7 +87,7 @@ class FakeDocker:
     def _status(self, name):
         if name in self.silent:
             raise Unavailable(f"{name} did not respond")
-        group = GroupStatus(members=tuple(MemberStatus(name=each) for each in self.members))
+        group = GroupStatus(keys=self.key_count, members=tuple(MemberStatus(name=each) for each in self.members))
         is_member = name in self.members
         return NodeStatus(node=name, ready=is_member, ready_detail="" if is_member else WAITS_TO_BE_ADDED, groups={"default": group})
 
@@ -101,13 +101,17 @@ class FakeDocker:
         ports = [port.split(":") for port in service["ports"]]
         return {
             "Id": name,
+            "Image": service["image"],
             "Config": {
                 "Image": service["image"],
                 "Cmd": service["command"],
                 "Env": [f"{variable}={value}" for variable, value in (IMAGE_VARIABLES | service["environment"]).items()],
                 "Labels": {docker.LABEL + label: value for label, value in labels.items()},
             },
-            "State": {"Status": "running", "StartedAt": "then", "Health": {"Status": self.health}},
-            "HostConfig": {"PortBindings": {f"{inner}/tcp": [{"HostIp": host, "HostPort": outer}] for host, outer, inner in ports}},
+            "State": {"Status": "running", "StartedAt": "then", "ExitCode": 0, "Health": {"Status": self.health}},
+            "HostConfig": {
+                "NetworkMode": "fake_default",
+                "PortBindings": {f"{inner}/tcp": [{"HostIp": host, "HostPort": outer}] for host, outer, inner in ports},
+            },
             "NetworkSettings": {"Ports": None},
         }

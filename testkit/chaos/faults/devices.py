@@ -1,4 +1,4 @@
-"""Injects disk and clock faults into live nodes through their fault API, and corrupts logs on disk.
+"""Injects disk and clock faults into live nodes through their fault API.
 
 A node that runs with `faults.files` and `faults.admin` applies these faults itself and ends them when they expire. On each node, only the
 newest disk fault and the newest clock fault are in effect, regardless of who set them. The node tracks the IDs of those two faults, so
@@ -9,18 +9,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from errno import EIO, ENOSPC
-from pathlib import Path
-from random import Random
 
 from quorate.cluster.client.faults import FAULTS_METHOD, LINK, ActiveFault, FaultReport
 from quorate.cluster.client.probe import has_stopped
 from quorate.cluster.client.status import decode
-from quorate.cluster.storage.segments import HEADER_BYTES, PREFIX, SUFFIX, SegmentHeader
-from quorate.cluster.storage.wal import BATCH_HEADER, MARKER, aligned
 from quorate.cluster.targets import Capability, Process, Target
 from quorate.errors import BadRequest, Unavailable, Uncertain
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
-from quorate.testkit.chaos.faults.kinds import Clock, FailDisk, Fault, FullDisk, LyingDisk, NotAFault, SlowDisk, StallDisk
+from quorate.testkit.chaos.faults.kinds import Clock, FailDisk, Fault, FullDisk, LyingDisk, SlowDisk, StallDisk
 
 CALL_S = 5.0
 """The request timeout. A node responds within milliseconds unless it is paused or its machine is busy."""
@@ -35,7 +31,6 @@ EFFECTS: Mapping[type[Fault], Mapping[str, str]] = {
 """The effect that a node counts for each kind of fault, with its name in `Injection.touched`."""
 STOPPING = {"fail_write", "fail_sync"}
 """The disk fault settings that stop a replica."""
-BITS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,51 +212,3 @@ async def restart_if_stopped(cluster: Target, name: str) -> bool:
     await finish_in_thread(cluster.kill, name)
     await finish_in_thread(cluster.start, name)
     return True
-
-
-def flip_bit(data: Path, rng: Random) -> str:
-    """Flips one bit in the log of a stopped node, and returns the location as "FILE at byte N".
-
-    The bit is never in the last batch, because recovery would mistake the damage for a torn write and truncate that batch. Recovery must
-    detect corruption in any other batch, because a valid batch follows the damaged one.
-    """
-    bodies = [(path, start, length) for path in sorted((data / "wal").glob(f"{PREFIX}*{SUFFIX}")) for start, length in _batch_bodies(path)]
-    if len(bodies) < 2:
-        raise NotAFault(f"{data}: cannot corrupt the middle of the log, because the log is too short; write some data first")
-    path, start, length = rng.choice(bodies[:-1])
-    position = start + rng.randrange(length)
-    with path.open("r+b") as file:
-        file.seek(position)
-        (byte,) = file.read(1)
-        file.seek(position)
-        file.write(bytes((byte ^ 1 << rng.randrange(BITS),)))
-    return f"{path} at byte {position}"
-
-
-def shorten_log(data: Path, rng: Random) -> str:
-    """Truncates the newest log file of a stopped node inside its written part, and returns the location as "FILE at byte N"."""
-    if (path := max((data / "wal").glob(f"{PREFIX}*{SUFFIX}"), default=None)) is None:
-        raise NotAFault(f"{data}: cannot shorten the log, because the node has not created one yet")
-    size = rng.randrange(max((start + length for start, length in _batch_bodies(path)), default=HEADER_BYTES))
-    with path.open("r+b") as file:
-        file.truncate(size)
-    return f"{path} at byte {size}"
-
-
-def _batch_bodies(path: Path) -> list[tuple[int, int]]:
-    """Returns the (start, length) of each batch body in a segment."""
-    content = path.read_bytes()
-    sequence = SegmentHeader.decode(content[:HEADER_BYTES], str(path)).first
-    found: list[tuple[int, int]] = []
-    offset = HEADER_BYTES
-    while offset + BATCH_HEADER.size <= len(content):
-        marker, length, number, _, _ = BATCH_HEADER.unpack_from(content, offset)
-        start = offset + BATCH_HEADER.size
-        # Stale batches in a recycled segment have lower sequence numbers.
-        if marker != MARKER or number != sequence or start + length > len(content):
-            break
-        if length:
-            found.append((start, length))
-        sequence += 1
-        offset = aligned(start + length)
-    return found

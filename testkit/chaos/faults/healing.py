@@ -200,16 +200,17 @@ class Healer:
         leader = max((group for group in hosted if group.role == "leader"), key=lambda group: group.term, default=None)
         if leader is None:
             return "has no leader"
-        if self._members is None or not self._members.is_initial_member(name):
+        if self._members is None:
             return ""
+        must_vote = self._members.is_initial_member(name)
         member = next((member for member in leader.members if member.name == name), None)
         if member is None:
-            return "is not a member"
+            return "is not a member" if must_vote else ""
         if supersedes(status.storage, member.storage):
             return "is being rebuilt"
         if member.storage != status.storage:
             return "has a disk that the cluster does not recognize"
-        if not member.voter:
+        if not member.voter and must_vote:
             return "is not a voter yet" if member.promote else "is a learner"
         return ""
 

@@ -8,8 +8,6 @@ every replication group. The default group is changed last, because it determine
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
-from itertools import count
-from random import Random
 
 from quorate.clock import monotonic
 from quorate.cluster.client import Client, connect
@@ -17,11 +15,11 @@ from quorate.cluster.client.replicas import check_replicas, rebuild_replica
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.targets import Capability, Target
-from quorate.cluster.targets.logs import tail
 from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
-from quorate.testkit.chaos.faults import claims
-from quorate.testkit.chaos.faults.copies import delete_copies, killed, roll_back_disk, run_clone
-from quorate.testkit.chaos.faults.devices import NodeFaults, flip_bit, shorten_log
+from quorate.testkit.chaos.faults import claims, disk_operations
+from quorate.testkit.chaos.faults.copies import killed, roll_back_disk, run_clone
+from quorate.testkit.chaos.faults.devices import NodeFaults
+from quorate.testkit.chaos.faults.disks import Disks, disks_of
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import (
     Clone,
@@ -57,22 +55,21 @@ async def every_group(client: Client) -> list[Client]:
 
 
 class MemberInjector(Injector):
-    """Injects the faults that need `Capability.MEMBERS`, and those that need `Capability.FILES`, which only a local cluster has."""
+    """Injects the faults that need `Capability.MEMBERS` or `Capability.FILES`."""
 
     def __init__(self, cluster: Target) -> None:
         self._cluster = cluster
         self._claimed: set[str] = set()
 
     @property
-    def _local(self) -> LocalCluster:
-        assert isinstance(self._cluster, LocalCluster), self._cluster
-        return self._cluster
+    def _disks(self) -> Disks:
+        return disks_of(self._cluster)
 
     async def begin(self, injection: Injection) -> None:
         match injection.fault:
             case DamageSnapshot():
                 for name in injection.nodes:
-                    await damage_snapshot(self._local, injection, name)
+                    await damage_snapshot(self._disks, injection, name)
             case Remove() | Learner():
                 await self._remove(injection, is_learner=isinstance(injection.fault, Learner))
             case CorruptState():
@@ -115,8 +112,8 @@ class MemberInjector(Injector):
         claims.release(self._cluster)
 
     def is_initial_member(self, name: str) -> bool:
-        """Returns True if healing must make the node a voter. On Compose, that applies only to a node that a fault has removed."""
-        return not self._local.record.nodes[name].join if self._cluster.has(Capability.FILES) else name in self._claimed
+        """Returns True if healing must make the node a voter. On Compose, that applies only to a node that a fault has claimed."""
+        return not self._cluster.record.nodes[name].join if isinstance(self._cluster, LocalCluster) else name in self._claimed
 
     async def rebuild(self, name: str) -> None:
         """Rebuilds diverged replicas until the node agrees with the majority of the default group."""
@@ -148,29 +145,30 @@ class MemberInjector(Injector):
         await self._claim_data(injection, DESTROY)
         for name in injection.nodes:
             injection.restore.append(name)
+            self._claimed.add(name)
             await finish_in_thread(self._damage, injection, name)
             await finish_in_thread(self._cluster.start, name)
 
     def _damage(self, injection: Injection, name: str) -> None:
-        cluster, rng = self._local, Random(injection.seed)
+        disks, id, seed = self._disks, injection.id, injection.seed
         match injection.fault:
             case WipeDisk():
-                with killed(cluster, name, injection.id):
-                    cluster.wipe(name)
+                with killed(disks, name, id):
+                    disks.apply(disk_operations.wipe, name)
                 injection.add("disks lost", 1)
             case FlipBit():
-                with killed(cluster, name, injection.id) as data:
-                    injection.notes.append(f"{name}: flipped a bit in {flip_bit(data, rng)}")
+                with killed(disks, name, id):
+                    injection.notes.append(f"{name}: flipped a bit in {disks.apply(disk_operations.flip_bit, name, id, seed)}")
                 injection.add("bits flipped", 1)
             case ShortenLog():
-                with killed(cluster, name, injection.id) as data:
-                    injection.notes.append(f"{name}: truncated {shorten_log(data, rng)}")
+                with killed(disks, name, id):
+                    injection.notes.append(f"{name}: truncated {disks.apply(disk_operations.shorten_log, name, id, seed)}")
                 injection.add("logs shortened", 1)
             case RollBackDisk():
-                roll_back_disk(cluster, name, injection.id)
+                roll_back_disk(disks, name, id)
                 injection.add("disks rolled back", 1)
             case Clone():
-                injection.notes.append(f"The clone's last log line: {run_clone(cluster, name, injection.id)}")
+                injection.notes.append(f"The clone's last log line: {run_clone(disks, name, id)}")
                 injection.add("clones started", 1)
 
     async def _exits_on_startup(self, name: str) -> bool:
@@ -195,10 +193,11 @@ class MemberInjector(Injector):
                 case Remove() | WipeDisk():
                     await self.make_member(name)
                 case LostWrites():
+                    if isinstance(injection.fault, RollBackDisk | Clone):
+                        await finish_in_thread(self._disks.apply, disk_operations.delete_copy, name, injection.id)
                     # The others normally rebuild the node. Where they cannot, as with log shipping, it exits and needs an empty disk.
                     if not await self.start(name) and await self._exits_on_startup(name):
                         await self.start(name)
-                    await finish_in_thread(delete_copies, self._local, name, injection.id)
                 case CorruptState():
                     await self.rebuild(name)
                 case Learner():
@@ -213,7 +212,8 @@ class MemberInjector(Injector):
         """
         if self._cluster.is_running(name):
             return False
-        if not self._cluster.has(Capability.FILES) or not any(REFUSED in line for line in tail(self._local.log_path(name), LAST_LINES)):
+        last_lines = await finish_in_thread(self._cluster.log_lines, name, LAST_LINES)
+        if not self._cluster.has(Capability.FILES) or not any(REFUSED in line for line in last_lines):
             await finish_in_thread(self._cluster.start, name)
             return False
         await self._check_quorum_without((name,), claims.active(self._cluster), DESTROY)
@@ -294,10 +294,9 @@ class MemberInjector(Injector):
                 )
 
     def _set_disk_aside(self, name: str) -> None:
-        data = self._local.data_path(name)
-        if data.exists():
-            candidates = (data.with_name(f"data.damaged.{number}") for number in count(1))
-            data.rename(next(path for path in candidates if not path.exists()))
+        with self._disks.preventing_starts():
+            if not self._cluster.is_running(name):
+                self._disks.apply(disk_operations.set_aside, name)
 
     def _client(self) -> AbstractAsyncContextManager[Client]:
         return connect(self._cluster.endpoints, timeout=REQUEST_S, credentials=self._cluster.credentials)

@@ -6,9 +6,14 @@ import tomllib
 
 import pytest
 
+from quorate.cluster.client.faults import LINK, ActiveFault, NodeFaultReport
+from quorate.cluster.client.status import NodeStatus
+from quorate.cluster.config.settings import LogConfig
+from quorate.cluster.overview.diagnosis import healing_advice
+from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.targets import Capability, ComposeCluster
 from quorate.cluster.targets.compose import SETTLE_S, START_S
-from quorate.cluster.targets.compose_variables import DEFAULTS, ETCD_FILE, MAIN_FILE, PROXY_FILE
+from quorate.cluster.targets.compose_variables import DEFAULTS, ETCD_FILE, MAIN_FILE, PROXY_FILE, SETTINGS, setting_variable
 from quorate.testkit.chaos import scenario_files
 from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest, UnsuitableCluster
 from tests.support.fake_docker import FakeDocker, services
@@ -16,7 +21,6 @@ from tests.support.paths import ROOT
 
 UP = "QUORATE_ENGINE=zab QUORATE_PORT_2=9002 QUORATE_HTTP_PORT_1=9201 QUORATE_CONTROL=9474 QUORATE_IMAGE=mine docker compose up --detach"
 WITH_ETCD = UP.replace(" up ", f" --file {MAIN_FILE} --file {ETCD_FILE} up ")
-DAMAGE_DATA = ("control-lying-disks", "everything", "lost-writes", "snapshot-catch-up")
 
 
 @pytest.fixture
@@ -57,14 +61,50 @@ def test_a_built_in_scenario_runs_after_at_most_one_suggested_command(docker, na
         ClusterUnderTest.running(scenario, scenario.engine, project := docker.follow(UP))
     except UnsuitableCluster as error:
         assert f"replace --compose with --engine {scenario.engine or 'zab'}," in error.message
-        if name in DAMAGE_DATA:
-            assert [] == commands_in(error.message)
-            return
         [command] = commands_in(error.message)
         ClusterUnderTest.running(scenario, scenario.engine, project := docker.follow(command))
 
     assert (scenario.engine or "zab", max(3, scenario.nodes)) == (project.engine, len(docker.members))
     assert dict(word.split("=") for word in UP.split()[1:5]).items() <= docker.variables.items()
+
+
+def test_the_files_leave_the_log_settings_at_the_defaults_of_a_node():
+    assert {setting_variable(f"log.{name}"): str(value) for name, value in LogConfig()} == SETTINGS
+
+
+def test_later_advice_keeps_the_settings_that_a_scenario_needed(docker):
+    project = docker.follow(docker.follow(UP).reconfiguration(settings={"log.keep_mib": "0"}))
+
+    assert "0" == docker.follow(project.reconfiguration(node_count=5)).setting("log.keep_mib")
+    assert "" == project.reconfiguration(settings={"timing.lease_ms": "200"})
+
+
+def test_a_scenario_that_can_destroy_keys_is_refused_if_the_project_has_any(docker):
+    docker.key_count = 1
+
+    with pytest.raises(UnsuitableCluster, match="could destroy the keys of the Compose project"):
+        ClusterUnderTest.running(scenario_files.named("control-lying-disks"), "", docker.follow(UP))
+
+
+async def test_keys_that_appear_while_the_nodes_start_are_protected_too(docker, monkeypatch):
+    monkeypatch.setattr(ComposeCluster, "wait_leader", lambda _: "n1")
+    tested = ClusterUnderTest.running(scenario_files.named("control-lying-disks"), "", docker.follow(UP))
+    docker.key_count = 1
+
+    with pytest.raises(UnsuitableCluster, match="could destroy the keys"):
+        await tested.begin()
+
+
+@pytest.mark.parametrize(
+    ("client", "expected"),
+    [("127.0.0.1:7001", "quorate --compose chaos heal"), ("n1:7001", "quorate chaos heal --endpoints n1:7001 --proxy proxy:8474")],
+)
+def test_the_advice_on_healing_works_where_the_nodes_were_reached_from(client, expected):
+    environment = services([MAIN_FILE], {})["n1"]["environment"]
+    status = NodeStatus(node="n1", cluster=environment["QUORATE_CLUSTER"], reports_faults=True)
+    faults = NodeFaultReport((ActiveFault(LINK, text="drop 10%"),), (LINK,), proxy=environment["QUORATE_FAULTS__PROXY"])
+
+    assert [expected] == commands_in(healing_advice(View([NodeView("n1", client, status, "", faults=faults)], is_local=False)))
 
 
 @pytest.mark.parametrize("up", [UP, WITH_ETCD, UP.replace(" up ", f" --file {PROXY_FILE} up ")])

@@ -10,7 +10,7 @@ import pytest
 from quorate import Client
 from quorate.cluster.local import LocalCluster
 from quorate.errors import Unavailable
-from quorate.testkit.chaos.faults import copies
+from quorate.testkit.chaos.faults import disks
 from quorate.testkit.chaos.faults.injector import FaultInjector
 from quorate.testkit.chaos.faults.kinds import NotAFault
 from quorate.testkit.chaos.faults.vocabulary import parse
@@ -145,7 +145,7 @@ async def test_healing_stops_a_rollback_that_is_starting(cluster, injector, monk
 
 
 async def test_healing_stops_a_clone_that_no_peer_refuses(cluster, injector, monkeypatch) -> None:
-    monkeypatch.setattr(copies, "node_command", lambda *_, **__: [sys.executable, "-c", "input()"])
+    monkeypatch.setattr(disks, "node_command", lambda *_, **__: [sys.executable, "-c", "input()"])
     starting = asyncio.create_task(injector.begin(parse("clone n2")))
     [log] = await until(lambda: [*cluster.directory.node_path("n2").glob("*.copy.*/clone.log")], "the clone runs")
     async with FaultInjector(cluster) as other:
