@@ -101,7 +101,7 @@ def damage_snapshot(disk: Disk) -> str:
         path = max(paths, key=lambda path: int(path.name.partition("-")[0], 16))  # A name starts with the snapshot's index.
         file = path.open("r+b", buffering=0)
     except (ValueError, FileNotFoundError):
-        raise Impossible(f"the snapshot in {disk.data} was deleted before it could be damaged") from None
+        raise Impossible(f"{disk.data} has no snapshot") from None
     with file:
         position = file.seek(Random(disk.seed).randrange(file.seek(0, os.SEEK_END)))
         original = file.read(1)

@@ -4,10 +4,12 @@ import asyncio
 from threading import Event
 
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.errors import Unavailable
 from quorate.tasks import wait_until_done
 from quorate.testkit.chaos.faults import disk_operations
 from quorate.testkit.chaos.faults.disks import Disks
 from quorate.testkit.chaos.faults.injection import Injection, finish_in_thread
+from quorate.testkit.chaos.faults.kinds import NotAFault
 
 TIMEOUT_S = 30.0
 """The time limit for taking the snapshot."""
@@ -29,6 +31,8 @@ async def damage_snapshot(disks: Disks, injection: Injection, name: str) -> None
     try:
         injection.notes.append(f"{name} {await asyncio.shield(damaging)}")
         injection.add("bits flipped", 1)
+    except NotAFault:
+        raise Unavailable(f"the snapshot of {name} was deleted before it could be damaged") from None
     finally:
         cancelled.set()
         await wait_until_done(damaging)  # The operation restores the bit before it returns.
