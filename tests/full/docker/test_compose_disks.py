@@ -37,6 +37,21 @@ def check_intact(project):
     assert len(NODES) + 1 == len(project.shell(f"docker ps --quiet --filter name={project.project}").split())
 
 
+def scenario_file(folder, faults, *, each="500ms", duration="3s"):
+    schedule = [{"after" if index else "at": "0s", "for": each, "fault": fault} for index, fault in enumerate(faults)]
+    (folder / "disks.yaml").write_text(json.dumps({"name": "disks", "doc": "Damages disks.", "duration": duration, "schedule": schedule}))
+    return folder / "disks.yaml"
+
+
+def signal_run(project, fault, folder, *, signal, when):
+    """Sends a signal to a run's process group, as a terminal does, once the shell command `when` succeeds."""
+    scenario = scenario_file(folder, [fault], each="10m", duration="10m")
+    project.shell(
+        f"set -m; quorate --compose chaos run {scenario} --out {folder}/run >{folder}/log 2>&1 & "
+        f"until {when}; do kill -0 $! || exit; sleep 0.05; done; kill -{signal} -- -$!; wait $! || true"
+    )
+
+
 def run(project, scenario, folder):
     project.shell(f"quorate --compose chaos run {scenario} --seed 1 --out {folder} || true")
     return record.read(folder / "run.json")
@@ -44,12 +59,10 @@ def run(project, scenario, folder):
 
 def test_a_run_damages_the_volumes_and_keeps_the_keys(project, tmp_path):
     faults = ["damage-snapshot n1", "shorten-log n2", "roll-back-disk n3", "clone n1"]
-    schedule = [{"after": "0s", "for": "500ms", "fault": fault} for fault in faults]
-    (tmp_path / "disks.yaml").write_text(json.dumps({"name": "disks", "duration": "3s", "schedule": schedule}))
     up(project, "raft")  # Its directory is the root of a volume, which cannot be renamed.
     project.shell(PUT)
 
-    made = run(project, tmp_path / "disks.yaml", tmp_path / "run")
+    made = run(project, scenario_file(tmp_path, faults), tmp_path / "run")
 
     require_passed(made.verdict, made.reasons)
     assert (faults, ()) == ([band.text for band in made.faults], made.foreign_faults)
@@ -58,15 +71,23 @@ def test_a_run_damages_the_volumes_and_keeps_the_keys(project, tmp_path):
 
 
 def test_healing_replaces_the_disk_that_a_killed_run_has_wiped(project, tmp_path):
-    (tmp_path / "wipe.yaml").write_text("{name: wipe, duration: 10m, schedule: [{at: 0s, for: 10m, fault: wipe-disk n2}]}")
     up(project, "zab")
     project.shell(PUT)
 
-    project.shell(
-        f"quorate --compose chaos run {tmp_path}/wipe.yaml --out {tmp_path}/run >{tmp_path}/log 2>&1 & "
-        f"until grep --quiet 'wipe-disk n2, for' {tmp_path}/log; do kill -0 $! || exit; sleep 0.1; done; kill -KILL $!"
-    )
+    signal_run(project, "wipe-disk n2", tmp_path, signal="KILL", when=f"grep --quiet 'wipe-disk n2, for' {tmp_path}/log")
 
+    check_intact(project)
+
+
+@pytest.mark.exhaustive
+def test_ctrl_c_while_a_volume_is_being_changed_leaves_the_cluster_intact(project, tmp_path):
+    up(project, "zab")
+    project.shell(PUT)
+
+    when = f"docker ps --format '{{{{.Names}}}}' | grep -E '^{project.project}-n2-[0-9a-f]{{8}}$'"
+    signal_run(project, "roll-back-disk n2", tmp_path, signal="INT", when=when)
+
+    assert "The run was interrupted." in record.read(tmp_path / "run" / "run.json").reasons
     check_intact(project)
 
 
