@@ -156,7 +156,7 @@ def add(
         raise UsageError(f"the client address of {name} is required: run `quorate member add {name} --client HOST:PORT`")
     added = join(invocation, name=name, client=address, promote=not learner, force=force)
     invocation.record_removed(name, removed=False)
-    _show_added(added, json=invocation.json)
+    _show_added(added, invocation)
 
 
 def join(
@@ -196,13 +196,15 @@ def added_json(member: "Member") -> dict[str, Json]:
     return {"name": member.name, "number": member.number, "storage": member.storage, "promote": member.promote}
 
 
-def _show_added(member: "Member", *, json: bool) -> None:
-    if json:
+def _show_added(member: "Member", invocation: Invocation) -> None:
+    if invocation.json:
         output.document(added_json(member))
     elif member.promote:
-        output.line(f"{member.name} is a member and will vote as soon as it has caught up (see `quorate member list`).")
+        output.line(
+            invocation.addressed(f"{member.name} is a member and will vote as soon as it has caught up (see `quorate member list`).")
+        )
     else:
-        output.line(f"{member.name} is a learner. Run `quorate member promote {member.name}` to make it a voter.")
+        output.line(invocation.addressed(f"{member.name} is a learner. Run `quorate member promote {member.name}` to make it a voter."))
 
 
 @member_app.command("promote")
@@ -285,7 +287,8 @@ def remove(invocation: Invocation, name: NameArgument, force: ForceOption = Fals
     invocation.with_client(work)
     invocation.record_removed(name, removed=True)
     invocation.report(
-        {"name": name, "removed": True}, f"{name} is no longer a member; stop its process. To add a new node, run `quorate member add`."
+        {"name": name, "removed": True},
+        invocation.addressed(f"{name} is no longer a member; stop its process. To add a new node, run `quorate member add`."),
     )
 
 
@@ -348,7 +351,7 @@ def replace(invocation: Invocation, name: NameArgument) -> None:
     only = invocation.group
     added = invocation.with_client(lambda client: replace_everywhere(client, only, name, invocation.timeout))
     invocation.record_removed(name, removed=False)
-    _show_added(added, json=invocation.json)
+    _show_added(added, invocation)
 
 
 def add_to(app: typer.Typer) -> None:

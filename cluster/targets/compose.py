@@ -239,9 +239,9 @@ class ComposeCluster(Target):
         if warning := self.warning:
             raise LocalError(warning)
 
-        def run(node: Container, script: str, *mounts: str) -> str:
+        def run(what: str, node: Container, script: str, *mounts: str) -> str:
             backup.seek(0)
-            done = docker.run_like(node, f"{FIND_DATA}; {script}", backup, *mounts)
+            done = docker.run_like(node, f"{FIND_DATA}; {script}", backup, *mounts, what=what)
             if done.returncode:
                 reason = done.stderr.strip().removeprefix("error: ").rstrip(".")
                 advice = "; the nodes are stopped, so run the command again to finish the restore" if mounts else ""
@@ -249,14 +249,20 @@ class ComposeCluster(Target):
             return done.stderr
 
         restore = "exec quorate restore -" + ("" if with_users else " --without-users")
-        warnings = run(self._first, restore)
+        warnings = run("a trial restore", self._first, restore)
         self.stop()
         volumes = docker.volumes(self._first.project)
         for name in self._without_container(_names(max(SIZES))):  # Their data from the old cluster would keep them from being added.
             if name in volumes and f"{name}-engines" in volumes:
-                run(self._first, DELETE_DATA, f"--volume={volumes[name]}:/data", f"--volume={volumes[f'{name}-engines']}:/engines")
+                run(
+                    f"the deletion of {name}'s data",
+                    self._first,
+                    DELETE_DATA,
+                    f"--volume={volumes[name]}:/data",
+                    f"--volume={volumes[f'{name}-engines']}:/engines",
+                )
         for node in self._nodes.values():
-            run(node, f"{DELETE_DATA} && {restore}", f"--volumes-from={node.id}")
+            run(f"the restore of {node.service}", node, f"{DELETE_DATA} && {restore}", f"--volumes-from={node.id}")
         self.start()
         return warnings
 

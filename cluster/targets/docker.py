@@ -158,9 +158,9 @@ def volumes(project: str) -> dict[str, str]:
     return dict(line.split(" ", 1) for line in listed.splitlines())
 
 
-def run_like(container: Container, script: str, stdin: IO[bytes], *options: str) -> "subprocess.CompletedProcess[str]":
+def run_like(container: Container, script: str, stdin: IO[bytes], *options: str, what: str) -> "subprocess.CompletedProcess[str]":
     """Runs a shell script in a temporary container that has the image and the variables of `container`, and no network."""
-    return _run(_like(container, script, "--network=none", *options), stdin=stdin, timeout_s=None, what="a temporary container")
+    return _run(_like(container, script, "--network=none", *options), stdin=stdin, timeout_s=None, what=what)
 
 
 @contextmanager

@@ -32,8 +32,10 @@ class UnexpectedExit:
     """The last lines of the node's log at the time of the exit. Any lines after the last error are omitted."""
     identity: str = ""
     """The identity of the process."""
-    was_requested: bool = False
-    """True if another program, such as `quorate kill` or `docker stop`, is known to have ended the process."""
+    was_requested: bool | None = False
+    """True if another program, such as `quorate kill` or `docker stop`, is known to have ended the process. None if the target has no
+    access to the process, and so cannot distinguish that from a crash.
+    """
 
 
 class ExitMonitor:
@@ -44,7 +46,10 @@ class ExitMonitor:
     """
 
     def __init__(
-        self, log_lines: Callable[[str, int], list[str]], announce: Callable[[str, str], None], was_requested: Callable[[str, str], bool]
+        self,
+        log_lines: Callable[[str, int], list[str]],
+        announce: Callable[[str, str], None],
+        was_requested: Callable[[str, str], bool | None],
     ) -> None:
         self._log_lines = log_lines
         self._announce = announce
@@ -89,7 +94,7 @@ class ExitMonitor:
     def _is_watched(self, identity: str) -> bool:
         return bool(identity) and identity not in self._expected and identity not in self._found
 
-    def _add(self, name: str, identity: str, what: str, *, was_requested: bool = False) -> None:
+    def _add(self, name: str, identity: str, what: str, *, was_requested: bool | None = False) -> None:
         lines = self._log_lines(name, LINES)
         until = max((at for at, line in enumerate(lines, 1) if is_error(line)), default=len(lines))
         words = tuple(" ".join(readable(name, line).split())[:LINE_CHARS_MAX] for line in lines[:until])

@@ -191,9 +191,9 @@ class Target(ABC):
         """Lets the chaos runs of other programs know that a process is about to be ended on purpose."""
         return  # A target whose supervisor records such requests has nothing to do.
 
-    def _was_exit_requested(self, name: str, identity: str) -> bool:
-        """Returns True if a process that has exited is known to have been killed or stopped on purpose."""
-        return False
+    def _was_exit_requested(self, name: str, identity: str) -> bool | None:
+        """Returns whether a process that has exited was killed or stopped on purpose, or None if the target cannot know."""
+        return None
 
     def start(self, *names: str) -> tuple[str, ...]:
         """Starts the fault proxy and the nodes if they are down, and returns the names of the started nodes without waiting for them."""

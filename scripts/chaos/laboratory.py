@@ -55,7 +55,7 @@ WIDTH = 100
 WARM_UP_S = 1.0
 """How long the load runs before the baseline is measured, so that connecting is not part of it."""
 LINEARIZABLE = (
-    "Last, a checker verifies that the history of all calls is linearizable: no acknowledged write was lost, and no read was stale."
+    "Last, a checker decides whether the history of all calls is linearizable. A lost write or a stale read would make it invalid."
 )
 
 

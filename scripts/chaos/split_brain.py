@@ -66,7 +66,7 @@ async def split_brain(lab: Laboratory, options: argparse.Namespace) -> Verdict:
     if lost[former] and lab.cluster.engine in UNSAFE:
         explain(
             f"This loss is the point of the demonstration. {former} did not wait for its replicas, and discarded its writes when it "
-            "rejoined as a replica. Both primaries also gave out the same revisions. With --engine raft, nothing is lost."
+            "rejoined as a replica. Both primaries also gave out the same revisions. On Raft, nothing is lost."
         )
     if not written[former]:
         explain(f"There was no split brain: {former} acknowledged nothing, because it could not reach a majority.")

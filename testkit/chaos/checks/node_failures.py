@@ -23,6 +23,7 @@ responds immediately.
 ADDRESS_TAKEN = "address already in use"
 """The text that appears in a node's last log line if another program bound the node's address while the node was down."""
 FOREIGN = "a fault that this run did not inject"
+UNSEEN = "a crash or a kill, which the run cannot distinguish without access to the process; check the node's log"
 
 
 def explain_exit(ending: UnexpectedExit, tried: Iterable[Injection], foreign: Iterable[ForeignFault] = ()) -> str:
@@ -36,7 +37,8 @@ def explain_exit(ending: UnexpectedExit, tried: Iterable[Injection], foreign: It
         return FOREIGN
     earlier = (each.sighting for each in foreign if each.first_seen_ns - DETECTION_NS <= ending.at_ns)
     is_foreign = any(each.can_stop_node and ending.node in each.nodes for each in earlier)
-    return next((injection.text for injection in tried if _explains(injection, ending)), FOREIGN if is_foreign else "")
+    otherwise = FOREIGN if is_foreign else UNSEEN if ending.was_requested is None else ""
+    return next((injection.text for injection in tried if _explains(injection, ending)), otherwise)
 
 
 def _explains(injection: Injection, ending: UnexpectedExit) -> bool:

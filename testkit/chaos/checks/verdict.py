@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from quorate.testkit.chaos.checks.interference import foreign_during, other_foreign_faults, spoiled_faults
-from quorate.testkit.chaos.checks.node_failures import FOREIGN
+from quorate.testkit.chaos.checks.node_failures import FOREIGN, UNSEEN
 from quorate.testkit.chaos.record import FaultBand, NodeExit, ReplicaDigest, RunVerdict
 from quorate.testkit.checkers.verdict import Validity, Verdict
 
@@ -156,8 +156,8 @@ def _inconclusive(evidence: Evidence) -> Iterator[str]:
     for failure in _liveness_failures(evidence, near_foreign_fault=True):
         yield f"{failure} The cause may be {FOREIGN}."
     for ending in evidence.endings:
-        if ending.explained_by == FOREIGN:
-            yield f"{ending.node} stopped at {ending.at_ms / 1_000:.1f} s, after {FOREIGN}."
+        if ending.explained_by in (FOREIGN, UNSEEN):
+            yield f"{ending.node} stopped at {ending.at_ms / 1_000:.1f} s, after {ending.explained_by}."
     if evidence.unhealed:
         yield f"The cluster was not fully healed: {evidence.unhealed}."
     untouched = [band for band in evidence.bands if band.id in evidence.idle or not any(band.touched.values())]
@@ -180,6 +180,7 @@ def _inconclusive(evidence: Evidence) -> Iterator[str]:
         if count < evidence.acknowledged_min:
             yield (
                 f"Only {count:,} operations were acknowledged {when} the faults, but at least {evidence.acknowledged_min:,} are required."
+                + " Use a longer --duration." * (when == "during")
             )
     if not evidence.hot_key:
         yield "The load had no hot key, and clients that never contend cannot reveal an inconsistency."

@@ -5,6 +5,7 @@ transaction separately, so a fault is never credited with the work of an earlier
 """
 
 import json
+from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from types import TracebackType
@@ -189,9 +190,9 @@ class LinkInjector(Injector):
         begun = await finish(self._proxy.put(injection.id, fault.payload(), ttl_s=injection.ttl_s, seed=injection.seed))
         links, taken = begun.get("links"), begun.get("took_over")
         injection.links = tuple(links) if isinstance(links, dict) else ()
-        ends = [{end for end in link.split(">") if end != CLIENT} for link in injection.links]
-        # Use the nodes common to all links, such as the isolated node or the leader in leader>*. If there are none, use all endpoints.
-        injection.nodes = tuple(sorted(set.intersection(*ends) or set.union(*ends)))
+        link_counts = Counter(end for link in injection.links for end in link.split(">") if end != CLIENT)
+        # The nodes with the most affected links are the subject of the fault, such as the isolated node or the smaller side of a partition.
+        injection.nodes = tuple(sorted(name for name, count in link_counts.items() if count == max(link_counts.values())))
         injection.took_over = {str(id): tuple(names) for id, names in taken.items()} if isinstance(taken, dict) else {}
 
     async def end(self, injection: Injection) -> None:

@@ -57,6 +57,11 @@ class ProcessInjector(Injector):
             case Pause():
                 # A node that is already paused belongs to the fault that paused it.
                 running = [name for name in names if (await finish_in_thread(self._cluster.process, name)).state != "paused"]
+                if not running and not self._watchdogs:
+                    injection.restore.clear()
+                    raise NotAFault(
+                        f"pause: another command has paused {', '.join(names)}; wait for that to end, or run `quorate chaos heal`"
+                    )
                 affected_count = len(running)
                 await self._pause(injection, running)
         injection.add("processes", affected_count)

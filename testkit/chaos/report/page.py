@@ -190,7 +190,7 @@ def _counts(record: RunRecord) -> list[tuple[str, str]]:
     ):
         known = [ms for gap in record.gaps if (ms := getattr(gap, name)) is not None]
         if known:
-            rows.append((format_duration(max(known), "precise"), label))
+            rows.append((format_duration(max(known), "precise"), label + " (own faults only)" * bool(record.foreign_faults)))
     return rows
 
 

@@ -251,6 +251,7 @@ def test_a_foreign_fault_is_always_reported_and_excuses_only_the_liveness_failur
     ("was_requested", "node", "can_stop_node", "seen_at", "verdict"),
     [
         (True, "n3", False, 20, INCONCLUSIVE),
+        (None, "n3", False, 20, INCONCLUSIVE),
         (False, "n2", True, 20, INCONCLUSIVE),
         (False, "n2", False, 20, VIOLATED),
         (False, "n3", True, 20, VIOLATED),

@@ -105,7 +105,11 @@ def test_notes_accompany_every_verdict_without_changing_it(change: dict[str, Any
             "A fault, or a part of it, affected no frame or process: delay 5ms + drop 1%.",
         ),
         ({"acknowledged_before": 999}, I, "Only 999 operations were acknowledged before the faults, but at least 1,000 are required."),
-        ({"acknowledged_during": 999}, I, "Only 999 operations were acknowledged during the faults, but at least 1,000 are required."),
+        (
+            {"acknowledged_during": 999},
+            I,
+            "Only 999 operations were acknowledged during the faults, but at least 1,000 are required. Use a longer --duration.",
+        ),
         ({"acknowledged_after": 0}, I, "Only 0 operations were acknowledged after the faults, but at least 1,000 are required."),
         ({"hot_key": False}, I, "The load had no hot key, and clients that never contend cannot reveal an inconsistency."),
     ],

@@ -152,6 +152,16 @@ async def test_a_node_stays_paused_until_the_fault_ends(cluster: LocalCluster, i
     assert "running" == (await injector.status()).nodes[name].process
 
 
+async def test_a_node_that_another_command_has_paused_cannot_be_paused_again(cluster: LocalCluster, injector: FaultInjector) -> None:
+    injection = await injector.begin(parse("pause n3"), ttl_s=PATIENCE_S)
+    async with FaultInjector(cluster) as other:
+        with pytest.raises(NotAFault, match="another command has paused n3"):
+            await other.begin(parse("pause n3"), ttl_s=PATIENCE_S)
+
+    assert "paused" == cluster.process("n3").state
+    await injector.end(injection)
+
+
 async def test_a_paused_node_resumes_when_the_ttl_of_an_abandoned_fault_expires(cluster: LocalCluster) -> None:
     async with FaultInjector(cluster) as forgetful:
         [name] = (await forgetful.begin(parse("pause random"), ttl_s=0.3, seed=3)).nodes

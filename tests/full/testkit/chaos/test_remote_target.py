@@ -6,8 +6,10 @@ import sys
 
 import pytest
 
+from quorate.cluster.targets.remote import RemoteCluster
 from quorate.sync import connect
 from quorate.testkit.chaos import record, scenario_files
+from quorate.testkit.chaos.checks.node_failures import UNSEEN, explain_exit
 from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
 from tests.full.testkit.chaos.scripts import FOLDER, play
 from tests.support.cluster.processes import running_cluster
@@ -48,6 +50,16 @@ def test_a_run_waits_for_a_short_fault_and_tests_the_named_cluster(remote, quora
     assert (remote.names, 1500, []) == (made.nodes, made.election_timeout_ms, keys(remote))
     assert made.command.endswith(" ".join(options(remote)))
     assert remote.status("n1").groups["default"].revision > 100
+
+
+def test_a_remote_target_does_not_claim_to_know_why_a_node_restarted(remote):
+    target = RemoteCluster([remote.client_address("n1")])
+    target.endings.check("n2", target.process("n2"))
+    remote.restart("n2")
+    remote.wait_ready()
+    target.endings.check("n2", target.process("n2"))
+
+    assert [UNSEEN] == [explain_exit(each, []) for each in target.endings.unexpected]
 
 
 def test_the_proxy_of_another_cluster_is_refused(remote, quorate, tmp_path):
