@@ -33,7 +33,7 @@ class EarlyEnd:
 
     last_seen_ns: int
     gone_ns: int
-    """When the fault was first seen to be over."""
+    """When the fault was first seen to have ended."""
     cause: str
     """A clause such as "it expired"."""
     is_interference: bool = False

@@ -72,7 +72,7 @@ class ForeignFault:
     sighting: Sighting
     first_seen_ns: int
     gone_ns: int | None = None
-    """When the fault was first seen to be over, or None if it is still active."""
+    """When the fault was first seen to have ended, or None if it is still active."""
 
 
 def places_of(injection: Injection) -> list[Place]:

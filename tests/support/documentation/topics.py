@@ -33,7 +33,7 @@ LOCK = (
     "acquire it in the order F, C, G, D, E",
 )
 EVIDENCE = {
-    "Network jitter": ("^no fault", rf"^jitter .* {SOME}$", VALID),
+    "Network jitter": ("^no fault", rf"^jitter .* {SOME} delayed$", VALID),
     "Node failure": (r"^1 (?P<killed>n\d) (?!(?P=killed))n\d", VALID),
     "Message order": (f"{SOME} overtaken, {SOME} duplicated, {SOME} dropped", VALID),
     "CAP and BASE": ("^write done failed", "^write done done", r"healing (?P<value>\S+ visits: 2) (?P=value)", VALID),

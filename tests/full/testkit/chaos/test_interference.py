@@ -11,6 +11,7 @@ import pytest
 
 from quorate.cluster.local import LocalCluster
 from quorate.testkit.chaos import FaultInjector, parse, record
+from quorate.testkit.chaos.faults.kinds import NotAFault
 from quorate.testkit.chaos.faults.links import ProxyClient
 from quorate.testkit.chaos.record import RunVerdict
 from tests.full.testkit.chaos.scripts import FOLDER, RUN_S, play
@@ -57,7 +58,9 @@ async def test_the_end_of_a_fault_does_not_undo_what_another_program_did_to_the_
         await until(lambda: killed.was_cut_short, "the start is noticed")
         theirs.kill("n2")
         theirs.pause("n3")
-        await injector.end(await injector.begin(parse("pause n3")))
+        with pytest.raises(NotAFault, match="another command has paused n3"):
+            await injector.begin(parse("pause n3"))
+        await injector.end(await injector.begin(parse("pause n1,n3")))
         await injector.end(killed)
 
     assert ["down", "paused"] == [cluster.process(name).state for name in ("n2", "n3")]
