@@ -50,14 +50,17 @@ def test_the_search_finds_the_guide_by_its_standard_term(site: Path, tab: chromi
     assert [link for link in tab.evaluate('[...document.querySelectorAll("ul.search a")].map((a) => a.href)') if f"/{page}.html" in link]
 
 
-@pytest.mark.parametrize(("page", "count"), [("transactions", 5), ("locks", 2), ("zab-and-raft", 2)])
-def test_every_sequence_diagram_is_drawn(site: Path, tab: chromium.Phone, page: str, count: int) -> None:
+DIAGRAMS = {"transactions": ["flowchart", *["sequence"] * 5], "locks": ["sequence"] * 2, "zab-and-raft": ["sequence"] * 2}
+
+
+@pytest.mark.parametrize("page", DIAGRAMS)
+def test_every_diagram_is_drawn(site: Path, tab: chromium.Phone, page: str) -> None:
     tab.open((site / f"docs/internals/{page}.html").as_uri())
 
     roles = '[...document.querySelectorAll("pre.mermaid > svg")].map((svg) => svg.getAttribute("aria-roledescription")).filter(Boolean)'
-    wait_until(lambda: len(tab.evaluate(roles)) == count, "the diagrams to be drawn")
+    wait_until(lambda: len(tab.evaluate(roles)) == len(DIAGRAMS[page]), "the diagrams to be drawn")
 
-    assert ["sequence"] * count == tab.evaluate(roles)
+    assert DIAGRAMS[page] == [role.partition("-")[0] for role in tab.evaluate(roles)]
 
 
 def test_the_api_reference_shows_docstrings_under_the_current_names_only(site: Path, tab: chromium.Phone) -> None:
