@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from pathlib import Path
 from signal import Signals
 from threading import Lock
-from typing import BinaryIO
+from typing import IO
 
 from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -220,7 +220,7 @@ class ComposeCluster(Target):
                     deadline = min(deadline, monotonic() + SETTLE_S)
                 sleep_blocking(POLL_S)
 
-    def restore(self, backup: BinaryIO, *, with_users: bool = True) -> str:
+    def restore(self, backup: IO[bytes], *, with_users: bool = True) -> str:
         """Replaces the data of the current engine with a backup, and starts the nodes without waiting for them.
 
         The containers are kept, and with them the engine, the size and the ports. The backup is first restored in a temporary container,
