@@ -142,7 +142,7 @@ def run_and_report(command: Callable[[], int]) -> int:
 
 
 def _missing_database_package(error: BaseException | None) -> str | None:
-    """Returns the package of the transactions extra that could not be imported. `transactions.sql.urls` reports a missing driver."""
+    """Returns the package of the transactions extra that could not be imported. `quorate.sql_engines` reports a missing driver."""
     while isinstance(error, ImportError):
         package = (error.name or "").partition(".")[0]
         if isinstance(error, ModuleNotFoundError) and package in ("sqlalchemy", "sqlglot", "greenlet"):

@@ -146,6 +146,11 @@ class LockHandle(RenamedMembers, ABC):
         suspended.
         """
 
+    @property
+    def _left_ms(self) -> int:
+        """The time for which the lock is certain to be held without another renewal. `quorate lock` stops its command before then."""
+        raise NotImplementedError
+
     @abstractmethod
     async def release(self) -> None:
         """Releases the lock. A second call has no effect.
@@ -166,14 +171,49 @@ class LockHandle(RenamedMembers, ABC):
         raise BadRequest("cannot publish the leader's note, because this backend does not support notes")
 
 
+class JobRecords(ABC):
+    """Stores one small text for each `OncePerPeriod` job. A read sees all writes that have returned."""
+
+    @abstractmethod
+    async def read(self, name: str | None) -> dict[str, str]:
+        """Returns the record of one job, or of all jobs if `name` is None, by name. A job without a record is left out."""
+
+    @abstractmethod
+    async def write(self, name: str, record: str, hold: LockHandle) -> bool:
+        """Replaces a record, atomically with a check that `hold` still has the job's lock. Returns False if it does not.
+
+        A delayed copy of a request never overwrites a later record.
+        """
+
+    @abstractmethod
+    async def delete(self, name: str) -> bool:
+        """Deletes a record. Returns True if there was one."""
+
+
 class Backend(RenamedMembers, ABC):
-    """The base class of the backends that store locks, semaphores and elections in a Quorate cluster, Redis, ZooKeeper or process memory.
+    """The base class of the backends that store locks, semaphores and elections in a Quorate cluster, a SQL database, Redis, ZooKeeper or
+    process memory.
 
     Pass a backend as the `on` argument of a primitive. To use a Quorate cluster, you can pass its `Client` directly.
     """
 
     caveat = ""
     """A description of the guarantees that this backend lacks, shown in `repr`. The string is empty if no guarantee is missing."""
+
+    _task_prefix = ""
+    """If set, replaces the ID of this process in the IDs of its tasks. Nested `quorate lock` commands share it, which reveals deadlocks."""
+
+    def _job_records(self) -> JobRecords:
+        """Returns the storage for the records of `OncePerPeriod`, without connecting."""
+        raise BadRequest(f"{self!r} cannot store the records of OncePerPeriod; use a Client or one of Quorate's own backends")
+
+    async def _all_contenders(self, count_max: int) -> dict[tuple[str, str], list[Contender]]:
+        """Returns the result of `contenders` by kind and name, for all locks that have any. It may stop after `count_max` contenders."""
+        raise NotImplementedError
+
+    async def _force_release(self, kind: str, name: str, token: int) -> None:
+        """Removes the contender with this token, if there is one, so that the next waiter acquires the lock."""
+        raise NotImplementedError
 
     def _check(self, wanted: LockRequest) -> None:
         """Raises BadRequest for a request that `acquire` would refuse, so that the mistake is reported where the lock is declared."""

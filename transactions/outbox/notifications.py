@@ -17,10 +17,10 @@ from sqlalchemy import func, select
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import QuorateError
+from quorate.sql_engines import is_behind_pooler
 from quorate.transactions.outbox.tables import OUTBOX
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.open_transaction import discard
-from quorate.transactions.sql.postgresql import PostgreSQL
 
 CHANNEL = "quorate_outbox"
 RECONNECT_DELAY_S = 5.0
@@ -64,7 +64,7 @@ async def listen(connections: Connections, wake: Callable[[], None]) -> None:
 async def _listen(driver: str, connection: AsyncConnection, wake: Callable[[], None]) -> None:
     """Listens or polls until the connection is lost."""
     raw = (await connection.get_raw_connection()).driver_connection
-    if await PostgreSQL().is_pooled(driver, raw):
+    if await is_behind_pooler(driver, raw):
         await _poll(connection, wake)
     elif driver == "asyncpg":
         is_lost = asyncio.Event()

@@ -16,6 +16,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePoo
 
 from quorate.errors import BadRequest, QuorateError, Unavailable, own_refusal
 from quorate.logs import application_logger
+from quorate.sql_engines import make_engine
 from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure, first_line
@@ -25,7 +26,7 @@ from quorate.transactions.sql.open_transaction import CONTROL_OPTION, OpenTransa
 from quorate.transactions.sql.pool_renewal import renewal_of
 from quorate.transactions.sql.sessions import Sessions, plain_session
 from quorate.transactions.sql.tables import Tables
-from quorate.transactions.sql.urls import make_engine, supported
+from quorate.transactions.sql.urls import supported
 
 CONNECT_TIMEOUT_S = 5.0
 """The connect timeout when no transaction deadline applies."""

@@ -23,13 +23,6 @@ from quorate.logs import application_logger
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql import witnesses
 
-CONNECTIONS_MAX = 64
-"""The size of an engine's connection pool.
-
-Connections are opened on demand and then kept, because opening a connection takes longer than running a transaction. Servers allow 100 to
-151 connections by default. With a smaller pool, transactions that span two databases would wait for each other's connections.
-"""
-
 ENDED_UNSEEN = (
     "the database transaction was ended by something that could not be checked beforehand, such as a stored procedure, dynamic "
     "SQL or a call on the driver's own connection. If it ended with a commit, the earlier statements remain committed"
@@ -81,8 +74,6 @@ class Dialect(ABC):
 
     label: str
     """The product name for use in messages."""
-    drivers: Mapping[str, str]
-    """The supported drivers in order of preference. Each SQLAlchemy driver name maps to the package that provides it."""
     transaction_options: Mapping[str, str] = {}
     """The execution options of a connection on which Quorate begins a transaction."""
     control_options: Mapping[str, str] = {}
@@ -108,8 +99,6 @@ class Dialect(ABC):
     without_snapshot = ""
     """What to append to a query so that it does not fix the snapshot of the application's statements, such as those after a claim."""
     table_options = ""
-    engine_options: Mapping[str, int] = {"pool_size": CONNECTIONS_MAX, "max_overflow": 0}
-    """The arguments for an engine that is created from a URL."""
 
     @abstractmethod
     def sender(self, driver: str, connection: object) -> Send:

@@ -149,7 +149,6 @@ async def _roll_back(send: Send, statements: str) -> str:
 
 class MariaDB(Dialect):
     label = "MariaDB"
-    drivers = {"asyncmy": "asyncmy", "aiomysql": "aiomysql"}
     control_options = {"isolation_level": "AUTOCOMMIT"}  # Otherwise XA COMMIT fails on other connections.
     is_prepared_bound = True
     is_rollback_durable = False

@@ -108,8 +108,6 @@ def requiring_acknowledgement(driver: str, connection: Any) -> Iterator[None]:
 
 
 class _Asyncpg(Protocol):
-    def get_server_pid(self) -> int: ...
-
     def is_closed(self) -> bool: ...
 
     def is_in_transaction(self) -> bool: ...
@@ -122,7 +120,6 @@ class _PsycopgCursor(Protocol):
 
 
 class _Libpq(Protocol):
-    backend_pid: int
     transaction_status: int
 
 
@@ -134,7 +131,6 @@ class _Psycopg(Protocol):
 
 class PostgreSQL(Dialect):
     label = "PostgreSQL"
-    drivers = {"asyncpg": "asyncpg", "psycopg": "psycopg[binary]", "psycopg_async": "psycopg[binary]"}
     transaction_options = {"isolation_level": "AUTOCOMMIT"}
     control_options = {"isolation_level": "AUTOCOMMIT", CONTROL: "yes"}
     is_release_local = True
@@ -158,13 +154,6 @@ class PostgreSQL(Dialect):
 
     def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:
         return standard_ending(sql)
-
-    async def is_pooled(self, driver: str, connection: object) -> bool:
-        """Returns True if the driver is connected to a connection pooler. A pooler can be recognized because it reports a fake backend
-        process ID.
-        """
-        pid = cast(_Asyncpg, connection).get_server_pid() if driver == "asyncpg" else cast(_Psycopg, connection).pgconn.backend_pid
-        return await self.sender(driver, connection)(f"SELECT 1 WHERE pg_backend_pid() = {pid}") == "SELECT 0"
 
     async def grantee(self, connection: AsyncConnection) -> str:
         return str(await scalar(connection, "SELECT quote_ident(current_user)"))

@@ -49,12 +49,10 @@ class _Adapted(Protocol):
 
 class SQLite(Dialect):
     label = "SQLite"
-    drivers = {"aiosqlite": "aiosqlite"}
     transaction_options = control_options = {DURABLE: "yes"}
     has_xa = False
     has_replicas = False
     has_one_writer = True
-    engine_options = {}
 
     def sender(self, driver: str, connection: object) -> Send:
         aiosqlite = cast(_Aiosqlite, connection)

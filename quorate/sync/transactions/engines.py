@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import call_in_forked_child
 from quorate.logs import application_logger
+from quorate.sql_engines import make_engine, make_sync_engine, with_async_driver
 from quorate.sync.bridge.threads import GeventThreads, threads_in_use
 from quorate.sync.transactions.sqlite_forks import pause_during_forks
 from quorate.transactions.actions.functions import name_of
@@ -29,7 +30,6 @@ from quorate.transactions.sql.dialect import first_line
 from quorate.transactions.sql.mysql_results import refusing_stacked
 from quorate.transactions.sql.psycopg_internals import waits_in_c
 from quorate.transactions.sql.sqlalchemy_internals import connection_listeners, engine_arguments
-from quorate.transactions.sql.urls import make_engine, make_sync_engine, with_async_driver
 
 T = TypeVar("T")
 Source = str | URL | Engine | AsyncEngine
