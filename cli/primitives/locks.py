@@ -253,14 +253,15 @@ def locks(
     - `quorate locks`
     - `quorate locks --break deploy`
     """
-    from quorate.primitives.backends.keys.store import ClientStore
-    from quorate.primitives.coordination.lock_status import KINDS, LISTED_MAX, deadlock_cycles, force_release, list_wait_queues
+    from quorate.primitives.backends.interface import KINDS
+    from quorate.primitives.backends.keys.backend import backend_of
+    from quorate.primitives.coordination.lock_status import LISTED_MAX, deadlock_cycles, force_release, list_wait_queues
 
     if kind not in (None, *KINDS):
         raise UsageError(f"--kind must be one of {', '.join(KINDS)}, got {kind!r}")
 
     async def work(client: "Client") -> "tuple[list[WaitQueue], bool]":
-        wait_queues, has_more = await list_wait_queues(ClientStore(client))
+        wait_queues, has_more = await list_wait_queues(backend_of(client))
         wait_queues = [wait_queue for wait_queue in wait_queues if kind in (None, wait_queue.kind) and take in (None, wait_queue.name)]
         if take is not None:
             if len(wait_queues) > 1:
@@ -269,7 +270,7 @@ def locks(
                     f"({', '.join(each.kind for each in wait_queues)}); choose one with --kind"
                 )
             for wait_queue in wait_queues:
-                await force_release(ClientStore(client), wait_queue)
+                await force_release(backend_of(client), wait_queue)
         return wait_queues, has_more
 
     wait_queues, has_more = invocation.with_client(work)

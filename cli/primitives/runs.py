@@ -27,19 +27,19 @@ def runs(
     - `quorate runs`
     - `quorate runs nightly-report --reset`
     """
-    from quorate.primitives.backends.keys.store import ClientStore
-    from quorate.primitives.coordination.once import delete_runs, read_runs, run_to_json
+    from quorate.primitives.backends.keys.backend import backend_of
+    from quorate.primitives.coordination.once import read_runs, run_to_json
 
     if reset:
         if name is None:
             raise UsageError("--reset needs the name of a job")
-        is_found = invocation.with_client(lambda client: delete_runs(ClientStore(client), name))
+        is_found = invocation.with_client(lambda client: backend_of(client)._job_records().delete(name))
         if invocation.json:
             output.document({"reset": is_found})
         elif is_found:
             output.line(f"reset {name}")
     else:
-        jobs = invocation.with_client(lambda client: read_runs(ClientStore(client), name))
+        jobs = invocation.with_client(lambda client: read_runs(backend_of(client)._job_records(), name))
         shown = [(job, run) for job, recorded in jobs.items() for run in (recorded if name else recorded[:1])]
         is_found = bool(shown)
         if invocation.json:

@@ -27,6 +27,8 @@ PREFIX = "_quorate/"
 """The prefix of all keys that the primitives store."""
 SUBSCRIBE, UNSUBSCRIBE, ANNOUNCE, DESCRIBE = "locks_subscribe", "locks_unsubscribe", "locks_announce", "locks_describe"
 """The names of the RPC methods that keys/handover/rpc_methods.py implements."""
+KINDS = ("lock", "semaphore", "election")
+"""The kinds of primitive that operators can list and force-release."""
 DELETED = 0
 """The value that is reported instead of a fencing token when a waiter's key has been removed from the wait queue."""
 TTL_S_MAX = LEASE_TTL_MS_MAX / 1000
@@ -150,6 +152,10 @@ class LockHandle(RenamedMembers, ABC):
     def _left_ms(self) -> int:
         """The time for which the lock is certain to be held without another renewal. `quorate lock` stops its command before then."""
         raise NotImplementedError
+
+    def _assured_s(self, ttl: float) -> float:
+        """Returns the value of `_left_ms` just after a renewal, in seconds, for a lock that was requested with this TTL."""
+        return ttl
 
     @abstractmethod
     async def release(self) -> None:

@@ -18,9 +18,9 @@ from quorate.cluster.kv_api.results import KeyValue
 from quorate.cluster.node.services import HostingNode, StatusLine
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.permissions import Permission, Verb
-from quorate.primitives.backends.interface import PREFIX
+from quorate.primitives.backends.interface import KINDS, PREFIX
 from quorate.primitives.backends.waiter import contender_of
-from quorate.primitives.coordination.lock_status import KINDS, WaitQueue, wait_queues_of
+from quorate.primitives.coordination.lock_status import WaitQueue, wait_queues_of
 from quorate.text import visible
 
 NAMES_MAX = 50

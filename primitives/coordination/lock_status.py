@@ -1,18 +1,13 @@
-"""Lists the holders and waiters of all locks in a cluster, detects deadlocks, and force-releases locks."""
+"""Lists the holders and waiters of all locks of a backend, detects deadlocks, and force-releases locks."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby
 
-from quorate.cluster.client.transaction import create_revision
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.results import KeyValue, RangeResult
-from quorate.primitives.backends.interface import PREFIX, Contender
-from quorate.primitives.backends.keys.store import KeyStore
-from quorate.primitives.backends.keys.wait_queue import in_order
+from quorate.cluster.kv_api.results import KeyValue
+from quorate.primitives.backends.interface import KINDS, Backend, Contender
+from quorate.primitives.backends.keys.wait_queue import queues_of
 from quorate.primitives.backends.waiter import contender_of
 
-KINDS = ("lock", "semaphore", "election")
 LISTED_MAX = 20_000
 """The maximum number of holders and waiters that a listing of all locks reads."""
 
@@ -23,17 +18,16 @@ class WaitQueue:
 
     kind: str
     name: str
-    queue: Sequence[tuple[bytes, Contender]]
-
+    queue: Sequence[Contender]
     holder_count: int
 
     @property
     def holders(self) -> list[Contender]:
-        return [each for _, each in self.queue[: self.holder_count]]
+        return list(self.queue[: self.holder_count])
 
     @property
     def waiting(self) -> list[Contender]:
-        return [each for _, each in self.queue[self.holder_count :]]
+        return list(self.queue[self.holder_count :])
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,45 +39,31 @@ class WaitEdge:
     blocker: Contender
 
 
-async def list_wait_queues(store: KeyStore) -> tuple[list[WaitQueue], bool]:
-    """Returns a pair: the wait queues of all locks, and a flag that is True if the list was truncated."""
-    items: list[KeyValue] = []
-    for kind in KINDS:
-        start, end = commands.prefix(f"{PREFIX}{kind}/".encode())
-        while len(items) < LISTED_MAX:
-            found = await store.range(start, end)
-            items += found.items
-            if not found.more:
-                break
-            start = found.items[-1].key + b"\0"
-        else:
-            return wait_queues_of(items), True
-    return wait_queues_of(items), False
+async def list_wait_queues(backend: Backend) -> tuple[list[WaitQueue], bool]:
+    """Returns a pair: the wait queues of all locks, sorted by kind and name, and a flag that is True if the list may be truncated."""
+    found = await backend._all_contenders(LISTED_MAX)
+    wait_queues = [split_queue(kind, name, found[kind, name]) for kind in KINDS for of_kind, name in sorted(found) if of_kind == kind]
+    return wait_queues, sum(map(len, found.values())) >= LISTED_MAX
 
 
 def wait_queues_of(items: Sequence[KeyValue], decode: Callable[[bytes, int], Contender] = contender_of) -> list[WaitQueue]:
-    found = []
-    for name, of_name in groupby(items, key=lambda item: item.key.rpartition(b"\0")[0]):
-        if queue := [(item.key, decode(item.value, item.create_revision)) for item in in_order(RangeResult(0, 0, False, tuple(of_name)))]:
-            kind, _, rest = name.decode("utf-8", "backslashreplace").removeprefix(PREFIX).partition("/")
-            found.append(split_queue(kind, rest, queue))
-    return found
+    return [split_queue(kind, name, queue) for (kind, name), queue in queues_of(items, decode).items()]
 
 
-def split_queue(kind: str, name: str, queue: Sequence[tuple[bytes, Contender]]) -> WaitQueue:
+def split_queue(kind: str, name: str, queue: Sequence[Contender]) -> WaitQueue:
     """Divides a queue into holders and waiters. All contenders behind the first waiter are waiters too."""
     has_exclusive = False
-    for position, (_, each) in enumerate(queue):
+    for position, each in enumerate(queue):
         if has_exclusive if each.is_shared else position >= max(1, each.permits):
             return WaitQueue(kind, name, queue, position)
         has_exclusive |= not each.is_shared
     return WaitQueue(kind, name, queue, len(queue))
 
 
-async def force_release(store: KeyStore, wait_queue: WaitQueue) -> None:
-    """Deletes the keys of a lock's holders. The holders are notified, and the next waiters acquire the lock."""
-    for key, holder in wait_queue.queue[: wait_queue.holder_count]:
-        await store.transaction([create_revision(key).equals(holder.token)], [commands.delete(key)])
+async def force_release(backend: Backend, wait_queue: WaitQueue) -> None:
+    """Removes the holders of a lock, so that the next waiters acquire it."""
+    for holder in wait_queue.holders:
+        await backend._force_release(wait_queue.kind, wait_queue.name, holder.token)
 
 
 def deadlock_cycles(wait_queues: Sequence[WaitQueue]) -> list[list[WaitEdge]]:
@@ -128,7 +108,7 @@ def _blocked_waiters(wait_queue: WaitQueue, tasks: set[str]) -> Iterator[tuple[C
     The caller is allowed to remove tasks from the set during the iteration.
     """
     older: list[Contender] = []
-    for position, (_, each) in enumerate(wait_queue.queue):
+    for position, each in enumerate(wait_queue.queue):
         if position >= wait_queue.holder_count and each.task in tasks:
             yield each, older
         if each.task in tasks:

@@ -1,7 +1,7 @@
 """Runs a job once per period, however many hosts start it.
 
-Invariant: a job starts only while its lock is held and its record shows no successful run in the caller's period. The record is one key,
-which changes only in a transaction that checks that the writer still holds the lock, or is deleted by a reset.
+Invariant: a job starts only while its lock is held and its record shows no successful run in the caller's period. The backend
+changes the record only after an atomic check that the writer still holds the lock, or deletes it for a reset.
 
 Periods are compared for equality, never for order. A host with a wrong clock therefore affects only the period that its clock shows.
 """
@@ -14,18 +14,13 @@ from datetime import UTC, datetime, tzinfo
 from functools import wraps
 from typing import Literal, NamedTuple, ParamSpec, TypeVar
 
-from quorate.clock import sleep, to_ms
+from quorate.clock import LoopTiming, sleep, to_ms
 from quorate.cluster.client import Client
-from quorate.cluster.client.transaction import exists
-from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import BadRequest, QuorateError
 from quorate.interruptions import STOP_SIGNALS, InterruptionWatch
 from quorate.logs import application_logger
-from quorate.primitives.backends.interface import PREFIX, Backend, prefix_of
-from quorate.primitives.backends.keys.backend import key_backend
-from quorate.primitives.backends.keys.handle import KeyHandle
-from quorate.primitives.backends.keys.store import KeyStore, read_range
+from quorate.primitives.backends.interface import Backend, JobRecords
+from quorate.primitives.backends.keys.backend import KeyBackend, backend_of
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.coordination.lock_names import JOB_NAME
 from quorate.primitives.coordination.locks import TTL_S, Grant, Lock, OnLoss
@@ -39,7 +34,6 @@ from quorate.text import quoted
 P = ParamSpec("P")
 R = TypeVar("R")
 
-KIND = "once"
 TIMER_MARGIN_MS = 20
 """The time that is added to the wait for a period, because a timer can fire one tick of its clock early."""
 KEPT_PERIODS_MAX = 16
@@ -81,7 +75,7 @@ class OncePerPeriod:
     Args:
         name: The name of the job. All calls share it, whatever their arguments.
         period: A duration such as "15min", "1d" or "1w", a number of seconds, a `timedelta`, or "month".
-        on: A `Client` or an `InMemoryBackend`.
+        on: A `Client` or a `Backend`.
         timezone: The time zone of the schedule, such as "Europe/Berlin". Days begin at midnight in this zone, and weeks on Monday.
         tolerance: A call that comes at most this long before a period begins counts for that period, and runs at once. By default,
             a call that is at most 30 seconds early (or a quarter of the period, if that is less) waits for the period to begin.
@@ -121,10 +115,12 @@ class OncePerPeriod:
         if not isinstance(at_most_once, bool):
             raise BadRequest(f"at_most_once must be True or False, got {quoted(at_most_once)}")
         Lock(name, on=on, ttl=ttl, timeout=timeout)  # Otherwise an invalid argument would be detected only when the job is due.
-        self._name, self._key = name, prefix_of(KIND, name)
+        self._name = name
         self._periods = Periods(period, timezone, tolerance)
         self._waits_for_period = tolerance is None
-        self._backend = key_backend(on)
+        self._backend = backend_of(on)
+        self._records = self._backend._job_records()
+        self._timing = self._backend.store.timing if isinstance(self._backend, KeyBackend) else LoopTiming()
         self._at_most_once, self._ttl, self._timeout = at_most_once, ttl, timeout
 
     def __repr__(self) -> str:
@@ -161,7 +157,7 @@ class OncePerPeriod:
         Returns:
             True if there was a record.
         """
-        return await delete_runs(self._backend.store, self._name)
+        return await self._records.delete(self._name)
 
     def _attempt(self, on_loss: OnLoss = "cancel") -> AsyncBlockFactory[Grant | Skipped]:
         """Returns a block whose target is the lock's grant if it is to run the job. The block's outcome is recorded."""
@@ -174,14 +170,13 @@ class OncePerPeriod:
         return AsyncBlockFactory(self._name, enter)
 
     async def _begin(self, held: AsyncExitStack, on_loss: OnLoss) -> Grant | Skipped:
-        timing = self._backend.store.timing
-        run = PeriodicRun(datetime.fromtimestamp(now_ms(timing) / 1000, UTC), this_process(), "started")
+        run = PeriodicRun(datetime.fromtimestamp(now_ms(self._timing) / 1000, UTC), this_process(), "started")
         period = self._periods.start_of(run.called_at)
         # A call for a finished period must not take the lock, because a concurrent call for the next period would be skipped.
         if (skipped := self._skip_if_done(await self._read(), period)) is not None:
             return skipped
         if self._waits_for_period and run.called_at < period:  # The job may read the date.
-            await sleep(timing, to_ms((period - run.called_at).total_seconds()) + TIMER_MARGIN_MS)
+            await sleep(self._timing, to_ms((period - run.called_at).total_seconds()) + TIMER_MARGIN_MS)
         lock = Lock(self._name, on=self._backend, ttl=self._ttl, timeout=self._timeout, on_loss=on_loss)
         lock._expects_busy = True
         try:
@@ -216,33 +211,25 @@ class OncePerPeriod:
         return None
 
     async def _read(self) -> list[PeriodicRun]:
-        return (await read_runs(self._backend.store, self._name)).get(self._name, [])
+        return (await read_runs(self._records, self._name)).get(self._name, [])
 
     async def _write(self, grant: Grant, runs: Sequence[PeriodicRun]) -> None:
-        assert isinstance(grant.hold, KeyHandle), grant
-        put = commands.put(self._key, json.dumps([run_to_json(run) for run in runs]))
-        if not grant.hold.is_valid or not (await self._backend.store.transaction([exists(grant.hold.entry.key)], [put])).succeeded:
+        record = json.dumps([run_to_json(run) for run in runs])
+        if not grant.hold.is_valid or not await self._records.write(self._name, record, grant.hold):
             raise grant.loss()
 
 
-async def read_runs(store: KeyStore, name: str | None) -> dict[str, list[PeriodicRun]]:
-    """Returns the recorded runs of one job, or of all jobs if `name` is None, with the most recent run first."""
-    prefix = f"{PREFIX}{KIND}/".encode()
-    found = await read_range(store, *(commands.prefix(prefix) if name is None else commands.single(prefix_of(KIND, name))))
-    return {(job := item.key[len(prefix) : -1].decode(errors="replace")): _decode(job, item) for item in found.items}
-
-
-async def delete_runs(store: KeyStore, name: str) -> bool:
-    """Deletes the record of a job. Returns True if there was one."""
-    return bool((await store.delete(prefix_of(KIND, name))).deleted)
+async def read_runs(records: JobRecords, name: str | None) -> dict[str, list[PeriodicRun]]:
+    """Returns the recorded runs of one job, or of all jobs in the order of their names if `name` is None. The most recent run is first."""
+    return {job: _decode(job, record) for job, record in sorted((await records.read(name)).items())}
 
 
 def run_to_json(run: PeriodicRun) -> dict[str, str]:
     return {"called_at": run.called_at.isoformat(), "who": run.who, "state": run.state}
 
 
-def _decode(name: str, item: KeyValue) -> list[PeriodicRun]:
+def _decode(name: str, record: str) -> list[PeriodicRun]:
     try:
-        return [PeriodicRun(datetime.fromisoformat(run["called_at"]), run["who"], run["state"]) for run in json.loads(item.value)]
+        return [PeriodicRun(datetime.fromisoformat(run["called_at"]), run["who"], run["state"]) for run in json.loads(record)]
     except (ValueError, TypeError, LookupError):
         raise BadRequest(f"the record of the job {name} is malformed; delete it with `quorate runs {name} --reset`") from None

@@ -13,7 +13,7 @@ from typing import Protocol
 
 import pytest
 
-from quorate import Busy, Election, LeaderTerm, Lock, LockLost, Semaphore
+from quorate import Busy, Election, LeaderTerm, Lock, LockLost, OncePerPeriod, Semaphore, Skipped
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
 from tests.support.waiting import PATIENCE_S, doubling, until
 
@@ -23,6 +23,8 @@ LONG_S = 300.0
 """A ttl that outlasts every test, so that a waiter that depends on an expiry or a renewal never acquires the lock."""
 BLOCKED_S = 0.2
 """A ttl for which tests block the event loop."""
+CENTURY = "5200w"
+"""A period that does not end during a test."""
 TURN_COUNT_MAX = 2_000
 """After this many turns of the event loop a contender has usually joined the queue."""
 
@@ -69,6 +71,10 @@ async def leading(name: str, *, on: Backend, ttl: float) -> AsyncIterator[None]:
     async with Election(name, on=on, ttl=ttl).leading(lead):
         await has_won.wait()
         yield
+
+
+async def tokens(backend: Backend, kind: str, name: str) -> list[int]:
+    return [contender.token for contender in await backend.contenders(kind, name)]
 
 
 def tasks(loop: asyncio.AbstractEventLoop | None = None) -> set["asyncio.Task[object]"]:
@@ -308,3 +314,119 @@ class BackendContract:
                     assert not first.hold.is_valid
                     assert second.hold.token > first.hold.token
             await candidacy.resign()  # The block would raise LeadershipLost if it ended before the lost term has.
+
+    async def test_a_job_record_is_written_by_the_holder_and_read_and_deleted_by_anyone(self, world: World, name: str) -> None:
+        backend, other = await world.backend(), await world.backend()
+        records, others, similar = backend._job_records(), other._job_records(), f"{name.upper()}.{{*}}%2F "
+        assert ({}, False) == (await others.read(name), await others.delete(name))
+        for job in name, similar:
+            hold = await backend.acquire(lock(job))
+            for record in "first", f"ü {job}":
+                assert await records.write(job, record, hold)
+                assert {job: record} == await others.read(job)
+            await hold.release()
+
+        assert {name: f"ü {name}", similar: f"ü {similar}"}.items() <= (await others.read(None)).items()
+        assert [True, False] == [await others.delete(name), await others.delete(name)]
+        assert {similar} == {name, similar} & (await records.read(None)).keys()
+        assert await others.delete(similar)
+
+    async def test_a_job_record_that_is_deleted_during_a_run_can_be_written_again(self, world: World, name: str) -> None:
+        backend = await world.backend()
+        records, hold = backend._job_records(), await backend.acquire(lock(name))
+        assert await records.write(name, "started", hold)
+        assert await records.delete(name)
+        assert {} == await records.read(name)
+        assert await records.write(name, "succeeded", hold)
+        await hold.release()
+
+        assert {name: "succeeded"} == await records.read(name)
+        assert await records.delete(name)
+
+    @pytest.mark.parametrize("is_forced", [False, True])
+    async def test_a_former_holder_cannot_write_a_job_record(self, world: World, name: str, is_forced: bool) -> None:
+        backend, other = await world.backend(), await world.backend()
+        records, former = backend._job_records(), await backend.acquire(lock(name))
+        await (other._force_release("lock", name, former.token) if is_forced else former.release())
+        assert (False, {}) == (await records.write(name, "former", former), await records.read(name))
+        hold = await other.acquire(lock(name))
+        assert await other._job_records().write(name, "current", hold)
+
+        assert (False, {name: "current"}) == (await records.write(name, "former", former), await records.read(name))
+        await former.release()
+        await hold.release()
+        assert await records.delete(name)
+
+    async def test_a_job_runs_until_it_has_succeeded_once_in_its_period(self, world: World, name: str) -> None:
+        job, elsewhere = [OncePerPeriod(name, period=CENTURY, on=await world.backend(), ttl=LONG_S) for _ in range(2)]
+
+        async def work(*, fails: bool = False) -> object:
+            if fails:
+                raise ValueError("the job failed")
+            return [(await elsewhere.last_run()).state, (await elsewhere(work)()).reason]
+
+        with pytest.raises(ValueError, match="the job failed"):
+            await elsewhere(work)(fails=True)
+        assert "failed" == (await job.last_run()).state
+        assert ["started", "busy"] == await job(work)()
+        skipped = await elsewhere(work)()
+        assert (Skipped, "done") == (type(skipped), skipped.reason)
+        assert await elsewhere.reset()
+        assert ["started", "busy"] == await job(work)()
+        assert await job.reset()
+
+    async def test_an_operator_lists_the_contenders_of_every_kind(self, world: World, name: str) -> None:
+        backend, operator = await world.backend(), await world.backend()
+        backend._task_prefix, odd = "inherited", f"{name}.{{*}}%2F:"
+        await (await backend.acquire(lock(f"{name}/released"))).release()
+        wanted = [lock(name), LockRequest("semaphore", name, LONG_S, None, permits=2), LockRequest("election", odd, LONG_S, None)]
+        holds = [await backend.acquire(each) for each in wanted]
+        waiting = await start_waiter(backend, lock(name))
+        listed = {key: queue for key, queue in (await operator._all_contenders(100_000)).items() if name in key[1]}
+        for hold in holds:
+            await hold.release()
+        await (await waiting).release()
+
+        assert {
+            ("lock", name): [holds[0].token, waiting.result().token],
+            ("semaphore", name): [holds[1].token],
+            ("election", odd): [holds[2].token],
+        } == {key: [each.token for each in queue] for key, queue in listed.items()}
+        [holder] = listed["semaphore", name]
+        assert (2, f"inherited/{asyncio.current_task().get_name()}") == (holder.permits, holder.task)
+
+    @pytest.mark.parametrize("permits", [1, 2])
+    async def test_a_force_release_removes_one_holder_and_admits_the_next_waiter(self, world: World, name: str, permits: int) -> None:
+        backend, other = await world.backend(), await world.backend()
+        wanted = LockRequest("semaphore", name, LONG_S, None, permits=permits)
+        *kept, removed = [await backend.acquire(wanted) for _ in range(permits)]
+        waiting = await start_waiter(other, wanted)
+        await other._force_release("semaphore", name, removed.token)
+        kept.append(await asyncio.wait_for(waiting, PATIENCE_S))
+        await other._force_release("semaphore", name, removed.token)
+        await other._force_release("lock", name, kept[0].token)
+
+        assert [hold.token for hold in kept] == await tokens(other, "semaphore", name)
+        for hold in removed, *kept:
+            await hold.release()
+
+    @pytest.mark.full
+    async def test_a_holder_notices_a_force_release(self, world: World, name: str) -> None:
+        backend, operator = await world.backend(), await world.backend()
+        for ttl in doubling(4 * SHORT_S, "the holder notices the force-release before its lease expires"):
+            with suppress(LockLost):
+                hold = await backend.acquire(lock(name, ttl=ttl))
+                await operator._force_release("lock", name, hold.token)
+                await asyncio.wait_for(hold.lost.wait(), PATIENCE_S)
+                assert (False, 0) == (hold.is_valid, hold._left_ms)
+                if "not renewed" not in hold.loss_reason:
+                    break
+
+    async def test_the_time_left_is_within_the_ttl_and_is_zero_after_a_loss(self, world: World, name: str) -> None:
+        hold = await (await world.backend()).acquire(lock(name))
+
+        assert 0 < hold._left_ms <= LONG_S * 1000
+        assert 0 < hold._assured_s(LONG_S) <= LONG_S
+        await hold.release()
+        hold.lose("was lost")
+        assert 0 == hold._left_ms

@@ -5,18 +5,21 @@ from contextlib import suppress
 from secrets import token_hex
 
 from quorate.cluster.client.client import Client
+from quorate.cluster.client.transaction import create_revision
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
+from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import BadRequest, Compacted, TooLarge
 from quorate.forks import call_in_forked_child
-from quorate.primitives.backends.interface import Backend, Contender, LockHandle, LockRequest, prefix_of
+from quorate.primitives.backends.interface import KINDS, PREFIX, Backend, Contender, JobRecords, LockHandle, LockRequest, prefix_of
 from quorate.primitives.backends.keys.entry import ID_BYTES, QueueEntry
+from quorate.primitives.backends.keys.job_records import KeyJobRecords
 from quorate.primitives.backends.keys.lock_delay import DelayedWaiter, MarkedEntry
 from quorate.primitives.backends.keys.recipe import KeyWaiter
 from quorate.primitives.backends.keys.sessions import LeaseSessionPool
 from quorate.primitives.backends.keys.store import ClientStore, KeyStore
-from quorate.primitives.backends.keys.wait_queue import describe, first_of, queue_of, read_queue
-from quorate.primitives.backends.waiter import SETTLED_MS
+from quorate.primitives.backends.keys.wait_queue import describe, first_of, queue_of, queues_of, read_queue
+from quorate.primitives.backends.waiter import SETTLED_MS, contender_of
 
 
 class KeyBackend(Backend):
@@ -48,12 +51,34 @@ class KeyBackend(Backend):
     async def acquire(self, wanted: LockRequest) -> LockHandle:
         if isinstance(self.store, ClientStore):
             self.store.client._reopen_if_loop_closed()  # This refuses another thread's loop before the request joins a shared batch.
+        process = self._task_prefix or self.id
         if wanted.delay:
-            return await DelayedWaiter(MarkedEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).acquire()
-        return await KeyWaiter(QueueEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).acquire()
+            return await DelayedWaiter(MarkedEntry(self.store, self.sessions, wanted), process, self.settled_ms).acquire()
+        return await KeyWaiter(QueueEntry(self.store, self.sessions, wanted), process, self.settled_ms).acquire()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         return [contender for _, contender in queue_of(await read_queue(self.store, prefix_of(kind, name)))]
+
+    def _job_records(self) -> JobRecords:
+        return KeyJobRecords(self.store)
+
+    async def _all_contenders(self, count_max: int) -> dict[tuple[str, str], list[Contender]]:
+        items: list[KeyValue] = []
+        for kind in KINDS:
+            start, end = commands.prefix(f"{PREFIX}{kind}/".encode())
+            # Keys that are not contenders, such as the markers of lock delays, must not count toward the limit.
+            while len(items) < count_max:
+                found = await self.store.range(start, end)
+                items += [item for item in found.items if item.lease and item.value]
+                if not found.more:
+                    break
+                start = found.items[-1].key + b"\0"
+        return queues_of(items, contender_of)
+
+    async def _force_release(self, kind: str, name: str, token: int) -> None:
+        for key, contender in queue_of(await read_queue(self.store, prefix_of(kind, name))):
+            if contender.token == token:
+                await self.store.transaction([create_revision(key).equals(token)], [commands.delete(key)])
 
     async def observe(self, kind: str, name: str) -> AsyncIterator[Sequence[Contender]]:
         prefix = prefix_of(kind, name)

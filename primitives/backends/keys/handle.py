@@ -38,6 +38,10 @@ class KeyHandle(LockHandle):
         return 0 if self.lost.is_set() else self.entry.session.lease.left_ms
 
     @property
+    def _left_ms(self) -> int:
+        return self.left_ms
+
+    @property
     def is_valid(self) -> bool:
         """True while the lease is valid according to this process's clock.
 

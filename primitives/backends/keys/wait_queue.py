@@ -3,8 +3,9 @@
 A key with an empty value is treated as having left its queue, because clients of older versions release a lock by emptying the value.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import groupby
 from operator import attrgetter
 
 from quorate.cluster.kv_api import codes, commands
@@ -12,7 +13,7 @@ from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import BadRequest, Compacted
-from quorate.primitives.backends.interface import DESCRIBE, Contender, LockRequest, QueueState
+from quorate.primitives.backends.interface import DESCRIBE, PREFIX, Contender, LockRequest, QueueState
 from quorate.primitives.backends.keys.handover.leader import state_of
 from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.backends.waiter import contender_of
@@ -80,6 +81,16 @@ def in_order(found: RangeResult) -> list[KeyValue]:
 
 def queue_of(found: RangeResult) -> list[tuple[bytes, Contender]]:
     return [(item.key, contender_of(item.value, item.create_revision)) for item in in_order(found)]
+
+
+def queues_of(items: Sequence[KeyValue], decode: Callable[[bytes, int], Contender]) -> dict[tuple[str, str], list[Contender]]:
+    """Groups the keys of several locks, which must be sorted, into wait queues by kind and name."""
+    queues = {}
+    for prefix, of_prefix in groupby(items, key=lambda item: item.key.rpartition(b"\0")[0]):
+        if queue := [decode(item.value, item.create_revision) for item in in_order(RangeResult(0, 0, False, tuple(of_prefix)))]:
+            kind, _, name = prefix.decode("utf-8", "backslashreplace").removeprefix(PREFIX).partition("/")
+            queues[kind, name] = queue
+    return queues
 
 
 def split_at(found: RangeResult, key: bytes) -> tuple[list[KeyValue], KeyValue] | None:

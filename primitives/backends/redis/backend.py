@@ -14,15 +14,29 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 from weakref import WeakSet
 
 from quorate.clock import Cancellable, LoopTiming, sleep, to_ms, unix_ms
-from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, recreated
+from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain, recreated
 from quorate.logs import application_logger
 from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
-from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, LockHandle, LockRequest
+from quorate.primitives.backends.interface import KINDS, OBSERVE_S, Backend, Contender, JobRecords, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.backends.redis.cluster import ClusterRouter
 from quorate.primitives.backends.redis.notifications import Notifications
-from quorate.primitives.backends.redis.pipeline import Pipeline, Priority, Request, text, translate_error
-from quorate.primitives.backends.redis.scripts import CONTENDERS_MAX, FIRST, JOIN_OR_RENEW, LEAVE, LIST, PREFIX, keys_of
+from quorate.primitives.backends.redis.pipeline import BATCH_COUNT_MAX, Pipeline, Priority, Request, text, translate_error
+from quorate.primitives.backends.redis.scripts import (
+    CONTENDERS_MAX,
+    DELETE_RECORD,
+    FIRST,
+    FORCE_RELEASE,
+    JOIN_OR_RENEW,
+    LEAVE,
+    LIST,
+    PREFIX,
+    READ_RECORD,
+    WRITE_RECORD,
+    key_of,
+    keys_of,
+    lock_of,
+)
 from quorate.primitives.backends.waiter import Waiter, contender_of, reject_cluster_only_features
 from quorate.primitives.errors import LockLost
 from quorate.tasks import BackgroundTasks, timeout_after
@@ -42,6 +56,8 @@ POLL_MS = 25
 """The base polling interval when the server does not allow notifications. The interval is multiplied by the waiter's distance from the head
 of the queue.
 """
+SCAN_COUNT = 1_000
+"""The number of keys that one SCAN command examines. It takes about a millisecond, so a listing does not delay other clients."""
 REMOVED = "is no longer held by this process: its entry in Redis expired or was removed"
 
 
@@ -87,13 +103,13 @@ class SharedPoolState:
 
 
 class RedisBackend(Backend):
-    """A backend that stores locks, semaphores and elections in Redis.
+    """A backend that stores locks, semaphores, elections and the records of `OncePerPeriod` in Redis.
 
     The backend opens its own connections with the client's settings: one to each primary, and one for notifications. Backends on the same
     connection pool share these connections. A backend can be created without a running event loop, and used in any number of event loops.
     It does not support read-write locks or lock delay.
 
-    After a Redis failover, two processes may hold the same lock, and fencing tokens may repeat.
+    After a Redis failover, two processes may hold the same lock, fencing tokens may repeat, and a job may run again in its period.
 
     If the server is silent for 2 s, an attempt with `timeout=0` raises `Unavailable`, and a release continues in the background. A release
     that finds the lock deleted raises `LockLost`, unless the request had to be retried. `Election.observe` polls once a second. A read-only
@@ -214,6 +230,44 @@ class RedisBackend(Backend):
             yield contender_of(found[1], int(found[0])) if found else None
             await asyncio.sleep(OBSERVE_S)
 
+    def _job_records(self) -> JobRecords:
+        return RedisJobRecords(self)
+
+    async def _all_contenders(self, count_max: int) -> dict[tuple[str, str], list[Contender]]:
+        locks, found, count = await self._scan("queue"), {}, 0
+        for start in range(0, len(locks), BATCH_COUNT_MAX):
+            batch = locks[start : start + BATCH_COUNT_MAX]
+            for lock, queue in zip(batch, await asyncio.gather(*(self.contenders(*lock) for lock in batch))):
+                if queue:
+                    found[lock] = list(queue)
+                    count += len(queue)
+            if count >= count_max:
+                break
+        return found
+
+    async def _force_release(self, kind: str, name: str, token: int) -> None:
+        for contender in await self.contenders(kind, name):
+            if contender.token == token:  # Its permits determine which waiter is notified.
+                await self.run(FORCE_RELEASE, self._keys_of(kind, name), "", max(1, contender.permits), 0, token)
+
+    async def _scan(self, what: str) -> list[tuple[str, str]]:
+        """Returns the kinds and names of the locks that have a key of this sort, in sorted order."""
+        keys: set[str | bytes] = set()
+        try:
+            for primary in await self._link().requests.primaries():
+                cursor = None
+                while cursor != 0:
+                    reply = await primary.call(Request(("SCAN", cursor or 0, "MATCH", f"{PREFIX}:{what}:*", "COUNT", SCAN_COUNT)))
+                    cursor = int(reply[0])
+                    keys.update(reply[1])
+        except Exception as error:
+            raise translate_error(repr(self), error) from error
+        locks = set()
+        for key in keys:
+            with suppress(UnicodeDecodeError):  # Another program has created the key.
+                locks.add(lock_of(text(key), is_tagged=self._is_cluster))
+        return sorted((kind, name) for kind, name in locks if kind in KINDS and name)
+
     async def run(self, script: str, keys: list[str], *arguments: str | int) -> list[Any]:
         """Runs an idempotent Lua script, and returns its reply. Raises Unavailable, Forbidden or Refused.
 
@@ -238,6 +292,47 @@ class RedisBackend(Backend):
         link = self._shared.links.get()
         link.users.add(self)
         return link
+
+
+class RedisJobRecords(JobRecords):
+    """Stores the record of each job in a hash that never expires. On Redis Cluster, the hash is in the slot of the job's lock."""
+
+    def __init__(self, backend: RedisBackend) -> None:
+        self._backend = backend
+
+    async def read(self, name: str | None) -> dict[str, str]:
+        names = [job for _, job in await self._backend._scan("once")] if name is None else [name]
+        found = await asyncio.gather(*(self._backend.run(READ_RECORD, [self._key(job)]) for job in names))
+        records = {job: fields[0] for job, fields in zip(names, found) if fields}
+        return {job: record if isinstance(record, str) else record.decode(errors="replace") for job, record in records.items()}
+
+    async def write(self, name: str, record: str, hold: LockHandle) -> bool:
+        """Retries for as long as the lock was certain to be held, because a job whose success is not recorded runs again."""
+        assert isinstance(hold, RedisHandle), hold
+        backend, entry = self._backend, hold._entry
+        entry.write_count += 1
+        keys, arguments = [*backend._keys_of("lock", name), self._key(name)], (entry.id, 1, entry.ttl_ms, entry.write_count, record)
+        if not (left_ms := hold._left_ms):
+            return False
+        with suppress(TimeoutError):
+            async with timeout_after(left_ms / 1000):
+                while True:
+                    with suppress(Unavailable):
+                        [is_held] = await backend._call(Request.of_script(WRITE_RECORD, keys, *arguments, priority=Priority.HOLDER))
+                        return bool(is_held)
+                    await sleep(backend.timing, RETRY_MS)
+        raise Uncertain(f"{backend!r} did not confirm the record of the job {name} within {left_ms / 1000:.1f} s")
+
+    async def delete(self, name: str) -> bool:
+        if not (fields := await self._backend.run(READ_RECORD, [self._key(name)])):
+            return False
+        _, writer, number = fields
+        queue, *_ = self._backend._keys_of("lock", name)
+        await self._backend.run(DELETE_RECORD, [self._key(name), queue], writer, number)
+        return True
+
+    def _key(self, name: str) -> str:
+        return key_of("once", "lock", name, is_tagged=self._backend._is_cluster)
 
 
 class EntryStatus(NamedTuple):
@@ -271,6 +366,8 @@ class RedisEntry:
         """The callback that is called when the entry may have expired."""
         self.failure = ""
         """The error of the latest request, or an empty string if that request succeeded."""
+        self.write_count = 0
+        """The number of job records that the holder has written or tried to write."""
         self._wanted = wanted
         self._keys = backend._keys_of(wanted.kind, wanted.name)
         self._priority = Priority.NEWCOMER
@@ -347,7 +444,7 @@ class RedisEntry:
 
 class RedisWaiter(Waiter):
     def __init__(self, backend: RedisBackend, wanted: LockRequest) -> None:
-        super().__init__(wanted, backend.timing, backend.id)
+        super().__init__(wanted, backend.timing, backend._task_prefix or backend.id)
         self.backend = backend
         self.entry = RedisEntry(backend, wanted)
         self.entry.on_session_lost = self.on_session_lost
@@ -443,7 +540,11 @@ class RedisHandle(LockHandle):
 
     @property
     def is_valid(self) -> bool:
-        return not self.lost.is_set() and self._entry.left_ms > 0
+        return self._left_ms > 0
+
+    @property
+    def _left_ms(self) -> int:
+        return 0 if self.lost.is_set() else self._entry.left_ms
 
     def _on_expired(self) -> None:
         self._renewing.cancel()

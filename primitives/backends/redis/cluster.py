@@ -84,6 +84,11 @@ class ClusterRouter:
                 self.response_count += 1
                 return reply
 
+    async def primaries(self) -> list[Pipeline]:
+        """Returns the pipelines of the current primaries."""
+        await self._refresh()
+        return [self._pipeline(address) for address in dict.fromkeys(each.primary for each in self._ranges)]
+
     async def close(self) -> None:
         """Closes the connections that are not in use."""
         await asyncio.gather(*(pipeline.close() for pipeline in self._pipelines.values()))

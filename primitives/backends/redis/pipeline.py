@@ -102,6 +102,10 @@ class Pipeline:
         finally:
             self._backlog[request.priority].pop(request, None)
 
+    async def primaries(self) -> list["Pipeline"]:
+        """Returns this pipeline, whose server has all keys. A `ClusterRouter` returns several."""
+        return [self]
+
     async def close(self) -> None:
         """Closes the connection unless it is in use."""
         if self._sending is None:

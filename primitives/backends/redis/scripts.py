@@ -123,13 +123,70 @@ return first[1] and {{first[2], redis.call('HGET', descriptions, first[1])}} or 
 """
 """The script that returns the token and description of the oldest contender, or an empty list if the queue is empty."""
 
+FORCE_RELEASE = f"""{COMMON}
+local target = redis.call('ZRANGEBYSCORE', queue, ARGV[4], ARGV[4])[1]
+if target then
+  local deadline = deadline_of(target)
+  remove(target)
+  brief_first_waiter()
+  redis.call('ZADD', deadlines, deadline, target)
+  expire_keys()
+end
+return {{}}
+"""
+"""The script that removes the entry with a given token. The entry's deadline stays as a tombstone, as in LEAVE."""
+
+READ_RECORD = """
+local record = redis.call('HGET', KEYS[1], 'record')
+return record and {record, redis.call('HGET', KEYS[1], 'writer') or '', redis.call('HGET', KEYS[1], 'number') or ''} or {}
+"""
+"""The script that returns the fields of a job's hash, or an empty list if the job has no record.
+
+Besides the record, the hash contains the ID of the queue entry that wrote it, and the number of that write among the entry's writes.
+"""
+
+WRITE_RECORD = f"""{COMMON}
+brief_first_waiter()
+local job, number = KEYS[5], tonumber(ARGV[4])
+if at(0) ~= id then return {{0}} end
+if redis.call('HGET', job, 'writer') ~= id or tonumber(redis.call('HGET', job, 'number')) < number then
+  redis.call('HSET', job, 'record', ARGV[5], 'writer', id, 'number', number)
+end
+return {{1}}
+"""
+"""The script that replaces a job's record, unless the same entry has already made this write or a later one.
+
+It returns 1 if the entry holds the lock, and otherwise 0.
+"""
+
+DELETE_RECORD = """
+local job, queue, writer, number = KEYS[1], KEYS[2], ARGV[1], ARGV[2]
+if (redis.call('HGET', job, 'writer') or '') == writer and (redis.call('HGET', job, 'number') or '') == number then
+  redis.call('HDEL', job, 'record')
+  -- While the writer holds the lock, a copy of one of its writes can still arrive.
+  if not redis.call('ZSCORE', queue, writer) then redis.call('HDEL', job, 'writer', 'number') end
+end
+return {}
+"""
+"""The script that deletes a job's record, unless the record has changed since READ_RECORD returned these two fields."""
+
 
 def keys_of(kind: str, name: str, *, is_tagged: bool = False) -> list[str]:
     """Returns the Redis keys of a lock. If `is_tagged` is true, the keys have a hash tag that puts them into one Redis Cluster slot.
 
     The hash tag ends at the first "}", which may be part of the lock's name. The tag begins with `kind`, so it is never empty.
     """
+    return [key_of(what, kind, name, is_tagged=is_tagged) for what in ("queue", "deadlines", "descriptions", "token")]
+
+
+def key_of(what: str, kind: str, name: str, *, is_tagged: bool) -> str:
     if not name:
         raise BadRequest(f"the {kind} name must not be empty")
-    suffix = f"{{{kind}/{name}}}" if is_tagged else f"{kind}/{name}"
-    return [f"{PREFIX}:{what}:{suffix}" for what in ("queue", "deadlines", "descriptions", "token")]
+    return f"{PREFIX}:{what}:{{{kind}/{name}}}" if is_tagged else f"{PREFIX}:{what}:{kind}/{name}"
+
+
+def lock_of(key: str, *, is_tagged: bool) -> tuple[str, str]:
+    """Returns the kind and the name from which `key_of` has made a key."""
+    suffix = key.split(":", 2)[2]
+    kind, _, name = (suffix[1:-1] if is_tagged else suffix).partition("/")
+    return kind, name

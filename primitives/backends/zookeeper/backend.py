@@ -10,7 +10,7 @@ left behind.
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from importlib.util import find_spec
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -19,11 +19,22 @@ from uuid import uuid4
 from quorate.clock import LoopTiming, sleep, to_ms, unix_ms
 from quorate.errors import Forbidden, Unavailable, own_refusal
 from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
-from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, LockHandle, LockRequest
+from quorate.primitives.backends.interface import KINDS, OBSERVE_S, Backend, Contender, JobRecords, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.backends.waiter import CLOSED, FORCE_RELEASED, SETTLED_MS, Waiter, reject_cluster_only_features
-from quorate.primitives.backends.zookeeper.queue import NodeRemoved, Position, QueueView, folder_of, list_nodes, number_of, read_contender
-from quorate.primitives.backends.zookeeper.session import Call, Node, ZooKeeperSession, ZooKeeperSessionPool
+from quorate.primitives.backends.zookeeper.job_records import delete_record, read_records, write_record
+from quorate.primitives.backends.zookeeper.queue import (
+    NodeRemoved,
+    Position,
+    QueueView,
+    folder_of,
+    list_names,
+    list_nodes,
+    number_of,
+    read_contender,
+    read_queue,
+)
+from quorate.primitives.backends.zookeeper.session import IN_FLIGHT_MAX, Call, Node, ZooKeeperSession, ZooKeeperSessionPool
 from quorate.primitives.errors import LockLost
 
 if TYPE_CHECKING:
@@ -39,7 +50,7 @@ queue.
 
 
 class ZooKeeperBackend(Backend):
-    """A backend that stores locks, semaphores and elections in ZooKeeper.
+    """A backend that stores locks, semaphores, elections and the records of `OncePerPeriod` in ZooKeeper.
 
     The backend can be created without a running event loop, and connects when it is first used in an event loop. The sessions of an event
     loop end when that loop ends, when `close` is called, or when the backend's `async with` block exits. The backend does not support
@@ -126,19 +137,49 @@ class ZooKeeperBackend(Backend):
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         """Returns the holders of a lock, followed by its waiters. See `Backend.contenders`."""
         folder = folder_of(kind, name)
-        with self._translating_errors(), (await self._pool.any()).reading() as session:
-            found = await asyncio.gather(*(read_contender(session, f"{folder}/{node}") for node in await list_nodes(session, folder)))
-        return sorted((contender for contender in found if contender is not None), key=lambda contender: contender.token)
+        async with self._session() as session:
+            return list((await read_queue(session, folder)).values())
+
+    def _job_records(self) -> JobRecords:
+        return ZooKeeperJobRecords(self)
+
+    async def _all_contenders(self, count_max: int) -> dict[tuple[str, str], list[Contender]]:
+        found, count = {}, 0
+        async with self._session() as session:
+            await session.catch_up()
+            locks = [(kind, name) for kind in KINDS for name in await list_names(session, kind)]
+            for start in range(0, len(locks), IN_FLIGHT_MAX):
+                batch = locks[start : start + IN_FLIGHT_MAX]
+                for lock, queue in zip(batch, await asyncio.gather(*(read_queue(session, folder_of(*lock)) for lock in batch))):
+                    if queue:
+                        found[lock] = list(queue.values())
+                        count += len(queue)
+                if count >= count_max:
+                    break
+        return found
+
+    async def _force_release(self, kind: str, name: str, token: int) -> None:
+        async with self._session() as session:
+            queue = await read_queue(session, folder_of(kind, name))
+            if path := next((path for path, contender in queue.items() if contender.token == token), None):
+                with suppress(exceptions.NoNodeError):
+                    await session.request(lambda client: client.delete_async(path))
 
     async def observe_first(self, kind: str, name: str) -> AsyncIterator[Contender | None]:
         """Once a second, yields the oldest contender, or None if there is no contender. See `Backend.observe_first`."""
         path = folder_of(kind, name)
         while True:
-            with self._translating_errors(), (await self._pool.any()).reading() as session:
+            async with self._session() as session:
                 folder = await session.read(path)
                 first = None if folder is None else await QueueView(session, path, folder).first()
             yield first
             await asyncio.sleep(OBSERVE_S)
+
+    @asynccontextmanager
+    async def _session(self) -> AsyncIterator[ZooKeeperSession]:
+        """Provides any session, for requests that do not belong to a holder or waiter."""
+        with self._translating_errors(), (await self._pool.any()).reading() as session:
+            yield session
 
     @contextmanager
     def _translating_errors(self) -> Iterator[None]:
@@ -150,6 +191,26 @@ class ZooKeeperBackend(Backend):
         except exceptions.KazooException as error:
             kind = Forbidden if isinstance(error, exceptions.NoAuthError | exceptions.AuthFailedError) else own_refusal
             raise kind(f"{self!r} rejected the request: {type(error).__name__} {error}".rstrip()) from error
+
+
+class ZooKeeperJobRecords(JobRecords):
+    """Runs the requests of job_records.py in the sessions of a backend."""
+
+    def __init__(self, backend: ZooKeeperBackend) -> None:
+        self._backend = backend
+
+    async def read(self, name: str | None) -> dict[str, str]:
+        async with self._backend._session() as session:
+            return await read_records(session, name)
+
+    async def write(self, name: str, record: str, hold: LockHandle) -> bool:
+        assert isinstance(hold, ZooKeeperHandle), hold
+        with self._backend._translating_errors():
+            return await write_record(hold._session, name, record, hold._waiter.path)
+
+    async def delete(self, name: str) -> bool:
+        async with self._backend._session() as session:
+            return await delete_record(session, name)
 
 
 class Creation(NamedTuple):
@@ -164,7 +225,7 @@ class Creation(NamedTuple):
 
 class ZooKeeperWaiter(Waiter):
     def __init__(self, backend: ZooKeeperBackend, wanted: LockRequest) -> None:
-        super().__init__(wanted, backend._timing, backend.id)
+        super().__init__(wanted, backend._timing, backend._task_prefix or backend.id)
         self.backend = backend
         self.folder = folder_of(wanted.kind, wanted.name)
         self.path = ""
@@ -353,7 +414,14 @@ class ZooKeeperHandle(LockHandle):
 
     @property
     def is_valid(self) -> bool:
-        return not self.lost.is_set() and self._session.left_ms > 0
+        return self._left_ms > 0
+
+    @property
+    def _left_ms(self) -> int:
+        return 0 if self.lost.is_set() else self._session.left_ms
+
+    def _assured_s(self, ttl: float) -> float:
+        return self._session.assured_ms / 1000
 
     def on_session_lost(self) -> None:
         self._watching.cancel()

@@ -19,7 +19,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import Contender
@@ -294,6 +294,22 @@ async def list_nodes(session: ZooKeeperSession, folder: str) -> list[str]:
     except NoNodeError:
         return []
     return [node for node in found if IS_CONTENDER.fullmatch(node)]
+
+
+async def list_names(session: ZooKeeperSession, kind: str) -> list[str]:
+    """Returns the sorted names for which the node `folder_of(kind, name)` exists."""
+    try:
+        found: list[str] = await session.request(lambda client: client.get_children_async(f"{ROOT}/{kind}"))
+    except NoNodeError:
+        return []
+    return sorted(unquote(node) for node in found if "." not in node)
+
+
+async def read_queue(session: ZooKeeperSession, folder: str) -> dict[str, Contender]:
+    """Returns the contenders by the paths of their nodes, the oldest first."""
+    paths = [f"{folder}/{node}" for node in await list_nodes(session, folder)]
+    found = zip(paths, await asyncio.gather(*(read_contender(session, path) for path in paths)))
+    return dict(sorted(((path, each) for path, each in found if each is not None), key=lambda item: item[1].token))
 
 
 async def read_contender(session: ZooKeeperSession, path: str) -> Contender | None:

@@ -102,6 +102,11 @@ class ZooKeeperSession:
         return 0 if self._error is not None else max(0, self._valid_until_ms - self.timing.now_ms())
 
     @property
+    def assured_ms(self) -> int:
+        """The value of `left_ms` just after a renewal, which confirms only the renewal before it. The server may have shortened the TTL."""
+        return self._ttl_ms - self._ttl_ms // RENEWALS_PER_TTL
+
+    @property
     def is_usable(self) -> bool:
         return self.left_ms > 0
 
@@ -235,6 +240,10 @@ class ZooKeeperSession:
             finally:
                 self.withdraw(call)
             call = self.submit(call.operation, is_urgent=True)
+
+    async def catch_up(self) -> None:
+        """Makes the reads that follow see all writes that have completed. Otherwise, the session's server may lag behind the leader."""
+        await self.request(lambda client: client.sync_async("/"))
 
     async def read(self, path: str) -> Node | None:
         try:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from quorate import Lock, connect
 from quorate.cluster.local import LocalCluster
+from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.coordination.lock_status import list_wait_queues
 from quorate.testkit.chaos.faults.links import ProxyClient
 from quorate.transactions import Coordinator
@@ -63,7 +64,7 @@ async def test_the_page_shows_a_lock_with_its_waiter_and_an_unfinished_transacti
                     await transaction.announce()
                     locks = await line_about(cluster, "Locks", "2 held, ")
                     transactions = await line_about(cluster, "Transactions", "1 unfinished")
-                [_, invoice], _ = await list_wait_queues(client)
+                [_, invoice], _ = await list_wait_queues(backend_of(client))
             await line_about(cluster, "Locks", "none held")
             await line_about(cluster, "Transactions", "none unfinished")
 

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from quorate import ManualClock
-from quorate.sync import BadRequest, InMemoryBackend, Lock, LockLost, OncePerPeriod, ZooKeeperBackend, connect
+from quorate.sync import BadRequest, InMemoryBackend, Lock, LockLost, OncePerPeriod, connect
 from quorate.sync.bridge.calls import run_on_loop
 from tests.support.cli.command import Command, Served, quorate, served, typed
 from tests.support.ports import reserved_address
@@ -45,8 +45,6 @@ def test_a_job_that_would_run_unprotected_is_refused() -> None:
             daily(function)
     with pytest.raises(BadRequest, match="must finish its work"):
         daily(lambda: generate())()
-    with pytest.raises(BadRequest, match="requires a Quorate cluster"):
-        OncePerPeriod("report", period="1d", on=ZooKeeperBackend(reserved_address()))
 
 
 def test_the_command_shares_the_record_which_an_operator_can_see_and_reset(

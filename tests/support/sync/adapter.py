@@ -28,6 +28,19 @@ CHECK_S = 0.01
 NOT_APPLICABLE = {
     "test_blocking_code_that_outlasts_the_ttl_does_not_end_as_a_success": "A blocked thread does not stop the renewal of its lock.",
     "test_puts_that_start_together_keep_their_order": "Threads that start together have no order.",
+    **dict.fromkeys(
+        [
+            "test_a_job_record_is_written_by_the_holder_and_read_and_deleted_by_anyone",
+            "test_a_job_record_that_is_deleted_during_a_run_can_be_written_again",
+            "test_a_former_holder_cannot_write_a_job_record",
+            "test_a_job_runs_until_it_has_succeeded_once_in_its_period",
+            "test_an_operator_lists_the_contenders_of_every_kind",
+            "test_a_force_release_removes_one_holder_and_admits_the_next_waiter",
+            "test_a_holder_notices_a_force_release",
+            "test_the_time_left_is_within_the_ttl_and_is_zero_after_a_loss",
+        ],
+        "The test uses private members of a backend, which have no synchronous counterpart.",
+    ),
 }
 
 

@@ -54,8 +54,9 @@ async def test_each_contender_is_notified_exactly_when_its_turn_comes_or_its_key
             jobs.pop()()
         if jobs:
             continue
-        expected = split_queue("lock", "x", queue_of(await store.range(prefix=PREFIX)))
-        holders = {key: contender.token for key, contender in expected.queue[: expected.holder_count]}
+        queue = queue_of(await store.range(prefix=PREFIX))
+        expected = split_queue("lock", "x", [contender for _, contender in queue])
+        holders = {key: contender.token for key, contender in queue[: expected.holder_count]}
 
         assert holders == {key: answers[key] for key in keys if key in answers}
         assert answers.keys() >= set(left)

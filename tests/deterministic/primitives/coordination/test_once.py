@@ -7,6 +7,7 @@ import pytest
 
 from quorate import BadRequest, InMemoryBackend, Lock, LockLost, ManualClock, OncePerPeriod, Skipped, Unavailable
 from quorate.cluster.kv_api.commands import put
+from quorate.primitives.backends.keys import job_records
 from quorate.primitives.coordination import once
 from tests.support.clocks import spin
 
@@ -84,7 +85,7 @@ async def test_a_wrong_clock_neither_blocks_nor_erases_a_period_and_the_record_s
         assert ["ran", "ran", "done", "done"] == [await hosts.call(f"{each}-01-{day} 00:00") for each in (2031, year) * 2]
 
     assert 1 == len((await hosts.backend.store.range(prefix="_quorate/")).items)
-    assert once.KEPT_PERIODS_MAX == len((await once.read_runs(hosts.backend.store, None))["report"])
+    assert once.KEPT_PERIODS_MAX == len((await once.read_runs(hosts.backend._job_records(), None))["report"])
 
 
 @pytest.mark.parametrize(("at_most_once", "then"), [(False, "ran"), (True, "done")])
@@ -94,7 +95,7 @@ async def test_a_failed_run_uses_up_its_period_only_with_at_most_once(hosts: Hos
 
     assert "failed" == (await hosts.job().last_run()).state
     assert then == await hosts.call(at_most_once=at_most_once)
-    assert 1 == len((await once.read_runs(hosts.backend.store, "report"))["report"])
+    assert 1 == len((await once.read_runs(hosts.backend._job_records(), "report"))["report"])
 
 
 @pytest.mark.parametrize(("at_most_once", "then"), [(False, "ran"), (True, "done")])
@@ -149,7 +150,7 @@ async def test_an_outage_during_the_wait_is_an_error_and_not_a_skip(hosts: Hosts
     async with Lock("report", on=hosts.backend):
         waiting = asyncio.create_task(hosts.call(timeout=1))
         await spin()
-        monkeypatch.setattr(once, "read_range", unavailable)
+        monkeypatch.setattr(job_records, "read_range", unavailable)
         hosts.backend.store.timing.advance(1)
         with pytest.raises(Unavailable):
             await waiting

@@ -38,7 +38,7 @@ class Tasks:
             await asyncio.sleep(0)
 
     async def lines(self) -> dict[str, WaitQueue]:
-        lines, has_more = await list_wait_queues(self.memory.store)
+        lines, has_more = await list_wait_queues(self.memory)
         assert not has_more
         return {line.name: line for line in lines}
 
@@ -131,7 +131,7 @@ async def test_a_force_released_lock_goes_to_the_next_waiter_and_the_holder_is_n
     lock = Lock("a", on=tasks.memory)
     grant = await lock.acquire()
     await tasks.begin("next", lock)
-    await force_release(tasks.memory.store, (await tasks.lines())["a"])
+    await force_release(tasks.memory, (await tasks.lines())["a"])
     tasks.memory.store.timing.advance(0.001)
     await tasks.rest()
 

@@ -41,6 +41,17 @@ async def test_a_retried_create_makes_only_one_znode(world: ZooKeeperWorld, name
     await (await asyncio.wait_for(backend.acquire(lock(name)), PATIENCE_S)).release()
 
 
+@pytest.mark.parametrize("lost", Lost)
+async def test_a_job_record_is_created_and_replaced_despite_a_lost_connection(world: ZooKeeperWorld, name: str, lost: Lost) -> None:
+    backend = await world.backend()
+    records, hold, [through] = backend._job_records(), await backend.acquire(lock(name)), world.relays[backend]
+    for record in "started", "succeeded":
+        through.lose(lost, record)
+
+        assert await records.write(name, record, hold)
+        assert (True, {name: record}) == (through.has_lost, await records.read(name))
+
+
 async def test_a_short_block_whose_node_was_deleted_does_not_end_as_a_success(
     world: ZooKeeperWorld, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

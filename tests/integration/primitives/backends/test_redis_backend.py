@@ -6,10 +6,13 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
+from redis.asyncio.retry import Retry
+from redis.backoff import NoBackoff
 
 from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, RedisBackend
 from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.redis.backend import LEAVE, RedisEntry, keys_of
+from quorate.primitives.backends.redis.scripts import DELETE_RECORD, READ_RECORD, WRITE_RECORD
 from tests.contracts.backends import LONG_S, SHORT_S, lock, name, start_waiter
 from tests.support.databases import Server
 from tests.support.lock_servers import own_redis, redis_server
@@ -141,6 +144,48 @@ async def test_nothing_but_the_counter_outlives_a_ttl(world: RedisWorld, name: s
     assert -1 == times.pop("token")
     assert {"queue", "deadlines", "descriptions"} == times.keys()
     assert all(0 < left_ms <= LONG_S * 1000 + 1 for left_ms in times.values()), times
+
+
+async def test_a_late_copy_of_a_request_does_not_change_a_later_job_record(world: RedisWorld, name: str) -> None:
+    backend = await world.backend()
+    records, hold = backend._job_records(), await backend.acquire(lock(name))
+    job, keys = f"quorate:once:lock/{name}", keys_of("lock", name)
+    await records.write(name, "started", hold)
+    _, writer, number = await backend.run(READ_RECORD, [job])
+    await records.write(name, "succeeded", hold)
+    await backend.run(DELETE_RECORD, [job, keys[0]], writer, number)
+    await backend.run(WRITE_RECORD, [*keys, job], writer, 1, 0, number, "started")
+    assert {name: "succeeded"} == await records.read(name)
+
+    await records.delete(name)
+    await backend.run(WRITE_RECORD, [*keys, job], writer, 1, 0, number, "started")
+    assert {} == await records.read(name)
+    await hold.release()
+
+
+@pytest.mark.parametrize("lost", Lost)
+async def test_a_job_record_is_written_although_the_client_does_not_retry(world: RedisWorld, name: str, lost: Lost) -> None:
+    backend = await world.backend(retry=Retry(NoBackoff(), 0))
+    records, hold = backend._job_records(), await backend.acquire(lock(name))
+    await records.write(name, "started", hold)
+    await backend.close()  # A request on a new connection is not repeated by the pipeline.
+    world.relays[backend][0].lose(lost, "succeeded")
+
+    assert await records.write(name, "succeeded", hold)
+    assert (True, {name: "succeeded"}) == (world.relays[backend][0].has_lost, await records.read(name))
+    await hold.release()
+    await records.delete(name)
+    async with Redis(port=world.server.port) as operator:
+        assert not await operator.exists(f"quorate:once:lock/{name}")
+
+
+async def test_a_late_request_to_join_does_not_undo_a_force_release(world: RedisWorld, name: str) -> None:
+    backend = await world.backend()
+    entry = RedisEntry(backend, lock(name))
+    await backend._force_release("lock", name, (await entry.join_or_renew("join", "")).number)
+    entry.stop()
+
+    assert "gone" == (await entry.join_or_renew("join", "")).state
 
 
 async def test_a_client_with_decode_responses_works(redis_server: Server, name: str) -> None:

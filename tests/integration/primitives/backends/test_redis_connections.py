@@ -221,6 +221,20 @@ async def test_the_documented_permissions_are_enough(world: RedisWorld, name: st
     assert ([], []) == (await backend.contenders("lock", name), caplog.messages)
 
 
+async def test_of_the_requests_of_jobs_and_operators_only_a_listing_needs_another_permission(world: RedisWorld, name: str) -> None:
+    backend = await backend_of_user(world, name, DOCUMENTED_RULES)
+    records, hold = backend._job_records(), await backend.acquire(lock(name))
+    assert await records.write(name, "started", hold)
+    with pytest.raises(Forbidden, match="scan"):
+        await records.read(None)
+    command(world.server, "ACL", "SETUSER", name, "+scan")
+
+    assert ("lock", name) in await backend._all_contenders(100_000)
+    await backend._force_release("lock", name, hold.token)
+    await hold.release()
+    assert await records.delete(name)
+
+
 @pytest.mark.parametrize(
     ("rules", "missing"),
     [("~* +@all -@scripting", "evalsha"), ("~other:* +@all", "keys"), ("~* +@all -hset", "can't run this command|hset")],
