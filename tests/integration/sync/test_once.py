@@ -11,7 +11,6 @@ from quorate import ManualClock
 from quorate.sync import BadRequest, InMemoryBackend, Lock, LockLost, OncePerPeriod, connect
 from quorate.sync.bridge.calls import run_on_loop
 from tests.support.cli.command import Command, Served, quorate, served, typed
-from tests.support.ports import reserved_address
 from tests.support.tracing import recording
 
 __all__ = ["quorate", "served", "typed"]
