@@ -65,6 +65,7 @@ from .errors import (
 from .primitives.backends.interface import Contender as Contender, LockHandle as LockHandle, Backend as Backend, LockRequest as LockRequest
 from .primitives.backends.memory import InMemoryBackend as InMemoryBackend
 from .primitives.backends.redis.backend import RedisBackend as RedisBackend
+from .primitives.backends.sql.backend import SqlBackend as SqlBackend
 from .primitives.backends.zookeeper.backend import ZooKeeperBackend as ZooKeeperBackend
 from .primitives.balancing.balancer import (
     Balancer as Balancer,

@@ -56,12 +56,12 @@ class Watchdog(BlockCancellation):
 
 
 @asynccontextmanager
-async def inactivity_timeout(timing: Timing, response_count: Callable[[], int]) -> AsyncIterator[None]:
-    """Raises TimeoutError if the server sends no response for INACTIVITY_S seconds.
+async def inactivity_timeout(timing: Timing, response_count: Callable[[], int], limit_s: float | None = None) -> AsyncIterator[None]:
+    """Raises TimeoutError if the server sends no response for `limit_s` seconds, which is INACTIVITY_S by default.
 
     Use this timeout for calls that should complete promptly, such as a release or an acquisition with `timeout=0`.
     """
-    watchdog = Watchdog(timing, to_ms(INACTIVITY_S / CHECK_COUNT), response_count)
+    watchdog = Watchdog(timing, to_ms((limit_s or INACTIVITY_S) / CHECK_COUNT), response_count)
     try:
         yield
     except BaseException as error:

@@ -1,11 +1,8 @@
 """PostgreSQL behind PgBouncer in transaction mode, which hands each transaction to another server connection."""
 
 import asyncio
-import os
-import shutil
-import socket
 import uuid
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -13,7 +10,6 @@ import pytest
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from quorate.testkit.databases.lock_servers import PlainServer
 from quorate.transactions import Outbox, OutboxMessage
 from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.relay import RelaySettings
@@ -21,10 +17,13 @@ from quorate.transactions.resources import BranchResult
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch
-from tests.support.databases import Server, running
+from tests.support.databases import Server
+from tests.support.pgbouncer import pgbouncer
 from tests.support.transactions.outbox.backlog import send, until_empty
 from tests.support.transactions.sql.ledger import Ledger, on, spend
 from tests.support.waiting import PATIENCE_S, until
+
+__all__ = ["pgbouncer"]
 
 SERVER_CONNECTION_COUNT = 4
 ASYNCPG = {"statement_cache_size": 0, "prepared_statement_cache_size": 0, "prepared_statement_name_func": lambda: f"s{uuid.uuid4().hex}"}
@@ -33,32 +32,6 @@ ASYNCPG = {"statement_cache_size": 0, "prepared_statement_cache_size": 0, "prepa
 
 class Stop(Exception):
     pass
-
-
-@pytest.fixture(scope="module")
-def pgbouncer(postgresql: Server) -> Iterator[Server]:
-    class PgBouncer(PlainServer):
-        kind = package = binary = "pgbouncer"
-
-        @classmethod
-        def program(cls, name: str) -> str | None:
-            return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin")
-
-        def _command(self) -> list[str]:
-            (self.folder / "users.txt").write_text('"admin" "secret"\n')
-            (self.folder / "pgbouncer.ini").write_text(
-                f"[databases]\n* = host=127.0.0.1 port={postgresql.port}\n"
-                f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\n"
-                "auth_type = trust\nauth_file = users.txt\npool_mode = transaction\nserver_round_robin = 1\n"
-            )
-            return [str(self.program(self.binary)), "pgbouncer.ini"]
-
-        def _is_ready(self) -> bool:
-            with socket.socket() as probe:
-                return probe.connect_ex(("127.0.0.1", self.port)) == 0
-
-    with running(PgBouncer, uuid.uuid4().hex) as server:
-        yield server
 
 
 @pytest.fixture(params=["url", "psycopg url", "engine"])

@@ -1,0 +1,175 @@
+"""The SQL backend's connection to its database: how it is opened, when it is abandoned, and what its errors mean.
+
+Invariant: the connection has the engine's settings but never comes from the engine's pool, so the application can neither use it up nor
+include it in a transaction.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from sqlalchemy import Engine
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+
+from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable, own_refusal
+from quorate.primitives.backends.inactivity import CHECK_COUNT
+from quorate.primitives.backends.sql.database import Database, Failure
+from quorate.primitives.backends.sql.postgresql import Asyncpg, Psycopg
+from quorate.primitives.backends.sql.scripts import MySQL, SQLite
+from quorate.primitives.backends.sql.tables import COLUMNS, create_statement
+from quorate.tasks import BackgroundTasks
+
+ABORT_S = 0.1
+"""How long an operation may take to notice that its connection has been aborted, before its task is cancelled."""
+DATABASES: dict[str, type[Database]] = {
+    "asyncpg": Asyncpg,
+    "psycopg": Psycopg,
+    "asyncmy": MySQL,
+    "aiomysql": MySQL,
+    "aiosqlite": SQLite,
+}
+PRODUCTS = {"postgresql": "PostgreSQL", "mariadb": "MariaDB", "mysql": "MySQL"}
+
+Operation = Callable[[Database], Awaitable[None]]
+
+
+class Source:
+    """Where connections lead, and how they are set up."""
+
+    def __init__(self, engine: AsyncEngine, *, creates_tables: bool) -> None:
+        self.engine = engine
+        self.creates_tables = creates_tables
+        self.check: Callable[[AsyncConnection], Awaitable[None]] | None = None
+        """Raises a QuorateError if a new connection reaches the wrong place. It is called until it has succeeded once."""
+        self.missing_tables_remedy = ""
+        """What to do about missing tables, if the application has a better way than running their SQL."""
+
+    def __str__(self) -> str:
+        url = self.engine.url
+        if self.engine.dialect.name == "sqlite":
+            return f"SQLite at {url.database}"
+        host = url.host or ",".join(url.normalized_query.get("host", url.normalized_query.get("unix_socket", ["localhost"])))
+        host = host.rpartition("@")[2]  # The rest of a password with an unescaped @ is parsed as a part of the host.
+        return f"{PRODUCTS[self.engine.dialect.name]} at {host}{f':{url.port}' if url.port else ''}/{url.database or ''}".removesuffix("/")
+
+    async def open(self) -> Any:
+        """Returns a new connection of the driver, which the caller must close."""
+        engine = self.engine.sync_engine
+        connection = await AsyncEngine(Engine(engine.pool.recreate(), engine.dialect, engine.url)).connect()
+        try:
+            if self.check is not None:
+                await self.check(connection)
+                self.check = None
+        except BaseException:
+            await connection.invalidate()
+            raise
+        pooled = await connection.get_raw_connection()
+        driver_connection = pooled.driver_connection
+        pooled.detach()
+        return driver_connection
+
+
+class Failed(Exception):
+    """An attempt has failed, and its connection has been closed."""
+
+    def __init__(self, error: QuorateError, *, is_final: bool) -> None:
+        self.error = error
+        self.is_final = is_final
+        """True if a new connection has failed in a way that an immediate retry would repeat."""
+
+
+class Link:
+    """Runs one operation at a time, on a connection that is opened on demand."""
+
+    def __init__(self, source: Source, on_connected: Callable[[], None]) -> None:
+        self._source = source
+        self._on_connected = on_connected
+        self._database: Database | None = None
+        self._lacks_tables = False
+        self._tasks = BackgroundTasks()
+
+    async def run(self, operation: Operation, limit_s: float) -> None:
+        """Runs an operation, and abandons it after `limit_s`. Raises Failed."""
+        is_new, driver = self._database is None, self._source.engine.dialect.driver
+        database = self._database = self._database or DATABASES[driver](driver, self._source.open)
+        task = self._tasks.spawn(self._connect_and_run(database, operation) if is_new else _awaited(operation(database)))
+        try:
+            for _ in range(CHECK_COUNT):  # A single timeout would mistake a blocked event loop for a silent server.
+                if (await asyncio.wait([task], timeout=limit_s / CHECK_COUNT))[0]:
+                    break
+        finally:
+            if is_silent := not task.done():
+                database.abort()
+                await asyncio.wait([task], timeout=ABORT_S)
+                task.cancel()
+                task.add_done_callback(lambda task: task.cancelled() or task.exception())
+        if is_silent or task.cancelled():
+            await self.close()
+            raise Failed(Unavailable(f"{self._source} did not respond within {limit_s:.0f} s"), is_final=False)
+        if (error := task.exception()) is not None:
+            await self.close()
+            raise self._explain(database, error, is_new=is_new) from error
+
+    async def close(self) -> None:
+        database, self._database = self._database, None
+        if database is not None:
+            with suppress(Exception):  # Drivers raise many different errors for a connection that is already lost.
+                await database.close()
+
+    async def _connect_and_run(self, database: Database, operation: Operation) -> None:
+        await database.connect()
+        if self._lacks_tables:
+            self._lacks_tables = False
+            await database.create_tables()
+        self._on_connected()
+        await operation(database)
+
+    def _explain(self, database: Database, error: BaseException, *, is_new: bool) -> Failed:
+        if isinstance(error, QuorateError):
+            return Failed(error, is_final=True)
+        while isinstance(error, DBAPIError) and error.orig is not None:
+            error = error.orig
+        failure, server = database.failure(error), self._source
+        text = str(error.args[1] if len(error.args) == 2 else error).strip().partition("\n")[0] or type(error).__name__
+        if "@" in (server.engine.url.host or ""):
+            text = "its host name contains an @; in the password, write @ as %40"
+        explained: QuorateError
+        match failure:
+            case Failure.CONFLICT:
+                hint = "; give the locks a file that the application does not write to" if database.vendor == "sqlite" else ""
+                return Failed(Unavailable(f"{server} is busy: {text}{hint}"), is_final=False)
+            case Failure.MISSING if server.creates_tables:
+                self._lacks_tables = True
+                return Failed(Unavailable(f"{server} has no tables for locks yet: {text}"), is_final=False)
+            case Failure.MISSING:
+                explained = BadRequest(f"{server} has no tables for locks. {server.missing_tables_remedy or _set_up(database)}")
+            case Failure.FORBIDDEN:
+                explained = Forbidden(f"{server} denied a privilege that locks need: {text}. {_set_up(database)}")
+            case Failure.LOGIN:
+                explained = Forbidden(f"{server} rejected the login: {text}")
+            case Failure.READ_ONLY:
+                remedy = "make the file and its directory writable" if database.vendor == "sqlite" else "connect to the primary"
+                explained = own_refusal(f"{server} is read-only, so it cannot store locks; {remedy}")
+            case Failure.NOT_DURABLE:
+                explained = own_refusal(
+                    f"{server} has innodb_flush_log_at_trx_commit = 0, so a crash could give a held lock to a second process. As an "
+                    "administrator, run SET GLOBAL innodb_flush_log_at_trx_commit = 1, and change the option file too"
+                )
+            case Failure.LOST:
+                explained = Unavailable(f"{server} cannot be reached: {text}")
+            case Failure.OTHER:
+                explained = own_refusal(f"{server} rejected the request: {text}")
+        return Failed(explained, is_final=is_new)  # An old connection may have been closed, or may lead to a former primary.
+
+
+async def _awaited(work: Awaitable[None]) -> None:
+    await work
+
+
+def _set_up(database: Database) -> str:
+    statements = [create_statement(table, database.vendor) for table in COLUMNS]
+    if database.grantee:
+        statements += [f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {database.grantee}" for table in COLUMNS]
+    return f"As an administrator, run: {'; '.join(statements)};"

@@ -1,0 +1,86 @@
+"""SQL lock backends on a new database, with connections that a test can cut."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager
+from pathlib import Path
+
+import aiosqlite
+import pytest
+from sqlalchemy import URL, make_url
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from quorate import SqlBackend
+from tests.support.databases import Server
+from tests.support.primitives.backends import RelayedWorld
+
+KINDS = (
+    *("postgresql-psycopg", "postgresql-asyncpg", "pgbouncer-psycopg", "pgbouncer-asyncpg"),
+    *("mariadb-asyncmy", "mariadb-aiomysql", "mysql-asyncmy", "mysql8-aiomysql", "sqlite"),
+)
+
+_databases: dict[Server, str] = {}
+
+
+class SqlWorld(RelayedWorld):
+    def __init__(self, entered: AsyncExitStack, url: URL) -> None:
+        super().__init__(entered)
+        self.url = url
+
+    async def backend(self, **options: object) -> SqlBackend:
+        [through] = await self.relay(self.url.port)
+        backend = await self.entered.enter_async_context(SqlBackend(self.url.set(port=through.port), **options))
+        self.relays[backend] = [through]
+        return backend
+
+
+class SqliteWorld:
+    """A backend that is cut off cannot open the file."""
+
+    def __init__(self, entered: AsyncExitStack, folder: Path) -> None:
+        self.entered, self.path = entered, folder / "locks.db"
+        self.url = make_url(f"sqlite+aiosqlite:///{self.path}")
+        self._is_reachable: dict[SqlBackend, asyncio.Event] = {}
+
+    async def backend(self, **options: object) -> SqlBackend:
+        async def connect():
+            await self._is_reachable[backend].wait()
+            return await aiosqlite.connect(self.path)
+
+        backend = await self.entered.enter_async_context(SqlBackend(create_async_engine(self.url, async_creator=connect), **options))
+        self._is_reachable[backend] = asyncio.Event()
+        self._is_reachable[backend].set()
+        return backend
+
+    @contextmanager
+    def cut_off(self, backend: SqlBackend) -> Iterator[None]:
+        self._is_reachable[backend].clear()
+        try:
+            yield
+        finally:
+            self._is_reachable[backend].set()
+
+
+def kinds(*in_gate: str) -> list:
+    """Returns every server with every driver, as parameters for `sql_world`. Only those that are named run in the gate."""
+    return [pytest.param(each, marks=[] if each in in_gate else [pytest.mark.full]) for each in KINDS]
+
+
+@pytest.fixture
+def sql_server(request: pytest.FixtureRequest) -> tuple[Server | None, str, int]:
+    """Returns the server that the parameter names, the driver, and the port to connect to."""
+    kind, _, driver = request.param.partition("-")
+    if kind == "sqlite":
+        return None, "", 0
+    return request.getfixturevalue("postgresql" if kind == "pgbouncer" else kind), driver, request.getfixturevalue(kind).port
+
+
+@pytest.fixture
+async def sql_world(sql_server: tuple[Server | None, str, int], entered: AsyncExitStack, tmp_path: Path) -> SqlWorld | SqliteWorld:
+    """A world on a database that other tests share, because creating one takes longer than most tests."""
+    server, driver, port = sql_server
+    if server is None:
+        return SqliteWorld(entered, tmp_path)
+    if server not in _databases:
+        _databases[server] = await server.new_database()
+    return SqlWorld(entered, make_url(server.url(_databases[server], driver)).set(port=port))
