@@ -192,12 +192,9 @@ class Asyncpg(PostgreSQL):
         await self._connection.execute(statements)
 
     async def _query(self, query: str, *parameters: str) -> Rows:
-        rows: Rows
         if parameters and not self._is_pooled:
-            rows = await self._connection.fetch(query, *parameters)
-        else:
-            rows = await (await self._connection.prepare(query, name="")).fetch(*parameters)
-        return rows
+            return list(await self._connection.fetch(query, *parameters))
+        return list(await (await self._connection.prepare(query, name="")).fetch(*parameters))
 
     async def _subscribe(self) -> None:
         await self._connection.add_listener(self._channel, self._on_asyncpg_notification)
@@ -235,8 +232,8 @@ class Psycopg(PostgreSQL):
         await self._send(statements, ())
 
     async def _query(self, query: str, *parameters: str) -> Rows:
-        rows: Rows = await (await self._send(query.replace("$1", "%s") if parameters else query, parameters)).fetchall()
-        return rows
+        cursor = await self._send(query.replace("$1", "%s") if parameters else query, parameters)
+        return list(await cursor.fetchall())
 
     async def _send(self, query: str, parameters: Sequence[str]) -> Any:
         self._stop_watching()

@@ -1,16 +1,18 @@
 """SQL lock backends on a new database, with connections that a test can cut."""
 
 import asyncio
+import re
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 
 import aiosqlite
 import pytest
-from sqlalchemy import URL, make_url
+from sqlalchemy import URL, NullPool, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate import SqlBackend
+from quorate.sql_engines import WITHOUT_PREPARED_STATEMENTS
 from tests.support.databases import Server
 from tests.support.primitives.backends import RelayedWorld
 
@@ -22,7 +24,25 @@ KINDS = (
 _databases: dict[Server, str] = {}
 
 
-class SqlWorld(RelayedWorld):
+class Administered:
+    url: URL
+
+    async def execute(self, *statements: str) -> list[tuple]:
+        """Runs statements as the administrator, and returns the rows of the last one."""
+        engine = create_async_engine(self.url, isolation_level="AUTOCOMMIT", poolclass=NullPool, connect_args=self.connect_args)
+        async with engine.connect() as connection:
+            results = [await connection.exec_driver_sql(each, execution_options={"no_parameters": True}) for each in statements]
+        return [tuple(row) for row in results[-1]] if results[-1].returns_rows else []
+
+    @property
+    def connect_args(self) -> dict:
+        return dict(WITHOUT_PREPARED_STATEMENTS.get(self.url.get_driver_name(), {}))
+
+    async def row_count(self) -> int:
+        return (await self.execute("SELECT COUNT(*) FROM quorate_locks"))[0][0]
+
+
+class SqlWorld(RelayedWorld, Administered):
     def __init__(self, entered: AsyncExitStack, url: URL) -> None:
         super().__init__(entered)
         self.url = url
@@ -34,7 +54,7 @@ class SqlWorld(RelayedWorld):
         return backend
 
 
-class SqliteWorld:
+class SqliteWorld(Administered):
     """A backend that is cut off cannot open the file."""
 
     def __init__(self, entered: AsyncExitStack, folder: Path) -> None:
@@ -61,9 +81,10 @@ class SqliteWorld:
             self._is_reachable[backend].set()
 
 
-def kinds(*in_gate: str) -> list:
-    """Returns every server with every driver, as parameters for `sql_world`. Only those that are named run in the gate."""
-    return [pytest.param(each, marks=[] if each in in_gate else [pytest.mark.full]) for each in KINDS]
+def on(*in_gate: str, only: str = "") -> pytest.MarkDecorator:
+    """Runs a test on every server and driver that matches the pattern `only`. Only those that are named run in the gate."""
+    kinds = [pytest.param(each, marks=[] if each in in_gate else [pytest.mark.full]) for each in KINDS if re.search(only, each)]
+    return pytest.mark.parametrize("sql_server", kinds, indirect=True)
 
 
 @pytest.fixture
@@ -84,3 +105,12 @@ async def sql_world(sql_server: tuple[Server | None, str, int], entered: AsyncEx
     if server not in _databases:
         _databases[server] = await server.new_database()
     return SqlWorld(entered, make_url(server.url(_databases[server], driver)).set(port=port))
+
+
+@pytest.fixture
+async def new_sql_world(sql_server: tuple[Server | None, str, int], entered: AsyncExitStack, tmp_path: Path) -> SqlWorld | SqliteWorld:
+    """A world on an empty database."""
+    server, driver, port = sql_server
+    if server is None:
+        return SqliteWorld(entered, tmp_path)
+    return SqlWorld(entered, make_url(server.url(await server.new_database(), driver)).set(port=port))

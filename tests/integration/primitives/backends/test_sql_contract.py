@@ -3,12 +3,12 @@
 import pytest
 
 from tests.contracts.backends import BackendContract, name
-from tests.support.primitives.sql_backends import kinds
+from tests.support.primitives.sql_backends import on
 
 __all__ = ["name"]
 
 
-@pytest.mark.parametrize("sql_server", kinds("postgresql-psycopg", "mariadb-asyncmy"), indirect=True)
+@on("postgresql-psycopg", "mariadb-asyncmy")
 class TestSql(BackendContract):
     @pytest.fixture
     def world(self, sql_world):

@@ -1,0 +1,263 @@
+"""The SQL backend on databases as teams have them: with few privileges, unusual settings, and an application that uses them too."""
+
+import asyncio
+from contextlib import AsyncExitStack
+
+import pytest
+from sqlalchemy import create_engine, event, text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from quorate import BadRequest, Busy, Forbidden, Lock, LockLost, OncePerPeriod, ReadWriteLock, Refused, SqlBackend, Unavailable
+from tests.contracts.backends import lock, name, start_waiter
+from tests.support.databases import MariaDB, MySQL, new_user, running
+from tests.support.ports import reserved_port
+from tests.support.primitives.sql_backends import SqlWorld, on
+from tests.support.waiting import PATIENCE_S, until
+
+__all__ = ["name"]
+
+SERVERS = "^(postgresql|mariadb|mysql)"
+
+
+async def use(backend, name="a") -> int:
+    async with Lock(name, on=backend) as grant:
+        return grant.token
+
+
+async def follow_advice(world, error) -> None:
+    await world.execute(*str(error).partition("As an administrator, run: ")[2].removesuffix(";").split("; "))
+
+
+@on("postgresql-psycopg", "sqlite")
+async def test_processes_that_start_together_create_the_tables_once(new_sql_world):
+    backends = [await new_sql_world.backend() for _ in range(8)]
+
+    assert 8 == len(set(await asyncio.gather(*map(use, backends))))
+
+
+@on("sqlite")
+async def test_without_create_tables_the_error_has_the_sql_that_creates_them(new_sql_world):
+    backend = await new_sql_world.backend(create_tables=False)
+    assert [] == await backend.contenders("lock", "a")
+    with pytest.raises(BadRequest, match="no tables for locks") as refused:
+        await use(backend)
+
+    await follow_advice(new_sql_world, refused.value)
+    assert await use(backend)
+
+
+@on("postgresql-psycopg", only=SERVERS)
+async def test_a_user_without_privileges_gets_the_statements_that_make_locks_work(new_sql_world, sql_server, entered):
+    server, database = sql_server[0], new_sql_world.url.database
+    grants = [] if server.kind == "postgresql" else [f"SHOW VIEW ON {database}.*"]
+    backend = await SqlWorld(entered, new_sql_world.url.set(username=await new_user(server, *grants))).backend()
+    with pytest.raises(Forbidden) as refused:
+        await use(backend)
+
+    await follow_advice(new_sql_world, refused.value)
+    job = OncePerPeriod("job", period="month", on=backend)
+    assert await job(use)(backend)
+    assert await job.reset()
+
+
+@on(only="^(mariadb|mysql)")
+async def test_a_wrong_password_is_refused_without_being_shown(sql_world):
+    async with SqlBackend(sql_world.url.set(password="hunter2")) as backend:
+        with pytest.raises(Forbidden, match="rejected the login") as refused:
+            await use(backend)
+
+    assert "hunter2" not in f"{refused.value} {Lock('a', on=backend)!r}"
+
+
+@pytest.mark.parametrize("scheme", ["postgres", "postgresql+asyncpg", "postgresql+psycopg2", "mysql", "mariadb+pymysql"])
+@pytest.mark.parametrize("rest", ["app:hunter2@127.0.0.1:{}/shop", "app@127.0.0.1:{}/shop?password=hunter2"])
+async def test_a_server_that_refuses_connections_is_unavailable(scheme, rest):
+    port = reserved_port()
+    async with SqlBackend(f"{scheme}://{rest.format(port)}") as backend:
+        with pytest.raises(Unavailable, match=f"at 127.0.0.1:{port}/shop cannot be reached") as refused:
+            await use(backend)
+
+    assert "hunter2" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (lambda: SqlBackend("sqlite://"), "in-memory"),
+        (lambda: SqlBackend(create_async_engine("sqlite+aiosqlite:///:memory:")), "in-memory"),
+        (lambda: SqlBackend("redis://localhost"), "not supported"),
+        (lambda: SqlBackend("shop"), "cannot be parsed"),
+        (lambda: SqlBackend(create_engine("sqlite:///a.db")), r"quorate\.sync\.SqlBackend"),
+        (lambda: SqlBackend("sqlite:///a.db", create_tables="no"), "create_tables"),
+        (lambda: Lock("", on=SqlBackend("sqlite:///a.db")), "non-empty"),
+    ],
+)
+def test_a_wrong_argument_is_refused_where_it_is_declared(make, message):
+    with pytest.raises(BadRequest, match=message):
+        make()
+
+
+async def test_features_that_need_a_cluster_are_refused(tmp_path):
+    backend = SqlBackend(f"sqlite:///{tmp_path}/locks.db")
+    for primitive in ReadWriteLock("a", on=backend).read(), Lock("a", on=backend, delay=1):
+        with pytest.raises(BadRequest, match="use a Quorate cluster"):
+            await primitive.acquire()
+
+
+@on("mariadb-asyncmy")
+async def test_names_and_notes_are_stored_exactly(sql_world, name):
+    backend = await sql_world.backend()
+    endings = [
+        "a",
+        "A",
+        "a ",
+        "ä",
+        "a\u0308",
+        "'; DROP TABLE quorate_locks; --",
+        "\\",
+        "\\\\",
+        "%s $1 :x %",
+        "🔒\n",
+        "\\u00e4",
+        "x" * 1_000,
+    ]
+    holds = await asyncio.gather(*(backend.acquire(lock(name + ending, timeout=0)) for ending in endings))
+    await asyncio.gather(*(hold.proclaim(ending) for hold, ending in zip(holds, endings)))
+    listed = await backend._all_contenders(10_000)
+
+    assert endings == [listed["lock", name + ending][0].note for ending in endings]
+    await asyncio.gather(*(hold.release() for hold in holds))
+
+
+@on("postgresql-psycopg", only="^postgresql")
+async def test_a_read_only_postgresql_is_refused(new_sql_world):
+    await use(await new_sql_world.backend())
+    await new_sql_world.execute(f"ALTER DATABASE {new_sql_world.url.database} SET default_transaction_read_only = on")
+
+    with pytest.raises(Refused, match=r"is read-only.*connect to the primary"):
+        await use(await new_sql_world.backend())
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", [MariaDB, MySQL])
+async def test_mysql_settings_that_would_break_a_lock_are_refused_even_for_an_administrator(kind, entered):
+    with running(kind, "") as server:
+        async with AsyncExitStack() as backends, SqlBackend(server.url(await server.new_database(), "asyncmy")) as backend:
+            hold = await backend.acquire(lock("held"))
+            backends.push_async_callback(hold.release)
+            await server.execute("SET GLOBAL read_only = 1")
+            with pytest.raises(Refused, match="is read-only"):
+                await use(backend)
+
+            await server.execute("SET GLOBAL read_only = 0", "SET GLOBAL innodb_flush_log_at_trx_commit = 0")
+            with pytest.raises(Refused, match="SET GLOBAL innodb_flush_log_at_trx_commit = 1"):
+                await use(backend)
+            await hold.proclaim("a holder can still renew its lock")
+
+            await server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 1")
+            assert await use(backend)
+
+
+async def test_a_read_only_sqlite_file_is_refused(tmp_path):
+    await use(SqlBackend(f"sqlite:///{tmp_path}/locks.db"))
+
+    with pytest.raises(Refused, match="is read-only"):
+        await use(SqlBackend(f"sqlite:///file:{tmp_path}/locks.db?mode=ro&uri=true"))
+
+
+@on(only="^(postgresql|pgbouncer)")
+async def test_changes_are_durable_and_exclusive_whatever_the_database_defaults_to(new_sql_world):
+    await use(await new_sql_world.backend())
+    await new_sql_world.execute(
+        "CREATE FUNCTION check_commit() RETURNS trigger LANGUAGE plpgsql AS "
+        "$$ BEGIN ASSERT current_setting('synchronous_commit') = 'on'; RETURN NEW; END $$",
+        *(
+            f"CREATE TRIGGER durable AFTER INSERT OR UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION check_commit()"
+            for table in ("quorate_locks", "quorate_runs")
+        ),
+        f"ALTER DATABASE {new_sql_world.url.database} SET synchronous_commit = off",
+        f"ALTER DATABASE {new_sql_world.url.database} SET default_transaction_isolation = serializable",
+        "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()",
+    )
+    inside, tokens = [], []
+
+    async def work(backend):
+        for _ in range(10):
+            async with Lock("a", on=backend) as grant:
+                inside.append(grant)
+                await grant.hold.proclaim("renewed")
+                tokens.append(grant.token)
+                assert [grant] == inside
+                inside.clear()
+
+    backends = [await new_sql_world.backend() for _ in range(4)]
+    await asyncio.gather(*map(work, backends))
+    assert sorted(set(tokens)) == tokens
+    assert await OncePerPeriod("job", period="month", on=backends[0])(use)(backends[0])
+
+
+@on("postgresql-asyncpg")
+async def test_the_rollback_and_the_exhausted_pool_of_the_application_do_not_affect_a_lock(sql_world, name):
+    if sql_world.url.get_backend_name() == "sqlite":
+        await use(await sql_world.backend())
+    engine = create_async_engine(sql_world.url, pool_size=1, max_overflow=0, connect_args=sql_world.connect_args)
+    async with SqlBackend(engine) as backend, engine.connect() as only_connection:
+        await only_connection.execute(text("SELECT 1"))
+        hold = await backend.acquire(lock(name))
+        await only_connection.rollback()
+        await hold.proclaim("renewed")
+
+        with pytest.raises(Busy):
+            await (await sql_world.backend()).acquire(lock(name, timeout=0))
+        await hold.release()
+    assert 0 == engine.pool.checkedout()
+    await engine.dispose()
+
+
+@on(only="^postgresql")
+async def test_the_settings_of_an_engine_decide_where_the_tables_are(new_sql_world):
+    await new_sql_world.execute("CREATE SCHEMA billing")
+    engine = create_async_engine(new_sql_world.url)
+    event.listen(engine.sync_engine, "connect", lambda driver, _: driver.cursor().execute("SET search_path = billing"))
+    async with SqlBackend(engine) as backend:
+        await use(backend)
+
+    assert [("billing",)] == await new_sql_world.execute("SELECT DISTINCT schemaname FROM pg_tables WHERE tablename LIKE 'quorate%'")
+
+
+@on("sqlite")
+async def test_names_that_are_used_once_leave_no_rows(new_sql_world):
+    backend = await new_sql_world.backend()
+    await asyncio.gather(*(use(backend, f"invoice/{number}") for number in range(300)))
+
+    assert 0 == await new_sql_world.row_count()
+    assert 64 >= (await new_sql_world.execute("SELECT COUNT(*) FROM quorate_lock_tokens"))[0][0]
+
+
+@on("sqlite")
+async def test_the_rows_of_dead_holders_are_deleted_although_nobody_uses_their_names_again(new_sql_world):
+    hold = await (await new_sql_world.backend()).acquire(lock("alive"))
+    rows = ", ".join(f"('{number}', '{number}', 1, 1, 1, 'lock/a', '')" for number in range(450))
+    await new_sql_world.execute(f"INSERT INTO quorate_locks VALUES {rows}")
+    await use(await new_sql_world.backend(), "another")
+
+    async def are_deleted():
+        return await new_sql_world.row_count() == 1
+
+    await until(are_deleted)
+    await hold.release()
+    assert not hold.lost.is_set()
+
+
+@on("sqlite")
+async def test_tokens_keep_growing_after_the_tables_have_been_lost_and_holders_and_waiters_notice(new_sql_world):
+    backend = await new_sql_world.backend()
+    hold = await backend.acquire(lock("a"))
+    waiting = await start_waiter(await new_sql_world.backend(), lock("a"))
+    await new_sql_world.execute("DROP TABLE quorate_locks", "DROP TABLE quorate_lock_tokens")
+
+    with pytest.raises(LockLost, match="position in the wait queue"):
+        await asyncio.wait_for(waiting, PATIENCE_S)
+    assert await use(backend) > hold.token + 1
+    await hold.proclaim("renewed")
+    assert hold.lost.is_set()
