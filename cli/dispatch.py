@@ -51,7 +51,8 @@ COMMANDS = {
     "testkit.playground": ("playground",),
     "testkit.compare": ("compare",),
     "testkit.verification": ("verify",),
-    "primitives.locks": ("lock", "locks", "elect"),
+    "primitives.locks": ("lock", "elect"),
+    "primitives.lock_listing": ("locks",),
     "primitives.runs": ("runs",),
     "primitives.discovery": ("service", "dns"),
     "primitives.gossip": ("gossip",),
@@ -125,6 +126,12 @@ def quorate(
             "--proxy", metavar="HOST:PORT", help="For `chaos`: the control address of the fault proxy of the cluster at --endpoints."
         ),
     ] = None,
+    backend: Annotated[
+        str | None,
+        typer.Option(
+            "--backend", metavar="URL", help="For `lock`, `elect`, `locks` and `runs`: a SQL database, Redis or ZooKeeper to use instead."
+        ),
+    ] = None,
     group: Annotated[
         str | None,
         typer.Option("--group", "-g", metavar="NAME", help="The replication group to use. Default: $QUORATE_GROUP, or the default group."),
@@ -148,7 +155,7 @@ def quorate(
     if not isinstance(context.obj, Invocation):
         context.obj = Invocation()
     context.obj.endpoints, context.obj.data, context.obj.named_group = endpoints, data, group
-    context.obj.compose, context.obj.proxy = compose, proxy
+    context.obj.compose, context.obj.proxy, context.obj.backend = compose, proxy, backend
     given = {
         "authority": authority,
         "certificate": certificate,

@@ -17,6 +17,7 @@ HONOURED: dict[str, Collection[str]] = {
         ("backup merge", "backup verify", "chaos scenarios", "chaos report", "transactions explain", "transactions outbox"), ()
     ),
     **dict.fromkeys(("up", "down"), ("--data",)),
+    **dict.fromkeys(("lock", "elect", "locks", "runs"), ONE_GROUP | {"--backend"}),
     "worker": (),
     "restore": ("--compose",),
     "playground": (),

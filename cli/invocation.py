@@ -5,6 +5,7 @@ cluster, whose directory comes from QUORATE_LOCAL or from the default location. 
 """
 
 import os
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 5.0
 """The default value of --timeout. It is short enough for interactive use, but several times longer than an election takes."""
+
+BACKEND_VARIABLE = "QUORATE_BACKEND"
+"""The environment variable that gives the default of --backend."""
 
 OTHER_TARGETS = (
     "select a Compose project with --compose; `chaos` also takes --endpoints and --proxy, but never QUORATE_ENDPOINTS without --proxy"
@@ -69,10 +73,20 @@ class Invocation:
     """The arguments of the command line, for advice that repeats the command."""
     compose: bool = False
     proxy: str | None = None
+    backend: str | None = field(default=None, repr=False)
+    """The value of --backend, which may contain a password. primitives/backend_selection.py interprets it."""
     _project: "ComposeCluster | None" = None
 
     def narrowed(
-        self, *, endpoints: str | None, data: str | None, timeout: float, json: bool, compose: bool = False, proxy: str | None = None
+        self,
+        *,
+        endpoints: str | None,
+        data: str | None,
+        timeout: float,
+        json: bool,
+        compose: bool = False,
+        proxy: str | None = None,
+        backend: str | None = None,
     ) -> "Invocation":
         """Returns a copy with the subcommand's options applied. If the command line specifies a cluster both before and after the
         subcommand, the later option takes precedence.
@@ -80,12 +94,14 @@ class Invocation:
         if endpoints is None and data is None and not compose:
             endpoints, data, compose = self.endpoints, self.data, self.compose
         proxy = self.proxy if proxy is None else proxy
-        return replace(self, endpoints=endpoints, data=data, compose=compose, proxy=proxy, timeout=timeout, json=json)
+        backend = self.backend if backend is None else backend
+        return replace(self, endpoints=endpoints, data=data, compose=compose, proxy=proxy, backend=backend, timeout=timeout, json=json)
 
     @property
     def selection(self) -> list[tuple[str, ...]]:
-        """The options that select the cluster, each with its value if it takes one."""
-        valued = {"--data": self.data, "--endpoints": self.endpoints, "--proxy": self.proxy}
+        """The options that select the cluster or the backend, each with its value if it takes one. A URL is replaced by a placeholder."""
+        backend = "URL" if self.backend and not re.fullmatch(r"env:\w+|file:[^:=]+", self.backend) else self.backend
+        valued = {"--backend": backend, "--data": self.data, "--endpoints": self.endpoints, "--proxy": self.proxy}
         return [*([("--compose",)] if self.compose else []), *((name, value) for name, value in valued.items() if value is not None)]
 
     def check_options(self, command: str, honoured: Collection[str] | None = None) -> None:
@@ -97,10 +113,11 @@ class Invocation:
             raise global_options.usage_error(command, f"{empty[0]} is empty; check for an unset shell variable")
         if self.data and self.data.startswith("--"):  # Users of Compose expect `up -d` to detach.
             raise global_options.usage_error(
-                command, f"-d means --data and needs a directory, got {self.data!r}; to detach, write --detach"
+                command, f"-d means --data and needs a directory, got {output.without_passwords(self.data)!r}; to detach, write --detach"
             )
         if len(selectors) > 1 and selectors != ["--endpoints", "--proxy"]:
-            raise global_options.usage_error(command, f"{selectors[0]} and {selectors[1]} each select a cluster; omit one of them")
+            what = "where the locks are" if self.backend else "a cluster"
+            raise global_options.usage_error(command, f"{selectors[0]} and {selectors[1]} each select {what}; omit one of them")
         if self.proxy and not self.named_endpoints():
             raise global_options.usage_error(command, "--proxy also needs the nodes' addresses; add --endpoints HOST:PORT,...")
 
@@ -114,8 +131,9 @@ class Invocation:
         return (self.named_group or self.environment.get("QUORATE_GROUP") or "").strip()
 
     def reporting_waits(self) -> AbstractContextManager[None]:
-        """Prints what the command is waiting for on standard error, if the command acts on a Compose or remote cluster."""
-        return waits.reporting(output.error_line) if self.compose or self.named_endpoints() else nullcontext()
+        """Prints what the command is waiting for on standard error, unless the command acts on the local cluster."""
+        has_backend = self.backend or (not self.data and self.environment.get(BACKEND_VARIABLE))
+        return waits.reporting(output.error_line) if has_backend or self.compose or self.named_endpoints() else nullcontext()
 
     def report(self, document: output.Json, text: str) -> None:
         """Prints `document` as JSON if --json was given, and prints `text` otherwise."""

@@ -25,6 +25,7 @@ from typer.core import TyperGroup
 from typer.models import ParameterInfo
 
 from quorate.cli.options import check_global_options
+from quorate.cli.output import without_passwords
 from quorate.inputs import values
 from quorate.inputs.files import expand_path
 from quorate.text import escape_controls
@@ -54,12 +55,12 @@ class RootGroup(TyperGroup):
 
 @contextmanager
 def _escaping_usage_errors() -> Iterator[None]:
-    """Escapes the arguments that Typer quotes in its errors. The class of those errors depends on Typer's version."""
+    """Escapes the arguments that Typer quotes in its errors, and masks their passwords. The errors' class depends on Typer's version."""
     try:
         yield
     except Exception as error:
         if hasattr(error, "format_message") and hasattr(error, "message"):
-            error.message = escape_controls(error.message)
+            error.message = escape_controls(without_passwords(error.message))
         raise
 
 

@@ -60,6 +60,17 @@ ProxyOption = Annotated[
         "--proxy", metavar="HOST:PORT", help="The control address of that cluster's fault proxy.", rich_help_panel="Cluster selection"
     ),
 ]
+BackendOption = Annotated[
+    str | None,
+    typer.Option(
+        "--backend",
+        metavar="URL",
+        help="Use a SQL database, Redis or ZooKeeper instead of a cluster: `postgresql://`, `mysql://`, `mariadb://`, `sqlite:///`, "
+        "`redis://`, `rediss://` or `zookeeper://`. Other users can read the command line, so pass a URL with a password as "
+        "`env:VARIABLE` or `file:PATH`. Default: $QUORATE_BACKEND.",
+        rich_help_panel="Cluster selection",
+    ),
+]
 TimeoutOption = Annotated[
     float,
     typer.Option(
@@ -92,11 +103,12 @@ def common_options(
     data: bool = True,
     compose: bool = True,
     proxy: bool = False,
+    backend: bool = False,
     timeout: float | None = TIMEOUT_S,
     json: bool = True,
     filters: tuple[str, ...] = (),
 ) -> Callable[[Callable[Concatenate[Invocation, P], None]], Callable[..., None]]:
-    """Returns a decorator that adds --endpoints, --data, --compose, --timeout and --json to a command, and --proxy on request.
+    """Returns a decorator that adds --endpoints, --data, --compose, --timeout and --json to a command, and others on request.
 
     The command receives the option values as an `Invocation` in its first argument. The `timeout` argument sets the default value of
     --timeout, and `timeout=None` omits that option. To omit another option, pass False for it. If the decorated function is the callback of
@@ -108,6 +120,7 @@ def common_options(
         "data": (data, DataOption, None),
         "compose": (compose, ComposeOption, False),
         "proxy": (proxy, ProxyOption, None),
+        "backend": (backend, BackendOption, None),
         "timeout": (timeout is not None, TimeoutOption, timeout or TIMEOUT_S),
         "json": (json, JsonOption, False),
     }

@@ -11,6 +11,7 @@ import base64
 import errno
 import json
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -49,6 +50,11 @@ def write(text: str) -> None:
 
 def line(text: str = "") -> None:
     write(text + "\n")
+
+
+def without_passwords(text: str) -> str:
+    """Masks the passwords of URLs in text that quotes the command line. A password may contain any character, so more may be masked."""
+    return re.sub(r"(?is)(://[^:/]*:)(?!.*password=).*(?=@)|(://[^:/]*:(?=.*@)|password=).*", r"\1\2***", text)
 
 
 def error_line(text: str) -> None:

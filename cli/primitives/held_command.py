@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from quorate.clock import BootClock
 from quorate.cluster.local.process import is_paused
-from quorate.primitives.backends.keys.handle import KeyHandle
+from quorate.primitives.backends.interface import LockHandle
 from quorate.tasks import timeout_after
 
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
@@ -85,16 +85,16 @@ class SignalForwarder:
 class Deadlines:
     """Computes the times at which a command must get SIGTERM and SIGKILL, in milliseconds since boot."""
 
-    def __init__(self, hold: KeyHandle, ttl: float) -> None:
+    def __init__(self, hold: LockHandle, ttl: float) -> None:
         self._hold = hold
         self._grace_ms = round(ttl * 1000 * GRACE_SHARE)
         self._clock = BootClock()
         self._kill_at = 0
 
     def now(self) -> tuple[int, int]:
-        # The clock is read before `left_ms`, so that a pause between the two makes the deadline early rather than late.
+        # The clock is read before `_left_ms`, so that a pause between the two makes the deadline early rather than late.
         now = self._clock.now_ms()
-        if left_ms := self._hold.left_ms:
+        if left_ms := self._hold._left_ms:
             self._kill_at = now + left_ms
             term_at = self._kill_at - self._grace_ms
         else:  # The lock was force-released or has expired.
@@ -103,7 +103,7 @@ class Deadlines:
 
 
 async def run_held(
-    words: Sequence[str], hold: KeyHandle, *, ttl: float, environment: Mapping[str, str], signals: SignalForwarder
+    words: Sequence[str], hold: LockHandle, *, ttl: float, environment: Mapping[str, str], signals: SignalForwarder
 ) -> CommandResult:
     """Runs a command until it exits or the lock is lost. Raises OSError if the command cannot be started."""
     deadlines = Deadlines(hold, ttl)
@@ -134,7 +134,7 @@ async def run_held(
     return CommandResult(code if code >= 0 else 128 - code, is_lost=bool(sent_signals) or not is_valid)
 
 
-async def _wait_for_group(command: "subprocess.Popen[bytes]", hold: KeyHandle, ttl: float, signals: SignalForwarder) -> int:
+async def _wait_for_group(command: "subprocess.Popen[bytes]", hold: LockHandle, ttl: float, signals: SignalForwarder) -> int:
     """Returns the command's exit status. An interrupted shell exits before its children, which get one TTL to exit and are then killed."""
     code = await asyncio.to_thread(command.wait)
     if signals.is_stopping or code < 0 or code - 128 in (signal.SIGINT, signal.SIGTERM):

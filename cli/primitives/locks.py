@@ -1,4 +1,4 @@
-"""`quorate lock`, `locks` and `elect`: locks and leader elections for shell scripts and operators.
+"""`quorate lock` and `elect`: locks and leader elections for shell scripts.
 
 `lock` and `elect` use the exit codes of timeout(1), so that a script can tell whether its command ran.
 """
@@ -16,21 +16,16 @@ from quorate.cli import output
 from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError, explain, system_error
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
-from quorate.cli.output import Column, Json
-from quorate.clock import unix_ms
+from quorate.cli.primitives.backend_selection import Use, run_on, selected_backend, with_backend
 from quorate.errors import BadRequest, QuorateError
 from quorate.platforms import USE_WSL, require_unix
 from quorate.primitives.errors import Busy
 from quorate.text import visible
-from quorate.units import format_duration
 from quorate.waits import waiting_for
 
 if TYPE_CHECKING:
     from quorate.cli.primitives.held_command import SignalForwarder
-    from quorate.cluster.client import Client
-    from quorate.primitives.backends.interface import Contender
-    from quorate.primitives.backends.keys.backend import KeyBackend
-    from quorate.primitives.coordination.lock_status import WaitEdge, WaitQueue
+    from quorate.primitives.backends.interface import Backend
     from quorate.primitives.coordination.locks import Grant
 
 TTL_S = 10.0
@@ -41,8 +36,8 @@ TASK_VARIABLE = "QUORATE_TASK"
 """The environment variable that passes a task ID to nested `quorate lock` commands. The shared ID allows deadlocks between scripts to be
 detected.
 """
-SHOWN_WAITERS_MAX = 3
-"""The maximum number of waiters that the table names for each lock."""
+CONNECT_S_MIN = 2.0
+"""The time that the server of a backend has for its first response, even if --timeout is shorter. `--timeout 0` could never connect."""
 
 
 class CommandExit(IntEnum):
@@ -72,7 +67,7 @@ TtlOption = Annotated[
 ]
 
 
-@common_options(timeout=None, json=False)
+@common_options(backend=True, timeout=None, json=False)
 def lock(
     invocation: Invocation,
     name: NameArgument,
@@ -95,7 +90,9 @@ def lock(
     ] = None,
     shared: Annotated[
         bool,
-        typer.Option("--shared", help="Acquire a shared (read) lock. Shared holders can run together, but not with an exclusive holder."),
+        typer.Option(
+            "--shared", help="Acquire a shared (read) lock, which excludes only exclusive holders. It is not available with --backend."
+        ),
     ] = False,
     once_per: Annotated[
         str | None,
@@ -127,8 +124,8 @@ def lock(
     With --once-per, the command is skipped if it has succeeded on any host in the current period, or if the lock is held. `quorate runs`
     shows the recorded runs.
 
-    Exits with the command's exit code, or with 124 if the wait for the lock timed out, 125 if the cluster is unreachable or the lock was
-    lost, 126 if the command cannot be run, or 127 if the command is not found.
+    Exits with the command's exit code, or with 124 if the wait for the lock timed out, 125 if the cluster or backend is unreachable or
+    the lock was lost, 126 if the command cannot be run, or 127 if the command is not found.
 
     Examples:
 
@@ -136,6 +133,7 @@ def lock(
     - `quorate lock backup --timeout 0 -- pg_dump -f backup.sql`
     - `quorate lock gpu --permits 4 -- python train.py`
     - `quorate lock nightly-report --once-per 1d -- ./report.sh`
+    - `quorate lock migrate --backend env:DATABASE_URL -- ./migrate.sh`
     """
     if shared and permits is not None:
         raise UsageError("--shared and --permits cannot be combined, because a semaphore has no shared holders")
@@ -145,7 +143,7 @@ def lock(
         if shared or permits is not None:
             raise UsageError("--once-per needs an exclusive lock, so it cannot be combined with --shared or --permits")
 
-        async def run_once(backend: "KeyBackend", execute: Execute) -> int:
+        async def run_once(backend: "Backend", execute: Execute) -> int:
             from quorate.primitives.coordination.once import OncePerPeriod, Skipped
 
             job = OncePerPeriod(
@@ -166,9 +164,9 @@ def lock(
                     raise ExitWith(CommandExit.NO_LOCK if code is None else code)
             return Exit.OK
 
-        _run(invocation, run_once, command, ttl)
+        _run(invocation, run_once, command, timeout=timeout or 0)
 
-    def acquire(backend: "KeyBackend") -> "Awaitable[Grant]":
+    def acquire(backend: "Backend") -> "Awaitable[Grant]":
         from quorate.primitives.coordination.locks import BaseLock, Lock, ReadWriteLock, Semaphore
 
         primitive: BaseLock = Lock(name, on=backend, ttl=ttl, timeout=timeout)
@@ -178,10 +176,10 @@ def lock(
             primitive = ReadWriteLock(name, on=backend, ttl=ttl, timeout=timeout).read()
         return primitive.acquire()
 
-    _run(invocation, partial(_hold, f"the lock {name!r}", acquire), command, ttl)
+    _run(invocation, partial(_hold, f"the lock {name!r}", acquire), command, timeout=timeout)
 
 
-@common_options(timeout=None)
+@common_options(backend=True, timeout=None)
 def elect(
     invocation: Invocation,
     name: NameArgument,
@@ -198,8 +196,8 @@ def elect(
     If leadership is lost, the command gets SIGTERM and then SIGKILL, as with `quorate lock`. The command is started again when this process
     is re-elected. When the command exits on its own, this process exits too, and another candidate can become the leader.
 
-    Exits with the command's exit code, or with 125 if the cluster is unreachable, 126 if the command cannot be run, or 127 if the command
-    is not found.
+    Exits with the command's exit code, or with 125 if the cluster or backend is unreachable, 126 if the command cannot be run, or 127 if
+    the command is not found.
 
     Examples:
 
@@ -209,94 +207,30 @@ def elect(
     if watch == bool(command):
         raise UsageError("specify either --watch or a command to run (after `--`), but not both")
 
-    def campaign(backend: "KeyBackend") -> "Awaitable[Grant]":
+    def campaign(backend: "Backend") -> "Awaitable[Grant]":
         from quorate.primitives.coordination.election import Election
 
         return Election(name, on=backend, ttl=ttl).campaign()
 
-    async def watch_leader(client: "Client") -> None:
+    async def watch_leader(backend: "Backend") -> None:
+        from quorate.cli.primitives.lock_listing import contender_json
         from quorate.primitives.coordination.election import Election
 
-        async for leader in Election(name, on=client).observe():
+        async for leader in Election(name, on=backend).observe():
             if invocation.json:
-                output.document(None if leader is None else _contender_json(leader))
+                output.document(None if leader is None else contender_json(leader))
             elif leader is None:
                 output.line("no leader")
             else:
                 output.line(f"{leader.token:>8}  {visible(leader.who)}{f'  {visible(leader.note)}' if leader.note else ''}")
 
     if command:
-        _run(invocation, partial(_hold, f"the leadership of {name!r}", campaign), command, ttl, repeats=True)
+        _run(invocation, partial(_hold, f"the leadership of {name!r}", campaign), command, repeats=True)
     with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to exit.
-        invocation.with_client(watch_leader)
+        with_backend(invocation, watch_leader, Use.WATCH)
 
 
-@common_options()
-def locks(
-    invocation: Invocation,
-    take: Annotated[
-        str | None,
-        typer.Option("--break", metavar="NAME", help="Force-release this lock, so that the next waiter acquires it.", show_default=False),
-    ] = None,
-    kind: Annotated[
-        str | None,
-        typer.Option("--kind", metavar="lock|semaphore|election", help="Include only primitives of this kind.", show_default=False),
-    ] = None,
-) -> None:
-    """List the holders and waiters of all locks, semaphores and elections, and any deadlocks among them.
-
-    The holder of a force-released lock is notified within about a second. Until then it may keep working, and only its fencing token
-    protects the resource. With --break, the exit code is 1 if the lock is not held.
-
-    Examples:
-
-    - `quorate locks`
-    - `quorate locks --break deploy`
-    """
-    from quorate.primitives.backends.interface import KINDS
-    from quorate.primitives.backends.keys.backend import backend_of
-    from quorate.primitives.coordination.lock_status import LISTED_MAX, deadlock_cycles, force_release, list_wait_queues
-
-    if kind not in (None, *KINDS):
-        raise UsageError(f"--kind must be one of {', '.join(KINDS)}, got {kind!r}")
-
-    async def work(client: "Client") -> "tuple[list[WaitQueue], bool]":
-        wait_queues, has_more = await list_wait_queues(backend_of(client))
-        wait_queues = [wait_queue for wait_queue in wait_queues if kind in (None, wait_queue.kind) and take in (None, wait_queue.name)]
-        if take is not None:
-            if len(wait_queues) > 1:
-                raise UsageError(
-                    f"the name {take!r:.80} is used by several kinds of primitive "
-                    f"({', '.join(each.kind for each in wait_queues)}); choose one with --kind"
-                )
-            for wait_queue in wait_queues:
-                await force_release(backend_of(client), wait_queue)
-        return wait_queues, has_more
-
-    wait_queues, has_more = invocation.with_client(work)
-    if take is not None:
-        _report_force_release(wait_queues, take, json=invocation.json)
-        return
-    found = deadlock_cycles(wait_queues)
-    if invocation.json:
-        output.document(
-            {
-                "locks": [_wait_queue_json(wait_queue) for wait_queue in wait_queues],
-                "deadlocks": [[_wait_json(edge) for edge in each] for each in found],
-            }
-        )
-    elif wait_queues:
-        _show(wait_queues)
-    else:
-        output.line("no locks are held")
-    if not invocation.json:
-        for cycle in found:
-            output.line("deadlock: " + "; ".join(_wait_text(edge) for edge in cycle))
-    if has_more:
-        output.error_line(f"only the first {LISTED_MAX:,} holders and waiters are shown")
-
-
-async def _hold(what: str, acquire: "Callable[[KeyBackend], Awaitable[Grant]]", backend: "KeyBackend", execute: Execute) -> int | None:
+async def _hold(what: str, acquire: "Callable[[Backend], Awaitable[Grant]]", backend: "Backend", execute: Execute) -> int | None:
     with waiting_for(what):
         grant = await acquire(backend)
     try:
@@ -307,10 +241,10 @@ async def _hold(what: str, acquire: "Callable[[KeyBackend], Awaitable[Grant]]", 
 
 def _run(
     invocation: Invocation,
-    attempt: "Callable[[KeyBackend, Execute], Awaitable[int | None]]",
+    attempt: "Callable[[Backend, Execute], Awaitable[int | None]]",
     command: list[str],
-    ttl: float,
     *,
+    timeout: float | None = None,
     repeats: bool = False,
 ) -> NoReturn:
     """Lets `attempt` acquire a lock and run the command, and exits with the command's exit code or a `CommandExit` code.
@@ -318,21 +252,18 @@ def _run(
     If `repeats` is true and the lock is lost, the lock is acquired again and the command is restarted.
     """
 
-    async def working(client: "Client") -> int:
+    async def working(backend: "Backend") -> int:
         import asyncio
+        from secrets import token_hex
 
         from quorate.cli.primitives.held_command import SignalForwarder
-        from quorate.primitives.backends.keys.backend import KeyBackend
-        from quorate.primitives.backends.keys.store import ClientStore
 
-        backend = KeyBackend(ClientStore(client))
-        if inherited := os.environ.get(TASK_VARIABLE):
-            backend.id = inherited
+        prefix = backend._task_prefix = os.environ.get(TASK_VARIABLE) or token_hex(4)
         if task := asyncio.current_task():
             task.set_name("command")
         with SignalForwarder() as signals:
             try:
-                while (code := await attempt(backend, lambda grant: _run_with_grant(grant, command, ttl, backend.id, signals))) is None:
+                while (code := await attempt(backend, lambda grant: _run_with_grant(grant, command, prefix, signals))) is None:
                     if not repeats or signals.is_stopping:
                         return CommandExit.NO_LOCK
                 return code
@@ -340,32 +271,31 @@ def _run(
                 if not signals.received:
                     raise
                 return 128 + signals.received
-            finally:
-                await backend.sessions.close()
 
+    selected = selected_backend(invocation)
+    connect_s = invocation.timeout if timeout is None else min(max(timeout, CONNECT_S_MIN), invocation.timeout)
     try:
         require_unix("running a command under a lock", f"use `Lock` or `Election` in Python, or {USE_WSL}")
-        code = invocation.with_client(working)
+        code = run_on(selected, invocation, working, Use.HOLD, timeout_s=connect_s)
     except (HintedError, QuorateError) as raised:
         error, hint = (raised.error, raised.hint) if isinstance(raised, HintedError) else (raised, "")
         if isinstance(error, BadRequest):
             raise
-        output.error_line(explain(error, " ".join(getattr(error, "__notes__", ())) or hint))
+        message = explain(error, " ".join(getattr(error, "__notes__", ())) or hint)
+        output.error_line(message if selected is None else invocation.addressed(message))
         code = CommandExit.NOT_OBTAINED if isinstance(error, Busy) else CommandExit.NO_LOCK
     except OSError as error:
-        output.error_line(f"error: {system_error(error)}")
+        output.error_line(f"error: {output.without_passwords(system_error(error))}")
         code = CommandExit.NOT_FOUND if isinstance(error, FileNotFoundError) else CommandExit.NOT_RUNNABLE
     raise ExitWith(code)
 
 
-async def _run_with_grant(grant: "Grant", command: list[str], ttl: float, task: str, signals: "SignalForwarder") -> int | None:
+async def _run_with_grant(grant: "Grant", command: list[str], task: str, signals: "SignalForwarder") -> int | None:
     """Returns the command's exit code, or None if the command was terminated because the lock was lost or about to expire."""
     from quorate.cli.primitives.held_command import run_held
-    from quorate.primitives.backends.keys.handle import KeyHandle
 
-    assert isinstance(grant.hold, KeyHandle), grant
     environment = os.environ | {"QUORATE_FENCE": str(grant.hold.token), TASK_VARIABLE: task}
-    ended = await run_held(command, grant.hold, ttl=ttl, environment=environment, signals=signals)
+    ended = await run_held(command, grant.hold, ttl=grant.hold._assured_s(grant.wanted.ttl), environment=environment, signals=signals)
     if not ended.is_lost:
         return ended.code
     loss = grant.loss() if not grant.hold.is_valid else f"{grant.name} could not be renewed in time"
@@ -373,63 +303,6 @@ async def _run_with_grant(grant: "Grant", command: list[str], ttl: float, task: 
     return None
 
 
-def _show(wait_queues: "list[WaitQueue]") -> None:
-    columns = [
-        Column("KIND"),
-        Column("NAME"),
-        Column("HOLDER"),
-        Column("TOKEN", number=True),
-        Column("SINCE", number=True),
-        Column("WAITING", number=True),
-        Column("NEXT"),
-    ]
-    rows = []
-    for wait_queue in wait_queues:
-        for index, holder in enumerate(wait_queue.holders):
-            who = f"{visible(holder.who)}{', shared' if holder.is_shared else ''}"
-            row = [
-                wait_queue.kind,
-                visible(wait_queue.name),
-                who,
-                str(holder.token),
-                format_duration(max(0, unix_ms() - holder.since_ms)),
-            ]
-            waiting = [visible(each.who) for each in wait_queue.waiting]
-            named = ", ".join(waiting[:SHOWN_WAITERS_MAX]) + (", ..." if len(waiting) > SHOWN_WAITERS_MAX else "")
-            rows.append([*row, *((str(len(waiting)), named) if not index else ("", ""))])
-    output.table(columns, rows)
-
-
-def _report_force_release(wait_queues: "list[WaitQueue]", name: str, *, json: bool) -> None:
-    taken = [holder for wait_queue in wait_queues for holder in wait_queue.holders]
-    if json:
-        output.document({"taken_from": [_contender_json(holder) for holder in taken]})
-    else:
-        output.line(
-            f"force-released from {' and '.join(visible(holder.who) for holder in taken)}" if taken else f"{visible(name)} is not held"
-        )
-    if not taken:
-        raise ExitWith(Exit.NO)
-
-
-def _wait_queue_json(wait_queue: "WaitQueue") -> dict[str, Json]:
-    holders, waiting = ([_contender_json(each) for each in part] for part in (wait_queue.holders, wait_queue.waiting))
-    return {"kind": wait_queue.kind, "name": wait_queue.name, "holders": holders, "waiting": waiting}
-
-
-def _contender_json(who: "Contender") -> dict[str, Json]:
-    return {"who": who.who, "token": who.token, "since_ms": who.since_ms, "shared": who.is_shared, "note": who.note}
-
-
-def _wait_json(edge: "WaitEdge") -> dict[str, Json]:
-    return {"who": edge.who.who, "kind": edge.wait_queue.kind, "name": edge.wait_queue.name, "for": edge.blocker.who}
-
-
-def _wait_text(edge: "WaitEdge") -> str:
-    queue = edge.wait_queue
-    return f"{visible(edge.who.who)} waits for {queue.kind} {visible(queue.name)} behind {visible(edge.blocker.who)}"
-
-
 def add_to(app: typer.Typer) -> None:
-    for command in (lock, locks, elect):
+    for command in (lock, elect):
         app.command(command.__name__, rich_help_panel="Locks")(command)

@@ -9,9 +9,10 @@ from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column
+from quorate.cli.primitives.backend_selection import Use, with_backend
 
 
-@common_options()
+@common_options(backend=True)
 def runs(
     invocation: Invocation,
     name: Annotated[str | None, typer.Argument(metavar="NAME", show_default=False, help="Show the recent runs of this job.")] = None,
@@ -27,19 +28,18 @@ def runs(
     - `quorate runs`
     - `quorate runs nightly-report --reset`
     """
-    from quorate.primitives.backends.keys.backend import backend_of
     from quorate.primitives.coordination.once import read_runs, run_to_json
 
     if reset:
         if name is None:
             raise UsageError("--reset needs the name of a job")
-        is_found = invocation.with_client(lambda client: backend_of(client)._job_records().delete(name))
+        is_found = with_backend(invocation, lambda backend: backend._job_records().delete(name), Use.CHANGE)
         if invocation.json:
             output.document({"reset": is_found})
         elif is_found:
             output.line(f"reset {name}")
     else:
-        jobs = invocation.with_client(lambda client: read_runs(backend_of(client)._job_records(), name))
+        jobs = with_backend(invocation, lambda backend: read_runs(backend._job_records(), name), Use.READ)
         shown = [(job, run) for job, recorded in jobs.items() for run in (recorded if name else recorded[:1])]
         is_found = bool(shown)
         if invocation.json:

@@ -15,8 +15,8 @@ from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column
+from quorate.cli.url_sources import SOURCES, read_source
 from quorate.cluster.node.process.hangup import surviving_hangup
-from quorate.inputs.files import SECRET_BYTES_MAX, expand_path, read_text
 from quorate.text import counted
 
 if TYPE_CHECKING:
@@ -256,8 +256,8 @@ def outbox(
 def read_url(invocation: Invocation, source: str, *, option: str, name: str) -> str:
     """Returns the URL that an option gives as env:VARIABLE, as file:PATH or, if it has no password, directly."""
     kind, _, where = source.partition(":")
-    if kind in ("env", "file"):
-        return _address(invocation, kind, where, name)
+    if kind in SOURCES:
+        return read_source(invocation.environment, kind, where, f"database {name}")
     if ":" in source.rpartition("@")[0].partition("://")[2] or "password=" in source:
         raise UsageError(
             f"{option} must not contain a password, because other users can read the command line; pass env:VARIABLE or file:PATH"
@@ -271,26 +271,12 @@ def _addresses(invocation: Invocation, databases: list[str]) -> dict[str, str]:
     for each in databases:
         name, _, place = each.partition("=")
         kind, _, where = place.partition(":")
-        if not (name and where and kind in ("env", "file")):
+        if not (name and where and kind in SOURCES):
             raise UsageError(
                 "--database must be NAME=env:VARIABLE or NAME=file:PATH, for example bank=env:BANK. Do not pass the URL "
                 "itself, because it may contain a password and other users can read the command line"
             )
         if name in found:
             raise UsageError(f"--database was given twice with the name {name}")
-        found[name] = _address(invocation, kind, where, name)
+        found[name] = read_source(invocation.environment, kind, where, f"database {name}")
     return found
-
-
-def _address(invocation: Invocation, kind: str, where: str, name: str) -> str:
-    """Reads a database URL from an environment variable or a file."""
-    if "://" in where:  # The errors below would print the URL with its password.
-        raise UsageError(f"`{kind}:` must be followed by a name, but got the URL of {name} itself; write env:BANK, not env:$BANK")
-    try:
-        text = read_text(expand_path(where), bytes_max=SECRET_BYTES_MAX) if kind == "file" else invocation.environment.get(where, "")
-    except ValueError as error:
-        raise UsageError(f"cannot read the URL of database {name} from {where}: {error}") from None
-    address = text.strip()
-    if not address:
-        raise UsageError(f"{where} is empty; it must contain the URL of {name}, such as postgresql://user:password@host:5432/name")
-    return address

@@ -24,6 +24,7 @@ from quorate.inputs.values import folded, merged
 
 COMMAND_VARIABLES = (
     "QUORATE_ENDPOINTS",
+    "QUORATE_BACKEND",
     "QUORATE_LOCAL",
     "QUORATE_GROUP",
     "QUORATE_CONTROL",

@@ -93,8 +93,8 @@ def test_a_command_imports_neither_other_commands_nor_the_server(cluster: LocalC
 
     assert {"quorate.cli.keys.keys", "quorate.cluster.client.client"} <= by_get
     assert [] == among(by_get, NOT_FOR_GET)
-    assert [] == among(by_command_of_service, (*NEVER_AT_START, *SERVER, "quorate.transactions"))
-    assert ["quorate.cli.primitives.locks"] == among(by_command_of_service, COMMAND_LINE)
+    assert [] == among(by_command_of_service, (*NEVER_AT_START, *SERVER, "quorate.transactions", "redis", "kazoo"))
+    assert ["quorate.cli.primitives.lock_listing"] == among(by_command_of_service, COMMAND_LINE)
     assert [] == among(by_version, (*NOT_FOR_GET, *COMMAND_LINE, "asyncio"))
 
 

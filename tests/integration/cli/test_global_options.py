@@ -13,6 +13,7 @@ from quorate.cli.dispatch import ROOT_SWITCHES
 from quorate.cli.exits import run_and_report
 from quorate.cli.global_options import addressed
 from quorate.cli.invocation import Invocation
+from quorate.cli.primitives import backend_urls
 from quorate.cluster.client import probe
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.directory import Directory, NodeRecord
@@ -61,6 +62,8 @@ def is_honoured_or_refused(name, option, patch, capsys):
     patch.setattr(Compose, "__init__", lambda _: trap(CHOSEN))
     if option == "--compose":
         words = [option]
+    elif option == "--backend":
+        patch.setattr(backend_urls, "parse_url", trap)
     elif option == "--group":
         invocation.connect = connect_to_trap
         if name in GROUP_AS_ARGUMENT:

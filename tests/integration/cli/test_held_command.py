@@ -23,14 +23,14 @@ class FakeLease:
         self._folder = folder
 
     @property
-    def left_ms(self) -> int:
+    def _left_ms(self) -> int:
         if (self._folder / "expire").exists():
             return 1
         return round(TTL_S * 1000 * (GRACE_SHARE if (self._folder / "ready").exists() else 1))
 
     @property
     def is_valid(self) -> bool:
-        return self.left_ms > 1
+        return self._left_ms > 1
 
 
 @pytest.fixture(autouse=True)

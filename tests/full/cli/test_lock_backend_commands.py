@@ -1,0 +1,109 @@
+"""`quorate lock`, `elect`, `locks` and `runs` as real processes, on each backend that has a URL."""
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.support.databases import Server, mariadb, postgresql
+from tests.support.lock_servers import own_redis, own_zookeeper, zookeeper_server
+from tests.support.primitives.backend_urls import url
+from tests.support.primitives.lock_command import Holder, is_alive
+from tests.support.terminal import COMMAND, RUN_S, Terminal
+from tests.support.waiting import wait_until
+
+__all__ = ["mariadb", "own_redis", "own_zookeeper", "postgresql", "url", "zookeeper_server"]
+
+on_each_backend = pytest.mark.parametrize("url", ["sqlite", "postgresql", "mariadb", "redis", "redis-cluster", "zookeeper"], indirect=True)
+
+
+def terminal(url: str, folder: Path) -> Terminal:
+    shell = Terminal(folder / "no cluster")
+    shell.environment["QUORATE_BACKEND"] = url
+    return shell
+
+
+@pytest.fixture
+def shell(url: str, tmp_path: Path) -> Terminal:
+    return terminal(url, tmp_path)
+
+
+@on_each_backend
+def test_holders_exclude_others_and_are_listed_and_force_released(shell: Terminal) -> None:
+    holder = Holder(shell, "lock", "deploy", "--ttl", "6")
+    sharing = [Holder(shell, "lock", "gpu", "--permits", "2", "--ttl", "600") for _ in range(2)]
+    assert all(each.child for each in [holder, *sharing])
+    for words in "deploy -t 0", "deploy -t 0.5", "gpu --permits 2 -t 0":
+        assert 124 == shell("lock", *words.split(), "--", "true").code
+    assert 9 == shell("lock", "deploy", "--once-per", "1s", "--skipped-code", "9", "--", "true").code
+    listed = [(each["kind"], each["name"], [one["token"] for one in each["holders"]]) for each in shell.json("locks")["locks"]]
+    assert [("lock", "deploy", [holder.fence]), ("semaphore", "gpu", sorted(each.fence for each in sharing))] == listed
+
+    assert [holder.fence] == [each["token"] for each in shell.json("locks", "--break", "deploy")["taken_from"]]
+    code, output = holder.end()
+    assert (125, False) == (code, is_alive(holder.child)), output
+    assert (1, "deploy is not held\n") == shell("locks", "--break", "deploy")[:2]
+    for each in sharing:
+        each.process.terminate()
+    assert {(143, "")} == {each.end() for each in sharing}
+    assert (0, "no locks are held\n", "") == shell("locks")
+
+
+@on_each_backend
+def test_each_job_runs_once_and_is_listed(shell: Terminal) -> None:
+    names = ["a", "b", "c", "d"]  # Redis Cluster stores them on several nodes.
+    for expected in "ran\n", "":
+        assert {(0, expected)} == {shell("lock", name, "--once-per", "5200w", "--", "echo", "ran")[:2] for name in names}
+
+    assert names == [run["name"] for run in shell.json("runs")["runs"]]
+
+
+@on_each_backend
+def test_deadlocked_scripts_are_shown(shell: Terminal, tmp_path: Path) -> None:
+    script = f"echo in $QUORATE_FENCE; until test -e {tmp_path}/go; do sleep 0.05; done; {' '.join(COMMAND)} lock {{}} -- true"
+    holders = [Holder(shell, "lock", mine, script=script.format(other)) for mine, other in (("left", "right"), ("right", "left"))]
+    assert all(holder.fence for holder in holders)
+    (tmp_path / "go").touch()
+    [cycle] = wait_until(lambda: shell.json("locks")["deadlocks"], "the deadlock is reported")
+
+    assert {"left", "right"} == {wait["name"] for wait in cycle}
+    for holder in holders:
+        holder.process.terminate()
+    assert {holder.end()[0] for holder in holders} <= {0, 143}, "the second may continue once the first has exited"
+    assert [] == shell.json("locks")["locks"]
+
+
+@on_each_backend
+def test_the_next_candidate_leads_when_the_leader_dies(shell: Terminal) -> None:
+    watching = shell.begin("elect", "scheduler", "--watch")
+    assert "no leader\n" == watching.stdout.readline()
+    first = Holder(shell, "elect", "scheduler", "--ttl", "4")
+    assert first.child
+    assert str(first.fence) == watching.stdout.readline().split()[0]
+    waiting = shell.begin("elect", "scheduler", "--", "sh", "-c", "echo $QUORATE_FENCE; exit 5")
+    first.process.kill()
+    out, _ = waiting.communicate(timeout=RUN_S)
+
+    assert (5, True, False) == (waiting.returncode, int(out) > first.fence, is_alive(first.child))
+    watching.send_signal(signal.SIGINT)
+    assert ("", 0) == (watching.communicate(timeout=RUN_S)[1], watching.returncode)
+
+
+@pytest.mark.parametrize(("scheme", "fixture"), [("redis", "own_redis"), ("zookeeper", "own_zookeeper")])
+def test_a_command_gets_sigterm_when_the_server_stops_responding(request, tmp_path: Path, scheme: str, fixture: str) -> None:
+    server: Server = request.getfixturevalue(fixture)
+    script = "trap 'echo terminated >&2; exit' TERM; echo in 1; sleep 600 & wait"
+    holder = Holder(terminal(f"{scheme}://127.0.0.1:{server.port}", tmp_path), "lock", "a", "--ttl", "4", script=script)
+    assert holder.fence
+    server.pause()
+    try:
+        code, output = holder.end()
+    finally:
+        server.resume()
+
+    assert (125, True, False) == (code, "terminated" in output, "cluster" in output), output
+
+
+@pytest.mark.parametrize("url", ["zookeeper"], indirect=True)
+def test_a_command_is_not_terminated_if_zookeeper_grants_a_much_shorter_ttl(shell: Terminal) -> None:
+    assert (0, "", "") == shell("lock", "a", "--ttl", "3600", "--", "sleep", "0.5")
