@@ -4,6 +4,7 @@ Invariant: no error quotes the URL, and a backend receives it only after the pas
 mistake part of the password for a host or a port, and report it.
 """
 
+import logging
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
@@ -83,6 +84,8 @@ def prepare_backend(url: BackendUrl, opened: AsyncExitStack, *, create_tables: b
         return _prepare_redis(url, opened)
     if url.scheme == ZOOKEEPER_SCHEME:
         return _prepare_zookeeper(url, opened)
+    _require("sqlalchemy", "transactions")
+    _require("greenlet", "transactions")
     from quorate.primitives.backends.sql.backend import SqlBackend
 
     backend = SqlBackend(url.text, create_tables=create_tables)
@@ -140,6 +143,15 @@ def _prepare_zookeeper(url: BackendUrl, opened: AsyncExitStack) -> Connect:
     if url.query or not all(host.partition(":")[0] for host in url.hosts.split(",")):
         raise BadRequest("a ZooKeeper URL must name its servers and has no parameters, as in zookeeper://zk1:2181,zk2:2181/chroot")
     options = {"auth_data": [("digest", unquote(url.login))]} if url.login else {}
-    backend = ZooKeeperBackend(url.hosts + unquote(url.path).rstrip("/"), **options)
+    chroot = unquote(url.path).rstrip("/")
+    backend = ZooKeeperBackend(url.hosts + chroot, **options)
     opened.push_async_callback(backend.close)
-    return lambda: _probed(backend)
+    logging.getLogger("kazoo").addHandler(logging.NullHandler())  # Otherwise each attempt to connect would print a warning.
+
+    async def connect() -> Backend:
+        async with backend._session() as session:
+            if chroot and await session.request(lambda client: client.exists_async("/")) is None:
+                raise BadRequest(f"the chroot of {backend!r} does not exist; correct the URL, or create that znode")
+        return backend
+
+    return connect

@@ -186,3 +186,13 @@ def reject_cluster_only_features(wanted: LockRequest, backend: str) -> None:
         raise BadRequest(f"{wanted}: the {backend} backend does not support read-write locks; use a Quorate cluster")
     if wanted.delay:
         raise BadRequest(f"{wanted}: the {backend} backend does not support the delay argument (lock delay); use a Quorate cluster")
+
+
+def check_name(kind: str, name: str) -> None:
+    """Raises BadRequest for a name that neither Redis nor ZooKeeper can store."""
+    if not name:
+        raise BadRequest(f"the {kind} name must not be empty")
+    try:
+        str(name).encode()
+    except UnicodeEncodeError:
+        raise BadRequest(f"the {kind} name must be valid UTF-8 text, got {name!r:.80}") from None

@@ -8,7 +8,7 @@ number of commands for each entry that it changes.
 Clients of other Quorate versions share these keys and channels, so the names and contents must not change.
 """
 
-from quorate.errors import BadRequest
+from quorate.primitives.backends.waiter import check_name
 
 PREFIX = "quorate"
 """The prefix of all keys and channels."""
@@ -180,8 +180,7 @@ def keys_of(kind: str, name: str, *, is_tagged: bool = False) -> list[str]:
 
 
 def key_of(what: str, kind: str, name: str, *, is_tagged: bool) -> str:
-    if not name:
-        raise BadRequest(f"the {kind} name must not be empty")
+    check_name(kind, name)
     return f"{PREFIX}:{what}:{{{kind}/{name}}}" if is_tagged else f"{PREFIX}:{what}:{kind}/{name}"
 
 

@@ -21,9 +21,8 @@ from contextlib import suppress
 from itertools import islice
 from urllib.parse import quote, unquote
 
-from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import Contender
-from quorate.primitives.backends.waiter import contender_of
+from quorate.primitives.backends.waiter import check_name, contender_of
 from quorate.primitives.backends.zookeeper.gaps import Gaps
 from quorate.primitives.backends.zookeeper.session import Node, ZooKeeperSession
 
@@ -267,8 +266,7 @@ class Position(QueueView):
 
 
 def folder_of(kind: str, name: str) -> str:
-    if not name:
-        raise BadRequest(f"the {kind} name must not be empty")
+    check_name(kind, name)
     # ZooKeeper rejects "." and "..", and the suffix ".gaps" names the cache.
     return f"{ROOT}/{kind}/{quote(name, safe='').replace('.', '%2E')}"
 

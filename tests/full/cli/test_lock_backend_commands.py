@@ -1,18 +1,20 @@
 """`quorate lock`, `elect`, `locks` and `runs` as real processes, on each backend that has a URL."""
 
+import asyncio
 import signal
 from pathlib import Path
 
 import pytest
 
-from tests.support.databases import Server, mariadb, postgresql
-from tests.support.lock_servers import own_redis, own_zookeeper, zookeeper_server
+from tests.support.databases import MariaDB, PostgreSQL, Server, as_administrator, mariadb, postgresql, running
+from tests.support.lock_servers import RedisServer, ZooKeeperServer, own_redis, zookeeper_server
+from tests.support.ports import reserved_address
 from tests.support.primitives.backend_urls import url
 from tests.support.primitives.lock_command import Holder, is_alive
 from tests.support.terminal import COMMAND, RUN_S, Terminal
 from tests.support.waiting import wait_until
 
-__all__ = ["mariadb", "own_redis", "own_zookeeper", "postgresql", "url", "zookeeper_server"]
+__all__ = ["mariadb", "own_redis", "postgresql", "url", "zookeeper_server"]
 
 on_each_backend = pytest.mark.parametrize("url", ["sqlite", "postgresql", "mariadb", "redis", "redis-cluster", "zookeeper"], indirect=True)
 
@@ -89,21 +91,51 @@ def test_the_next_candidate_leads_when_the_leader_dies(shell: Terminal) -> None:
     assert ("", 0) == (watching.communicate(timeout=RUN_S)[1], watching.returncode)
 
 
-@pytest.mark.parametrize(("scheme", "fixture"), [("redis", "own_redis"), ("zookeeper", "own_zookeeper")])
-def test_a_command_gets_sigterm_when_the_server_stops_responding(request, tmp_path: Path, scheme: str, fixture: str) -> None:
-    server: Server = request.getfixturevalue(fixture)
+@pytest.mark.parametrize("kind", [PostgreSQL, RedisServer, ZooKeeperServer])
+def test_a_command_gets_sigterm_when_the_server_stops_responding(tmp_path: Path, kind: type[Server]) -> None:
     script = "trap 'echo terminated >&2; exit' TERM; echo in 1; sleep 600 & wait"
-    holder = Holder(terminal(f"{scheme}://127.0.0.1:{server.port}", tmp_path), "lock", "a", "--ttl", "4", script=script)
-    assert holder.fence
-    server.pause()
-    try:
-        code, output = holder.end()
-    finally:
-        server.resume()
+    with running(kind, "") as server:
+        url = server.url("postgres", "asyncpg") if kind is PostgreSQL else f"{kind.kind}://127.0.0.1:{server.port}"
+        holder = Holder(terminal(url, tmp_path), "lock", "a", "--ttl", "4", script=script)
+        assert holder.fence
+        server.pause()
+        try:
+            code, output = holder.end()
+        finally:
+            server.resume()
 
     assert (125, True, False) == (code, "terminated" in output, "cluster" in output), output
+
+
+@pytest.mark.parametrize("driver", MariaDB.drivers)
+def test_a_database_password_may_contain_special_characters(mariadb: Server, tmp_path: Path, driver: str) -> None:
+    database, password = asyncio.run(mariadb.new_database()), "xyzzy@/#: &plugh"
+    asyncio.run(as_administrator(mariadb, f"CREATE USER {database} IDENTIFIED BY '{password}'", f"GRANT ALL ON {database}.* TO {database}"))
+    for given, code in (password, 0), (f"{password}!", 125):
+        ran = terminal(f"mariadb+{driver}://{database}:{given}@127.0.0.1:{mariadb.port}/{database}", tmp_path)("lock", "a", "--", "true")
+
+        assert (code, False) == (ran.code, "xyzzy" in ran.err or "plugh" in ran.err), ran
 
 
 @pytest.mark.parametrize("url", ["zookeeper"], indirect=True)
 def test_a_command_is_not_terminated_if_zookeeper_grants_a_much_shorter_ttl(shell: Terminal) -> None:
     assert (0, "", "") == shell("lock", "a", "--ttl", "3600", "--", "sleep", "0.5")
+
+
+@pytest.mark.parametrize("url", ["zookeeper"], indirect=True)
+def test_a_missing_chroot_is_not_reported_as_having_no_locks(shell: Terminal, url: str) -> None:
+    ran = shell("locks", "--backend", f"{url}/missing")
+
+    assert (2, True) == (ran.code, "does not exist" in ran.err)
+
+
+def test_a_zookeeper_that_is_down_is_reported_once(tmp_path: Path) -> None:
+    command = terminal(f"zookeeper://{reserved_address()}", tmp_path).begin("locks", "--timeout", "0.5")
+
+    assert ["error:", "next:"] == [line.split()[0] for line in command.communicate(timeout=RUN_S)[1].splitlines()]
+
+
+@pytest.mark.parametrize("url", ["sqlite", "redis", "zookeeper"], indirect=True)
+@pytest.mark.parametrize("words", [["\udcff"], [""], ["a", "--shared"]], ids=ascii)
+def test_a_lock_that_the_backend_cannot_store_is_a_usage_error(shell: Terminal, words: list[str]) -> None:
+    assert 2 == shell("lock", *words, "--", "true").code
