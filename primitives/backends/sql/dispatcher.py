@@ -19,7 +19,8 @@ from typing import Any, Generic, TypeVar
 
 from quorate.backoff import Backoff
 from quorate.clock import Cancellable, LoopTiming, sleep, to_ms
-from quorate.errors import QuorateError, Unavailable, recreated
+from quorate.errors import Forbidden, QuorateError, Unavailable, recreated
+from quorate.logs import application_logger
 from quorate.primitives.backends.inactivity import inactivity_timeout
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.backends.sql.database import REFUSALS, Database, Leave, Row
@@ -101,8 +102,8 @@ class Dispatcher:
         self._entries: dict[str, Entry] = {}
         self._queues: dict[tuple[str, int], WaitQueue] = {}
         self._renewals = Lane(self.renew)
-        self._departures = Lane(self._send_departures, lambda departure, _: departure.done.set())
-        self._polls = Lane(self._send_polls, self._fail_attempts)
+        self._departures = Lane(self._send_departures, self._fail_departure)
+        self._polls = Lane(self._send_polls, self._fail_poll)
         self._joins = Lane(self._send_joins, self._fail_join)
         self._calls = Lane(self._send_call, self._fail_call, size_max=1)
         self._sweeps: Lane[None] = Lane(self._sweep, lambda *_: self._sweeps.pending.clear())
@@ -182,17 +183,21 @@ class Dispatcher:
             # The caller's context could make the engine's listeners choose a tenant, and with it another table.
             self._task = Context().run(self._tasks.start, self._run(0 if is_exiting else IDLE_S))
 
+    @property
+    def _has_requests(self) -> bool:
+        return any(lane.pending for lane in [self._renewals, *self._lanes])
+
     async def _run(self, idle_s: float) -> None:
         link = Link(self._source, self._on_connected)
         try:
-            while self._has_work.is_set() or any(lane.pending for lane in [self._renewals, *self._lanes]):
-                self._has_work.clear()
+            while self._has_requests:
                 for lane in self._lanes:
                     while self._renewals.pending and await self._send(link, self._renewals):
                         pass
                     if lane.pending:
                         await self._send(link, lane)
-                if idle_s and not any(lane.pending for lane in [self._renewals, *self._lanes]):
+                if idle_s and not self._has_requests:
+                    self._has_work.clear()
                     await wait_until_set(self._has_work, idle_s)
             self._task = None
         finally:
@@ -319,6 +324,11 @@ class Dispatcher:
             if (queue := self._queue_of(entry)) is not None:
                 self._request(self._polls, queue)
 
+    def _fail_departure(self, departure: Departure, error: QuorateError) -> None:
+        if departure.entry.is_holder and not departure.done.is_set():
+            application_logger().warning("cannot release a lock yet", name=departure.entry.wanted.name, reason=error.message)
+        departure.done.set()
+
     def _enqueue(self, entry: Entry) -> None:
         if (queue := self._queue_of(entry)) is None:
             queue = self._queues[entry.queue, entry.wanted.permits] = WaitQueue(entry.queue, entry.wanted.permits, self.timing.now_ms())
@@ -359,8 +369,8 @@ class Dispatcher:
                 delay_ms = queue.delay_ms(rows, now_ms, is_notified=database.is_listening)
                 queue.timer = self.timing.call_later(delay_ms, partial(self._request, self._polls, queue))
 
-    def _fail_attempts(self, queue: WaitQueue, error: QuorateError) -> None:
-        for entry in queue.trying.values():
+    def _fail_poll(self, queue: WaitQueue, error: QuorateError) -> None:
+        for entry in [*queue.trying.values(), *(queue.waiting.values() if isinstance(error, Forbidden) else ())]:
             entry.decide(error=recreated(error))
 
     def _on_turn(self, key: str, permits: int, token: int) -> None:

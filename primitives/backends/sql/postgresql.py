@@ -9,6 +9,7 @@ Behind a pooler, the connection has no session state: it neither prepares named 
 import asyncio
 import json
 import socket
+from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -114,12 +115,12 @@ class PostgreSQL(Database):
             await self._execute(SESSION_SETTINGS)
         [[self.grantee]] = await self.fetch("SELECT quote_ident(current_user)")
 
+    @abstractmethod
     async def _execute(self, statements: str) -> None:
         """Sends statements in one message, which makes them one transaction."""
-        raise NotImplementedError
 
-    async def _query(self, query: str, *parameters: str) -> Rows:
-        raise NotImplementedError
+    @abstractmethod
+    async def _query(self, query: str, *parameters: str) -> Rows: ...
 
     def failure(self, error: BaseException) -> Failure:
         if not (state := getattr(error, "sqlstate", None)):  # libpq reports no SQLSTATE for a failed login.
@@ -165,8 +166,8 @@ class PostgreSQL(Database):
             self._channel, self._on_turn, self.is_listening = f"quorate_{process}", on_turn, True
             await self._subscribe()
 
-    async def _subscribe(self) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    async def _subscribe(self) -> None: ...
 
     def _on_notification(self, payload: str) -> None:
         with suppress(ValueError):  # Any user of the database can send one.

@@ -1,7 +1,8 @@
 """The SQL backend on MariaDB, MySQL and SQLite. Each operation is a script of several statements, which the database runs in one go."""
 
 import sqlite3
-from collections.abc import AsyncIterator, Mapping, Sequence
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -66,15 +67,18 @@ class ScriptedDatabase(Database):
             f"description = {'description' if description is None else self.literal(description)} WHERE id = '{id}'"
             for id, description in sorted(descriptions.items())
         ]
-        return dict(map(tuple, await self.change(statements, _tokens(list(descriptions)))))
+        return dict(map(tuple, await self.change(statements, self._tokens(descriptions))))
 
     async def leave(self, leaves: Sequence[Leave]) -> set[str]:
         ids = sorted(each.id for each in leaves)
         statements = [f"DELETE FROM quorate_locks WHERE id = {self.literal(id)} AND token > 0" for id in ids]
-        return {id for id, _ in await self._fetch_and_change(_tokens(ids), statements)}
+        return {id for id, _ in await self._fetch_and_change(self._tokens(ids), statements)}
 
-    async def _fetch_and_change(self, query: str, statements: Sequence[str]) -> Rows:
-        raise NotImplementedError
+    def _tokens(self, ids: Iterable[str]) -> str:
+        return f"SELECT id, token FROM quorate_locks WHERE token > 0 AND id IN ({', '.join(map(self.literal, ids))})"
+
+    @abstractmethod
+    async def _fetch_and_change(self, query: str, statements: Sequence[str]) -> Rows: ...
 
     async def heads(self, heads: Sequence[Head]) -> Rows:
         queries = [
@@ -207,10 +211,6 @@ class SQLite(ScriptedDatabase):
 
 def _queue(queue: str) -> str:
     return f"FROM quorate_locks WHERE queue = '{queue}' AND token > 0"
-
-
-def _tokens(ids: Sequence[str]) -> str:
-    return f"SELECT id, token FROM quorate_locks WHERE token > 0 AND id IN ({', '.join(map(repr, ids))})"
 
 
 def _fail_if(condition: str, reason: str) -> str:

@@ -48,7 +48,7 @@ class Entry:
         """The number of requests to join or leave without a response. Each can still reach the database."""
         self.joined_ms = self.renew_at_ms = self.valid_until_ms = 0
         self.answered, self.decided = asyncio.Event(), asyncio.Event()
-        """Set when the entry has a place in the queue, and when its wait is over. The second implies the first."""
+        """Set when the entry has a place in the queue, and when its wait has ended. The second implies the first."""
         self.error: QuorateError | None = None
         self.on_lost: Callable[[str], None] = lambda reason: None
         self.expiry: Cancellable | None = None
@@ -65,7 +65,7 @@ class Entry:
         return Join(self.id, self.queue, wanted.permits, self.ttl_ms, escaped(f"{wanted.kind}/{wanted.name}"), self.describe(), waits)
 
     def decide(self, *, is_holder: bool = False, error: QuorateError | None = None) -> None:
-        self.is_holder, self.error = is_holder, error
+        self.is_holder, self.error = is_holder, self.error or error
         self.answered.set()
         self.decided.set()
 

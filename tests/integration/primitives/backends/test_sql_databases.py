@@ -4,10 +4,23 @@ import asyncio
 from contextlib import AsyncExitStack
 
 import pytest
-from sqlalchemy import create_engine, event, text
+from sqlalchemy import BigInteger, Column, MetaData, NullPool, Table, create_engine, event, select, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from quorate import BadRequest, Busy, Forbidden, Lock, LockLost, OncePerPeriod, ReadWriteLock, Refused, SqlBackend, Unavailable
+from quorate import (
+    BadRequest,
+    Busy,
+    Forbidden,
+    InMemoryBackend,
+    Lock,
+    LockLost,
+    OncePerPeriod,
+    ReadWriteLock,
+    Refused,
+    SqlBackend,
+    Unavailable,
+    claim_token,
+)
 from tests.contracts.backends import lock, name, start_waiter
 from tests.support.databases import MariaDB, MySQL, new_user, running
 from tests.support.ports import reserved_port
@@ -261,3 +274,37 @@ async def test_tokens_keep_growing_after_the_tables_have_been_lost_and_holders_a
     assert await use(backend) > hold.token + 1
     await hold.proclaim("renewed")
     assert hold.lost.is_set()
+
+
+@on(only=SERVERS)
+async def test_a_user_who_cannot_delete_rows_is_warned_and_does_not_wait_in_silence(new_sql_world, sql_server, entered, caplog):
+    await use(await new_sql_world.backend())
+    grants = [f"SELECT, INSERT, UPDATE ON {table}" for table in ("quorate_locks", "quorate_lock_tokens")]
+    user = await new_user(sql_server[0], *grants, database=new_sql_world.url.database)
+    backend = await SqlWorld(entered, new_sql_world.url.set(username=user)).backend()
+    await (await backend.acquire(lock("a"))).release()
+    assert "cannot release a lock yet" in caplog.text
+    await new_sql_world.execute("UPDATE quorate_locks SET expires_ms = 0")
+
+    with pytest.raises(Forbidden, match="GRANT SELECT, INSERT, UPDATE, DELETE"):
+        await asyncio.wait_for(use(backend), PATIENCE_S)
+
+
+async def test_after_a_move_to_another_backend_the_error_says_how_to_reset_the_stored_tokens(tmp_path):
+    account = Table("account", MetaData(), Column("id", BigInteger, primary_key=True), Column("fence", BigInteger))
+    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db", poolclass=NullPool)
+
+    async def claim(backend):
+        async with Lock("account", on=backend) as grant, engine.begin() as db:
+            await claim_token(select(account), token=grant.token, on=db)
+
+    async with engine.begin() as db:
+        await db.run_sync(account.create)
+        await db.execute(account.insert().values(id=1))
+    await claim(SqlBackend(engine))
+    with pytest.raises(LockLost, match="set fence to 0"):
+        await claim(InMemoryBackend())
+
+    async with engine.begin() as db:
+        await db.execute(account.update().values(fence=0))
+    await claim(InMemoryBackend())
