@@ -5,12 +5,13 @@ include it in a transaction.
 """
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
 from sqlalchemy import Engine
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, ProgrammingError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable, own_refusal
@@ -57,7 +58,13 @@ class Source:
     async def open(self) -> Any:
         """Returns a new connection of the driver, which the caller must close."""
         engine = self.engine.sync_engine
-        connection = await AsyncEngine(Engine(engine.pool.recreate(), engine.dialect, engine.url)).connect()
+        is_plain_file = engine.dialect.name == "sqlite" and "uri" not in engine.url.query
+        if is_plain_file and not self.creates_tables and not os.path.exists(engine.url.database or ""):  # noqa: ASYNC240
+            raise BadRequest(f"{self} does not exist")  # SQLite would create the file, perhaps for the wrong owner.
+        try:
+            connection = await AsyncEngine(Engine(engine.pool.recreate(), engine.dialect, engine.url)).connect()
+        except (TypeError, ProgrammingError) as error:
+            raise BadRequest(f"the driver rejected the connection settings for {self}: {_text_of(error)}") from None
         try:
             if self.check is not None:
                 await self.check(connection)
@@ -129,10 +136,7 @@ class Link:
     def _explain(self, database: Database, error: BaseException, *, is_new: bool) -> Failed:
         if isinstance(error, QuorateError):
             return Failed(error, is_final=True)
-        while isinstance(error, DBAPIError) and error.orig is not None:
-            error = error.orig
-        failure, server = database.failure(error), self._source
-        text = str(error.args[1] if len(error.args) == 2 else error).strip().partition("\n")[0] or type(error).__name__
+        failure, server, text = database.failure(_root(error)), self._source, _text_of(error)
         if "@" in (server.engine.url.host or ""):
             text = "its host name contains an @; in the password, write @ as %40"
         explained: QuorateError
@@ -166,6 +170,19 @@ class Link:
 
 async def _awaited(work: Awaitable[None]) -> None:
     await work
+
+
+def _root(error: BaseException) -> BaseException:
+    """Returns the driver's own error, which SQLAlchemy wraps while it connects."""
+    while isinstance(error, DBAPIError) and error.orig is not None:
+        error = error.orig
+    return error
+
+
+def _text_of(error: BaseException) -> str:
+    error = _root(error)
+    message = error.args[1] if len(error.args) == 2 else error  # MySQL's drivers put the error number first.
+    return str(message).strip().partition("\n")[0] or type(error).__name__
 
 
 def _set_up(database: Database) -> str:

@@ -39,6 +39,8 @@ SESSION_SETTINGS = f"""
 """
 """The settings of a direct connection. The table is usually almost empty, and a plan that scans it would be kept when it fills."""
 BATCH = "json_to_recordset(CAST(CAST($1 AS text) AS json))"
+RESULT = "/* result */"
+"""The mark between the changes of a statement and its final SELECT."""
 QUEUE = "FROM quorate_locks WHERE queue = batch.queue AND token > 0"
 
 JOIN = f"""
@@ -64,20 +66,23 @@ JOIN = f"""
         ON CONFLICT (id) DO UPDATE SET expires_ms = GREATEST(quorate_locks.expires_ms, excluded.expires_ms)
         RETURNING id, token
     )
-    SELECT id, added.token,
+    {RESULT} SELECT id, added.token,
         is_first AND counters.version = 1 + coalesce((SELECT version FROM quorate_lock_tokens WHERE counter = counters.counter), 0)
     FROM added JOIN admitted USING (id) JOIN counters USING (counter)
 """
 RENEW = f"""
-    WITH batch AS (SELECT batch.* FROM ({TRANSACTION_SETTINGS}) AS settings, {BATCH} AS batch(id text, description text))
-    UPDATE quorate_locks AS old SET expires_ms = GREATEST(expires_ms, {NOW} + ttl_ms),
-        description = coalesce((SELECT description FROM batch WHERE id = old.id), description)
-    WHERE id = ANY(ARRAY(SELECT id FROM batch)) RETURNING id, token
+    WITH batch AS (SELECT batch.* FROM ({TRANSACTION_SETTINGS}) AS settings, {BATCH} AS batch(id text, description text)),
+    renewed AS (
+        UPDATE quorate_locks AS old SET expires_ms = GREATEST(expires_ms, {NOW} + ttl_ms),
+            description = coalesce((SELECT description FROM batch WHERE id = old.id), description)
+        WHERE id = ANY(ARRAY(SELECT id FROM batch)) RETURNING id, token
+    )
+    {RESULT} SELECT id, token FROM renewed
 """
 LEAVE = f"""
     WITH batch AS (SELECT batch.* FROM ({TRANSACTION_SETTINGS}) AS settings, {BATCH} AS batch(id text, queue text, staying_count bigint)),
     gone AS (DELETE FROM quorate_locks WHERE id = ANY(ARRAY(SELECT id FROM batch)) AND token > 0 RETURNING id)
-    SELECT id, id IN (SELECT id FROM gone),
+    {RESULT} SELECT id, id IN (SELECT id FROM gone),
         (SELECT token {QUEUE} AND id NOT IN (SELECT id FROM batch) ORDER BY token OFFSET staying_count LIMIT 1) IS NOT NULL
     FROM batch
 """
@@ -195,7 +200,17 @@ class Asyncpg(PostgreSQL):
     async def _query(self, query: str, *parameters: str) -> Rows:
         if parameters and not self._is_pooled:
             return list(await self._connection.fetch(query, *parameters))
-        return list(await (await self._connection.prepare(query, name="")).fetch(*parameters))
+        # asyncpg sends an unprepared query in two steps, between which a paused client would occupy one of the pooler's connections.
+        # COPY is the only way to get rows with a single message.
+        changes, _, result = query.rpartition(RESULT)
+        query, output = f"{changes} SELECT to_json(result) FROM ({result}) AS result", bytearray()
+
+        async def receive(data: bytes) -> None:
+            output.extend(data)
+
+        await self._connection.copy_from_query(query.replace("$1", self.literal(*parameters)) if parameters else query, output=receive)
+        lines = output.replace(b"\\\\", b"\\").splitlines()
+        return [json.loads(line, object_pairs_hook=lambda pairs: [value for _, value in pairs]) for line in lines]
 
     async def _subscribe(self) -> None:
         await self._connection.add_listener(self._channel, self._on_asyncpg_notification)

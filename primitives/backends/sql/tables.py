@@ -15,7 +15,7 @@ COUNTER_COUNT = 64
 """The number of token counters. Contenders that use the same counter commit one after another."""
 COLUMNS = {
     "quorate_locks": (
-        "id {key} PRIMARY KEY, queue {key} NOT NULL, token BIGINT, ttl_ms BIGINT NOT NULL, expires_ms BIGINT NOT NULL, "
+        "id {key} PRIMARY KEY, queue {key}, token BIGINT, ttl_ms BIGINT NOT NULL, expires_ms BIGINT NOT NULL, "
         "name {text} NOT NULL, description {text} NOT NULL, UNIQUE (queue, token)"
     ),
     "quorate_lock_tokens": "counter INTEGER NOT NULL PRIMARY KEY, token BIGINT NOT NULL, version BIGINT NOT NULL",

@@ -45,7 +45,7 @@ async def database_of(backend):
     await database.close()
 
 
-@on("postgresql-psycopg", "mariadb-asyncmy", only="^(?!pgbouncer-asyncpg).*-")
+@on("postgresql-psycopg", "mariadb-asyncmy", only=SERVERS)
 @pytest.mark.parametrize("timeout", [None, 0])
 async def test_an_uncontended_acquisition_and_release_take_two_round_trips(new_sql_world, timeout):
     backend = await connected(new_sql_world)

@@ -51,6 +51,7 @@ async def test_processes_that_start_together_create_the_tables_once(new_sql_worl
 @on("sqlite")
 async def test_without_create_tables_the_error_has_the_sql_that_creates_them(new_sql_world):
     backend = await new_sql_world.backend(create_tables=False)
+    await new_sql_world.execute("SELECT 1")  # This creates SQLite's file.
     assert [] == await backend.contenders("lock", "a")
     with pytest.raises(BadRequest, match="no tables for locks") as refused:
         await use(backend)
@@ -108,6 +109,15 @@ async def test_a_server_that_refuses_connections_is_unavailable(scheme, rest):
 def test_a_wrong_argument_is_refused_where_it_is_declared(make, message):
     with pytest.raises(BadRequest, match=message):
         make()
+
+
+@pytest.mark.parametrize("url", ["mysql://127.0.0.1:{port}/a?foo=1", "postgresql://127.0.0.1:{port}/a?foo=1", "sqlite:///{folder}/foo.db"])
+async def test_an_unknown_parameter_or_a_missing_file_is_a_bad_request(url, tmp_path):
+    async with SqlBackend(url.format(port=reserved_port(), folder=tmp_path), create_tables=False) as backend:
+        with pytest.raises(BadRequest, match="foo"):
+            await backend.contenders("lock", "a")
+
+    assert [] == list(tmp_path.iterdir())
 
 
 async def test_features_that_need_a_cluster_are_refused(tmp_path):
