@@ -399,15 +399,16 @@ class BackendContract:
     async def test_a_force_release_removes_one_holder_and_admits_the_next_waiter(self, world: World, name: str, permits: int) -> None:
         backend, other = await world.backend(), await world.backend()
         wanted = LockRequest("semaphore", name, LONG_S, None, permits=permits)
-        *kept, removed = [await backend.acquire(wanted) for _ in range(permits)]
-        waiting = await start_waiter(other, wanted)
-        await other._force_release("semaphore", name, removed.token)
-        kept.append(await asyncio.wait_for(waiting, PATIENCE_S))
-        await other._force_release("semaphore", name, removed.token)
+        kept, removed = [await backend.acquire(wanted) for _ in range(permits)], []
+        for waiting in [await start_waiter(other, wanted) for _ in range(3)]:  # The first may look again because it has just subscribed.
+            removed.append(kept.pop())
+            await other._force_release("semaphore", name, removed[-1].token)
+            kept.append(await asyncio.wait_for(waiting, PATIENCE_S))
+        await other._force_release("semaphore", name, removed[-1].token)
         await other._force_release("lock", name, kept[0].token)
 
         assert [hold.token for hold in kept] == await tokens(other, "semaphore", name)
-        for hold in removed, *kept:
+        for hold in removed + kept:
             await hold.release()
 
     @pytest.mark.full
