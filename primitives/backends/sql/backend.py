@@ -153,7 +153,9 @@ def _source_of(database: object, *, create_tables: bool) -> "SharedSource":
         check_supported(database.dialect.name, database.dialect.driver)
         url = with_async_driver(database.url)  # This refuses an in-memory database.
     elif isinstance(database, str | URL):
-        database = url = with_async_driver(database)
+        names_driver = "+" in str(database).partition(":")[0]
+        url = with_async_driver(database)
+        database = url if names_driver else url.set(drivername=url.get_backend_name())  # The default driver also works on Windows.
     else:
         raise BadRequest(
             f"database must be a URL or an AsyncEngine, got {type(database).__name__}; for a plain Engine, use quorate.sync.SqlBackend"

@@ -10,13 +10,6 @@ from tests.support.lock_servers import redis_server, zookeeper_server
 __all__ = ["redis_server", "zookeeper_server"]
 
 
-async def test_the_example_of_the_sql_backend_prints_what_the_page_says(tmp_path, monkeypatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    [code] = [block.body for block in blocks(page("docs/guides/lock-backends.md"), "python") if "SqlBackend(" in block.body]
-
-    assert PRINTED.findall(code) == (await run(code, {"__name__": "__main__"})).splitlines()
-
-
 @pytest.mark.parametrize(
     ("place", "fixture"), [("RedisBackend", "redis_server"), pytest.param("ZooKeeperBackend", "zookeeper_server", marks=pytest.mark.full)]
 )

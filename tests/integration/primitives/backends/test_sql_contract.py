@@ -8,7 +8,7 @@ from tests.support.primitives.sql_backends import on
 __all__ = ["name"]
 
 
-@on("postgresql-psycopg", "mariadb-asyncmy")
+@on("postgresql-asyncpg", "mariadb-asyncmy")
 class TestSql(BackendContract):
     @pytest.fixture
     def world(self, sql_world):

@@ -83,7 +83,7 @@ async def test_a_wrong_password_is_refused_without_being_shown(sql_world):
     assert "hunter2" not in f"{refused.value} {Lock('a', on=backend)!r}"
 
 
-@pytest.mark.parametrize("scheme", ["postgres", "postgresql+asyncpg", "postgresql+psycopg2", "mysql", "mariadb+pymysql"])
+@pytest.mark.parametrize("scheme", ["postgres", "postgresql+psycopg", "postgresql+psycopg2", "mysql", "mariadb+pymysql"])
 @pytest.mark.parametrize("rest", ["app:hunter2@127.0.0.1:{}/shop", "app@127.0.0.1:{}/shop?password=hunter2"])
 async def test_a_server_that_refuses_connections_is_unavailable(scheme, rest):
     port = reserved_port()
@@ -111,7 +111,9 @@ def test_a_wrong_argument_is_refused_where_it_is_declared(make, message):
         make()
 
 
-@pytest.mark.parametrize("url", ["mysql://127.0.0.1:{port}/a?foo=1", "postgresql://127.0.0.1:{port}/a?foo=1", "sqlite:///{folder}/foo.db"])
+@pytest.mark.parametrize(
+    "url", ["mysql://127.0.0.1:{port}/a?foo=1", "postgresql+psycopg://127.0.0.1:{port}/a?foo=1", "sqlite:///{folder}/foo.db"]
+)
 async def test_an_unknown_parameter_or_a_missing_file_is_a_bad_request(url, tmp_path):
     async with SqlBackend(url.format(port=reserved_port(), folder=tmp_path), create_tables=False) as backend:
         with pytest.raises(BadRequest, match="foo"):
