@@ -90,14 +90,14 @@ def folder_for(config: pytest.Config) -> Path | None:
 
 
 @contextmanager
-def running(kind: type[Server], name: str, inside: Path | None = None) -> Iterator[Server]:
+def running(kind: type[Server], name: str, inside: Path | None = None, *, is_synced: bool = False) -> Iterator[Server]:
     """See servers.running; the test is skipped where the server is not installed."""
     if kind.program(kind.binary) is None:
         install = f"apt-get install {kind.package}"
         if issubclass(kind, MySQL):
             install = f"micromamba create -p {kind.prefix()} -c conda-forge mysql-server={kind.version}"
         pytest.skip(f"{kind.binary} is not installed: {install}")
-    with servers.running(kind, name, inside=inside) as server:
+    with servers.running(kind, name, inside=inside, is_synced=is_synced) as server:
         yield server
 
 

@@ -1,4 +1,4 @@
-"""PgBouncer in transaction mode, in front of the shared PostgreSQL server."""
+"""PgBouncer in transaction mode, in front of a PostgreSQL server."""
 
 import os
 import shutil
@@ -12,8 +12,7 @@ from quorate.testkit.databases.lock_servers import PlainServer
 from tests.support.databases import Server, running
 
 
-@pytest.fixture(scope="module")
-def pgbouncer(postgresql: Server) -> Iterator[Server]:
+def pgbouncer_for(postgresql: Server) -> type[Server]:
     class PgBouncer(PlainServer):
         kind = package = binary = "pgbouncer"
 
@@ -27,6 +26,7 @@ def pgbouncer(postgresql: Server) -> Iterator[Server]:
                 f"[databases]\n* = host=127.0.0.1 port={postgresql.port}\n"
                 f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\n"
                 "auth_type = trust\nauth_file = users.txt\npool_mode = transaction\nserver_round_robin = 1\n"
+                "pidfile = pid\nserver_login_retry = 1\n"  # By default, it refuses clients for 15 s after its server has restarted.
             )
             return [str(self.program(self.binary)), "pgbouncer.ini"]
 
@@ -34,5 +34,10 @@ def pgbouncer(postgresql: Server) -> Iterator[Server]:
             with socket.socket() as probe:
                 return probe.connect_ex(("127.0.0.1", self.port)) == 0
 
-    with running(PgBouncer, uuid.uuid4().hex) as server:
+    return PgBouncer
+
+
+@pytest.fixture(scope="module")
+def pgbouncer(postgresql: Server) -> Iterator[Server]:
+    with running(pgbouncer_for(postgresql), uuid.uuid4().hex) as server:
         yield server

@@ -57,7 +57,11 @@ class Relay:
 
     async def connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections.add(asyncio.current_task())
-        server_reader, server_writer = await asyncio.open_connection("127.0.0.1", self.target)
+        try:
+            server_reader, server_writer = await asyncio.open_connection("127.0.0.1", self.target)
+        except ConnectionError:  # The server is down.
+            writer.close()
+            return
         is_cut, lets_pass = False, self._lets_pass
         sent = b""
 
