@@ -17,7 +17,7 @@ from selectors import EpollSelector
 
 from redis.asyncio import Redis
 
-from quorate import Busy, Client, Lock, LockLost, RedisBackend, ZooKeeperBackend, connect
+from quorate import Busy, Client, Lock, LockLost, RedisBackend, SqlBackend, ZooKeeperBackend, connect
 from quorate.primitives.backends.interface import Backend
 
 TTL_S = 2.0
@@ -36,6 +36,9 @@ async def backend_at(kind: str, address: str) -> AsyncIterator[Client | Backend]
                 yield RedisBackend(redis)
         case "zookeeper":
             async with ZooKeeperBackend(address) as backend:
+                yield backend
+        case "sql":
+            async with SqlBackend(address) as backend:
                 yield backend
         case _:
             async with connect(address) as client:
@@ -105,6 +108,8 @@ def live(kind: str, address: str, name: str, turn: int) -> None:
 
 def main(kind: str, address: str, name: str, *turns: str) -> None:
     children: dict[int, int] = {}
+    if kind == "sql":
+        SqlBackend(address)  # This imports SQLAlchemy and the driver once, instead of in each child.
     for turn in map(int, turns):
         pid = os.fork()
         if not pid:

@@ -5,10 +5,16 @@ import gc
 
 import pytest
 
-from quorate import BadRequest, InMemoryBackend, Lock, Queue, connect, embedded
+from quorate import BadRequest, InMemoryBackend, Lock, Queue, SqlBackend, connect, embedded
 from tests.support.cluster.node.single_node import alone, running
+from tests.support.databases import mariadb, mysql, mysql8, postgresql
 from tests.support.forks import in_child
+from tests.support.pgbouncer import pgbouncer
 from tests.support.primitives.jobs import take_all
+from tests.support.primitives.sql_backends import on, sql_server, sql_url
+from tests.support.waiting import PATIENCE_S
+
+__all__ = ["mariadb", "mysql", "mysql8", "pgbouncer", "postgresql", "sql_server", "sql_url"]
 
 
 async def take_turns(lock: Lock) -> list[int]:
@@ -91,6 +97,23 @@ def test_the_in_memory_backend_serves_one_loop_after_another():
     tokens = asyncio.run(take_turns(lock)) + asyncio.run(take_turns(lock))
 
     assert tokens == sorted(set(tokens))
+
+
+@on("sqlite")
+def test_a_sql_backend_that_is_never_closed_serves_one_loop_after_another_and_a_forked_child(sql_url):
+    lock = Lock("declared", on=SqlBackend(sql_url))
+    tokens = asyncio.run(take_turns(lock)) + asyncio.run(take_turns(lock))
+    tokens += in_child(lambda: asyncio.run(take_turns(lock))) + asyncio.run(take_turns(lock))
+
+    assert tokens == sorted(set(tokens))
+
+
+@on()
+def test_a_lock_in_a_database_expires_after_the_loop_of_its_holder_has_ended(sql_url):
+    backend = SqlBackend(sql_url)
+    abandoned = asyncio.run(Lock("abandoned", on=backend, ttl=1).acquire())
+
+    assert abandoned.hold.token < asyncio.run(take_turns(Lock("abandoned", on=backend, timeout=PATIENCE_S)))[0]
 
 
 def test_a_lock_in_memory_expires_after_the_loop_of_its_holder_has_ended():

@@ -87,6 +87,11 @@ def on(*in_gate: str, only: str = "") -> pytest.MarkDecorator:
     return pytest.mark.parametrize("sql_server", kinds, indirect=True)
 
 
+def sampled(*in_full_suite: str, without: str = "") -> list:
+    """Returns every server with every driver, as parameters for `sql_server`. Those that are not named are `exhaustive`."""
+    return [pytest.param(each, marks=[] if each in in_full_suite else [pytest.mark.exhaustive]) for each in KINDS if each != without]
+
+
 @pytest.fixture
 def sql_server(request: pytest.FixtureRequest) -> tuple[Server | None, str, int]:
     """Returns the server that the parameter names, the driver, and the port to connect to."""
@@ -94,6 +99,17 @@ def sql_server(request: pytest.FixtureRequest) -> tuple[Server | None, str, int]
     if kind == "sqlite":
         return None, "", 0
     return request.getfixturevalue("postgresql" if kind == "pgbouncer" else kind), driver, request.getfixturevalue(kind).port
+
+
+@pytest.fixture
+def sql_url(sql_server: tuple[Server | None, str, int], tmp_path: Path) -> str:
+    """The URL of the shared database, for tests that have no event loop or run other processes."""
+    server, driver, port = sql_server
+    if server is None:
+        return f"sqlite:///{tmp_path}/locks.db"
+    if server not in _databases:
+        _databases[server] = asyncio.run(server.new_database())
+    return make_url(server.url(_databases[server], driver)).set(port=port).render_as_string(hide_password=False)
 
 
 @pytest.fixture

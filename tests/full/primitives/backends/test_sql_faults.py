@@ -24,7 +24,7 @@ from tests.support.databases import MariaDB, MySQL, MySQL8, PostgreSQL, Server, 
 from tests.support.pgbouncer import pgbouncer, pgbouncer_for
 from tests.support.primitives.backends import entered
 from tests.support.primitives.contenders import ACCOUNTS, PERMITS, PRIMITIVES, TTL_S, Contender, Event, Journal, Plan, open_accounts
-from tests.support.primitives.sql_backends import KINDS, sql_server
+from tests.support.primitives.sql_backends import KINDS, sampled, sql_server
 from tests.support.relay import Lost, Relay, relay
 from tests.support.replication import PostgreSQLPair, replica_of
 from tests.support.waiting import PATIENCE_S, until
@@ -243,11 +243,7 @@ async def test_the_checker_finds_a_second_holder_if_a_process_trusts_its_lease_f
     assert Validity.VALID == verdicts["balances"].answer  # The tokens still protect them.
 
 
-@pytest.mark.parametrize(
-    "sql_server",
-    [pytest.param(kind, marks=[] if kind in FIRST_KINDS else [pytest.mark.exhaustive]) for kind in KINDS if kind != "sqlite"],
-    indirect=True,
-)
+@pytest.mark.parametrize("sql_server", sampled(*FIRST_KINDS, without="sqlite"), indirect=True)
 async def test_a_process_that_is_paused_at_any_moment_blocks_nobody_beyond_its_ttl(
     sql_server, entered: AsyncExitStack, tmp_path: Path
 ) -> None:

@@ -1,4 +1,4 @@
-"""A holder that is paused at any point does not affect its successor, on a real cluster, Redis and ZooKeeper.
+"""A holder that is paused at any point does not affect its successor, on a real cluster, Redis, ZooKeeper and SQL servers.
 
 A resource that has seen a larger token refuses its late writes, and its block is cancelled and raises LockLost. Its late renewals and
 releases do not affect the next holder.
@@ -21,13 +21,15 @@ from quorate import Lock, connect
 from quorate.cluster.local import LocalCluster
 from quorate.primitives.backends.keys.backend import backend_of
 from tests.support.cluster.processes import running_cluster
-from tests.support.databases import Server
+from tests.support.databases import Server, mariadb, mysql, mysql8, postgresql
 from tests.support.lock_servers import redis_server, zookeeper_server
 from tests.support.paths import ROOT
 from tests.support.paused_holders import IN_BLOCK, IN_RELEASE, backend_at
+from tests.support.pgbouncer import pgbouncer
+from tests.support.primitives.sql_backends import sampled, sql_server, sql_url
 from tests.support.waiting import PATIENCE_S, until
 
-__all__ = ["redis_server", "zookeeper_server"]
+__all__ = ["mariadb", "mysql", "mysql8", "pgbouncer", "postgresql", "redis_server", "sql_server", "sql_url", "zookeeper_server"]
 
 
 ASKING, NEVER = 1, 1_000_000
@@ -191,3 +193,9 @@ async def test_a_holder_paused_in_any_turn_is_harmless_on_redis(redis_server: Se
 
 async def test_a_holder_paused_in_any_turn_is_harmless_on_zookeeper(zookeeper_server: Server) -> None:
     await pause_in(EVERY_PHASE, "zookeeper", zookeeper_server.url(), ALL)
+
+
+@pytest.mark.parametrize("sql_server", sampled("postgresql-psycopg", "mariadb-asyncmy", without="sqlite"), indirect=True)
+async def test_a_holder_paused_in_any_turn_is_harmless_on_a_sql_server(sql_url: str) -> None:
+    """SQLite is left out, because a process that is paused while it writes keeps the whole file locked."""
+    await pause_in(EVERY_PHASE, "sql", sql_url, ALL)
