@@ -113,7 +113,7 @@ def sql_url(sql_server: tuple[Server | None, str, int], tmp_path: Path) -> str:
 
 
 @pytest.fixture
-async def sql_world(sql_server: tuple[Server | None, str, int], entered: AsyncExitStack, tmp_path: Path) -> SqlWorld | SqliteWorld:
+async def sql_world(sql_server: tuple[Server | None, str, int], tmp_path: Path, entered: AsyncExitStack) -> SqlWorld | SqliteWorld:
     """A world on a database that other tests share, because creating one takes longer than most tests."""
     server, driver, port = sql_server
     if server is None:
@@ -124,7 +124,7 @@ async def sql_world(sql_server: tuple[Server | None, str, int], entered: AsyncEx
 
 
 @pytest.fixture
-async def new_sql_world(sql_server: tuple[Server | None, str, int], entered: AsyncExitStack, tmp_path: Path) -> SqlWorld | SqliteWorld:
+async def new_sql_world(sql_server: tuple[Server | None, str, int], tmp_path: Path, entered: AsyncExitStack) -> SqlWorld | SqliteWorld:
     """A world on an empty database."""
     server, driver, port = sql_server
     if server is None:
