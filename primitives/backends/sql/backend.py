@@ -160,6 +160,8 @@ def _source_of(database: object, *, create_tables: bool) -> "SharedSource":
         raise BadRequest(
             f"database must be a URL or an AsyncEngine, got {type(database).__name__}; for a plain Engine, use quorate.sync.SqlBackend"
         )
+    if url.get_backend_name() != "sqlite" and "@" in f"{url.host} {url.database} {list(url.query)}":
+        raise BadRequest("the URL has an @ after its host; in the password, write @ as %40")  # Later errors would show the password's end.
     if (source := _shared.get((database, create_tables))) is None:
         source = SharedSource(database if isinstance(database, AsyncEngine) else make_engine(database), creates_tables=create_tables)
         if url.get_backend_name() != "sqlite":  # SQLite keeps no connection, and a relative path can change its meaning.

@@ -52,7 +52,6 @@ class Source:
         if self.engine.dialect.name == "sqlite":
             return f"SQLite at {url.database}"
         host = url.host or ",".join(url.normalized_query.get("host", url.normalized_query.get("unix_socket", ["localhost"])))
-        host = host.rpartition("@")[2]  # The rest of a password with an unescaped @ is parsed as a part of the host.
         return f"{PRODUCTS[self.engine.dialect.name]} at {host}{f':{url.port}' if url.port else ''}/{url.database or ''}".removesuffix("/")
 
     async def open(self) -> Any:
@@ -137,8 +136,6 @@ class Link:
         if isinstance(error, QuorateError):
             return Failed(error, is_final=True)
         failure, server, text = database.failure(_root(error)), self._source, _text_of(error)
-        if "@" in (server.engine.url.host or ""):
-            text = "its host name contains an @; in the password, write @ as %40"
         explained: QuorateError
         match failure:
             case Failure.CONFLICT:

@@ -100,6 +100,7 @@ async def test_a_server_that_refuses_connections_is_unavailable(scheme, rest):
         (lambda: SqlBackend("sqlite://"), "in-memory"),
         (lambda: SqlBackend(create_async_engine("sqlite+aiosqlite:///:memory:")), "in-memory"),
         (lambda: SqlBackend("redis://localhost"), "not supported"),
+        (lambda: SqlBackend("postgresql://app:hunter@two/three@db/shop"), "write @ as %40"),
         (lambda: SqlBackend("shop"), "cannot be parsed"),
         (lambda: SqlBackend(create_engine("sqlite:///a.db")), r"quorate\.sync\.SqlBackend"),
         (lambda: SqlBackend("sqlite:///a.db", create_tables="no"), "create_tables"),
