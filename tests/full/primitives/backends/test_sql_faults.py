@@ -258,8 +258,14 @@ async def test_a_process_that_is_paused_at_any_moment_blocks_nobody_beyond_its_t
         entered.callback(each.kill)
     now_ms = "extract(epoch FROM clock_timestamp()) * 1000" if server.kind == "postgresql" else "UNIX_TIMESTAMP(SYSDATE(6)) * 1000"
 
+    transactions = (
+        "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND xact_start IS NOT NULL AND pid <> pg_backend_pid()"
+    )
+
     async def has_no_row_locks() -> bool:
         async with observer.connect() as connection:
+            if port != server.port and (await connection.exec_driver_sql(transactions)).all():
+                return False  # An open transaction would occupy one of PgBouncer's server connections.
             try:
                 await connection.exec_driver_sql("SELECT 1 FROM quorate_lock_tokens FOR UPDATE NOWAIT")
                 left_ms = await connection.exec_driver_sql(f"SELECT expires_ms - {now_ms} FROM quorate_locks FOR UPDATE NOWAIT")
@@ -275,7 +281,7 @@ async def test_a_process_that_is_paused_at_any_moment_blocks_nobody_beyond_its_t
         for each in contenders:
             each.pause()
         await until(lambda: all(each.is_paused for each in contenders), "the pause")
-        await until(has_no_row_locks, "the paused processes hold no row lock")
+        await until(has_no_row_locks, "the paused processes have no transaction or row lock")
         if index % (PAUSE_COUNT // 2) == 0:
             await (await Lock("lock", on=backend, timeout=PATIENCE_S).acquire()).release()
         for each in contenders:
