@@ -22,6 +22,7 @@ from .cluster.client.status import (
     NodeStatus as NodeStatus,
     SnapshotInfo as SnapshotInfo,
 )
+from .sql_tables import alembic_filter as alembic_filter
 from .cluster.embedded import embedded as embedded
 from .cluster.kv_api.results import (
     CompactResult as CompactResult,

@@ -35,6 +35,7 @@ MOVED = {
     "quorate.transactions.chaos": "quorate.testkit.chaos.workloads.transactions",
     "quorate.transactions.chaos.audit": "quorate.testkit.chaos.workloads.transactions.audit",
     "quorate.transactions.chaos.groups": "quorate.testkit.chaos.workloads.transactions.groups",
+    "quorate.transactions.sql.migrations": "quorate.sql_tables",
 }
 """Maps each old module path to the path of the module that replaced it."""
 

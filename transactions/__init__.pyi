@@ -34,7 +34,7 @@ from .outbox.rabbitmq import RabbitMQ as RabbitMQ
 from .outbox.redis_streams import RedisStreams as RedisStreams
 from .sagas.api import Saga as Saga, SagaContext as SagaContext, SagaRun as SagaRun
 from .sagas.status import SagaStatus as SagaStatus, SagaStepStatus as SagaStepStatus
-from .sql.migrations import alembic_filter as alembic_filter
+from quorate.sql_tables import alembic_filter as alembic_filter
 from .topics.client.topics import TopicMessage as TopicMessage
 
 # Type checkers learn the old names from these lines. They mirror quorate/_renamed.py, which defines the names at run time.

@@ -13,6 +13,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, QuorateError
+from quorate.sql_tables import CONTENTS
 from quorate.transactions.administration import Administration, OutcomeLookup
 from quorate.transactions.encoding import ResultTag
 from quorate.transactions.errors import Outcome
@@ -23,7 +24,7 @@ from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.evidence import Evidence
 from quorate.transactions.sql.results import Results
 from quorate.transactions.sql.tables import Tables
-from quorate.transactions.sql.witnesses import CONTENTS, REMEDY, describe_loss
+from quorate.transactions.sql.witnesses import REMEDY, describe_loss
 
 PASS_INTERVAL_S = 1.0
 """The delay between the two passes that search for orphans. If a process is already finishing a branch, the delay gives it time

@@ -147,3 +147,5 @@ from quorate import (
     retry as retry,
     txn as txn,
 )
+from quorate.sql_tables import alembic_filter as alembic_filter
+from quorate.sync.sql.backend import SqlBackend as SqlBackend

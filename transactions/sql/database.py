@@ -16,6 +16,7 @@ from sqlalchemy.engine import URL, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.errors import BadRequest, Unavailable, Uncertain, own_refusal
+from quorate.sql_tables import guard_autogenerate
 from quorate.tasks import BackgroundTasks, timeout_after
 from quorate.transactions import records
 from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, LocalResource, Operation, Work
@@ -23,7 +24,6 @@ from quorate.transactions.sql.branch import LocalWork, SqlWork
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.evidence import Evidence
-from quorate.transactions.sql.migrations import guard_autogenerate
 from quorate.transactions.sql.open_transaction import OpenTransaction, SessionStage
 from quorate.transactions.sql.results import Results
 from quorate.transactions.sql.session_writes import holding

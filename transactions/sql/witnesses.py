@@ -12,19 +12,8 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection, text
 
-CONTENTS = {
-    "quorate_branches": "the database's identity and the records of its branches",
-    "quorate_coordinator": "",
-    "quorate_dead_letters": "the dead letters",
-    "quorate_inbox": "the ids of the messages that must not be handled again",
-    "quorate_outbox": "the unpublished messages",
-    "quorate_outbox_claims": "",
-    "quorate_results": "the results of the actions of durable sagas",
-    "quorate_undo": "the undo records of unfinished transactions",
-}
-"""All of Quorate's tables, and what is lost with each. A table without a description has no witness."""
-TABLES = {*CONTENTS, *(f"{table}_witness" for table, contents in CONTENTS.items() if contents)}
-"""The names that Quorate's tables can have, including witnesses."""
+from quorate.sql_tables import CONTENTS
+
 REMEDY = (
     "Restore the rows from a backup if you need them, and check `quorate transactions` for waiting branches. If an Alembic migration "
     "was the cause, pass `include_name=quorate.transactions.alembic_filter()` to `context.configure`"

@@ -17,6 +17,7 @@ from quorate.primitives.backends.sql.tables import key_of, unescaped
 from quorate.primitives.backends.sql.wait_queue import REMOVED, Entry
 from quorate.primitives.backends.waiter import Waiter, contender_of, reject_cluster_only_features
 from quorate.primitives.errors import LockLost
+from quorate.sql_tables import guard_autogenerate
 from quorate.tasks import wait_until_set
 
 if TYPE_CHECKING:
@@ -74,6 +75,7 @@ class SqlBackend(Backend):
             )
         if not isinstance(create_tables, bool):
             raise BadRequest(f"create_tables must be True or False, got {create_tables!r:.40}")
+        guard_autogenerate()
         self._source = _source_of(database, create_tables=create_tables)
         self._dispatchers = self._source.dispatchers
         if self._source.engine.dialect.name == "sqlite":

@@ -21,6 +21,7 @@ from quorate.forks import call_in_forked_child
 from quorate.logs import application_logger
 from quorate.sql_engines import make_engine, make_sync_engine, with_async_driver
 from quorate.sync.bridge.threads import GeventThreads, threads_in_use
+from quorate.sync.sql.comparison import has_mysql_tls, outside_pool
 from quorate.sync.transactions.sqlite_forks import pause_during_forks
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.api.coordinator_client import Coordinator
@@ -147,15 +148,10 @@ class Engines:
             )
 
         def read_ordinary() -> dict[str, object]:
-            # The engine's own pool may be exhausted by callers of `Outbox.send`, who are waiting for this comparison.
-            copy = Engine(self.engine.pool.recreate(), self.engine.dialect, self.engine.url)
-            try:
-                with copy.connect() as ordinary:
-                    if label == "MariaDB" and self._is_given and _refuses_stacked(ordinary):
-                        refusing_stacked.add(connections.engine.dialect)
-                    return _settings(ordinary, label)
-            finally:
-                copy.dispose()
+            with outside_pool(self.engine) as copy, copy.connect() as ordinary:
+                if label == "MariaDB" and self._is_given and _refuses_stacked(ordinary):
+                    refusing_stacked.add(connections.engine.dialect)
+                return _settings(ordinary, label)
 
         try:
             expected = await asyncio.to_thread(read_ordinary)
@@ -187,7 +183,7 @@ def _listeners(engine: Engine) -> set[tuple[str, Callable[..., object]]]:
 def _settings(connection: Connection, label: str) -> dict[str, object]:
     settings: dict[str, object] = dict(connection.exec_driver_sql(SETTINGS[label]).mappings().one())
     if label == "MariaDB":
-        settings["tls"] = bool(connection.exec_driver_sql("SHOW SESSION STATUS LIKE 'Ssl_cipher'").one()[1])
+        settings["tls"] = has_mysql_tls(connection)
     connection.rollback()
     return settings
 

@@ -4,10 +4,11 @@ import pytest
 
 from quorate.cluster.local import LocalCluster
 from quorate.sync import Queue
+from tests.support.databases import mariadb, postgresql
 from tests.support.sync.programs import EVERY_SERVER, Site, Start, cluster, name, redis_server, site, start, zookeeper_server
 from tests.support.waiting import wait_until
 
-__all__ = ["cluster", "name", "redis_server", "site", "start", "zookeeper_server"]
+__all__ = ["cluster", "mariadb", "name", "postgresql", "redis_server", "site", "start", "zookeeper_server"]
 
 HOLDERS = {
     "acquire without release": "lock.acquire()",

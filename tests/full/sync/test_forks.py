@@ -3,10 +3,11 @@
 import pytest
 
 from quorate.sync import Lock
+from tests.support.databases import mariadb, postgresql
 from tests.support.sync.programs import EVERY_SERVER, Site, Start, cluster, name, redis_server, site, start, zookeeper_server
 from tests.support.waiting import PATIENCE_S
 
-__all__ = ["cluster", "name", "redis_server", "site", "start", "zookeeper_server"]
+__all__ = ["cluster", "mariadb", "name", "postgresql", "redis_server", "site", "start", "zookeeper_server"]
 
 EVERY_BACKEND = pytest.mark.parametrize("site", ["cluster", "redis", "redis.asyncio", "zookeeper"], indirect=True)
 

@@ -5,12 +5,13 @@ import signal
 import pytest
 
 from quorate.sync import Barrier, BarrierBroken, Election, Lock
+from tests.support.databases import mariadb, postgresql
 from tests.support.ports import reserved_address
 from tests.support.sync.programs import EVERY_SERVER, Program, Site, Start, cluster, name, redis_server, site, start, zookeeper_server
 from tests.support.sync.threads import LONG_S
 from tests.support.waiting import wait_until
 
-__all__ = ["cluster", "name", "redis_server", "site", "start", "zookeeper_server"]
+__all__ = ["cluster", "mariadb", "name", "postgresql", "redis_server", "site", "start", "zookeeper_server"]
 
 WAITING = """
 import asyncio

@@ -1,5 +1,6 @@
-"""The synchronous API passes the contract suites of the asyncio API in memory, on a Quorate node in this process, and on Redis."""
+"""The synchronous API passes the contract suites of the asyncio API in memory, on a Quorate node in this process, on Redis and on SQL."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -9,12 +10,12 @@ import pytest
 from tests.contracts.backends import BackendContract, name
 from tests.contracts.coordination import CoordinationContract
 from tests.support.cluster.node.single_node import alone, running
-from tests.support.databases import Server
+from tests.support.databases import Server, mariadb, postgresql
 from tests.support.lock_servers import redis_server
 from tests.support.primitives.backends import entered
-from tests.support.sync.adapter import NOT_APPLICABLE, MemoryWorld, ServerWorld, ThroughThreads
+from tests.support.sync.adapter import NOT_APPLICABLE, MemoryWorld, ServerWorld, SqlWorld, ThroughThreads
 
-__all__ = ["entered", "name", "redis_server"]
+__all__ = ["entered", "mariadb", "name", "postgresql", "redis_server"]
 
 
 class TestMemory(ThroughThreads, BackendContract, CoordinationContract):
@@ -36,6 +37,20 @@ class TestRedis(ThroughThreads, BackendContract):
     @pytest.fixture
     def world(self, entered: AsyncExitStack, redis_server: Server) -> ServerWorld:
         return ServerWorld(entered, "redis", redis_server.port)
+
+
+@pytest.fixture(scope="module", params=[("postgresql", "psycopg2"), ("mariadb", "pymysql")], ids="-".join)
+def sql_url(request: pytest.FixtureRequest) -> str:
+    kind, driver = request.param
+    server = request.getfixturevalue(kind)
+    return server.url(asyncio.run(server.new_database()), driver)
+
+
+@pytest.mark.full
+class TestSql(ThroughThreads, BackendContract):
+    @pytest.fixture
+    def world(self, entered: AsyncExitStack, sql_url: str) -> SqlWorld:
+        return SqlWorld(entered, sql_url)
 
 
 def test_every_test_that_is_left_out_exists() -> None:

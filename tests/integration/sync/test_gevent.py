@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster.processes import running_cluster
+from tests.support.databases import mariadb, postgresql
 from tests.support.lock_servers import redis_server, zookeeper_server
-from tests.support.sync.programs import PYTHON
+from tests.support.sync.programs import PYTHON, SQL_KINDS, sql_source
 from tests.support.waiting import PATIENCE_S
 
-__all__ = ["redis_server", "zookeeper_server"]
+__all__ = ["mariadb", "postgresql", "redis_server", "zookeeper_server"]
 
 PATCH = "from gevent import monkey; monkey.patch_all()\n"
 LOCKS = """
@@ -56,13 +57,17 @@ def run(program: str, folder: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*PYTHON, "-u", "-c", program], cwd=folder, capture_output=True, text=True, timeout=PATIENCE_S)
 
 
-@pytest.fixture(params=["embedded", *(pytest.param(name, marks=pytest.mark.full) for name in ("cluster", "redis", "zookeeper"))])
+@pytest.fixture(
+    params=["embedded", *(pytest.param(name, marks=pytest.mark.full) for name in ("cluster", "redis", "zookeeper", *SQL_KINDS))]
+)
 def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     """The expression that creates the backend. A host name makes the client start a thread for the lookup."""
     if request.param == "embedded":
         yield f"sync.embedded({str(tmp_path / 'data')!r})"
     elif request.param == "redis":
         yield f"sync.RedisBackend(__import__('redis').Redis('localhost', {request.getfixturevalue('redis_server').port}))"
+    elif request.param in SQL_KINDS:
+        yield sql_source(request, request.param).replace("127.0.0.1", "localhost")
     elif request.param == "zookeeper":
         yield f"sync.ZooKeeperBackend({request.getfixturevalue('zookeeper_server').url()!r})"
     else:

@@ -63,6 +63,7 @@ def objects() -> Iterator[dict[str, object]]:
 TESTED_BY_BEHAVIOR = {
     "OncePerPeriod.__call__": "test_once.py",
     "Backend.acquire": "test_contracts.py",
+    "SqlBackend.acquire": "test_contracts.py",
     "RedisBackend.acquire": "test_contracts.py",
     "ZooKeeperBackend.acquire": "test_contracts.py",
     "RateLimiter.wait": "test_a_rate_limiter_passes_its_arguments_to_both_steps_of_a_wait",
@@ -86,6 +87,7 @@ def test_a_handwritten_wrapper_passes_on_every_argument(objects: dict, wrapper: 
         "endpoints": (iter(["a:1", "b:2"]), ["a:1", "b:2"]),
         "function": (print, ANY),
         "redis": (redis := Redis(host="127.0.0.1", port=1), redis),
+        "database": ("sqlite:///locks.db", "sqlite:///locks.db"),
         "numbers": (iter([1, 2]), [1, 2]),
         "check": ("http://127.0.0.1:1", "http://127.0.0.1:1"),
     }

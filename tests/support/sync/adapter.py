@@ -15,6 +15,7 @@ from queue import SimpleQueue
 
 import pytest
 import redis
+from sqlalchemy import create_engine, make_url
 
 from quorate import QuorateError, sync
 from quorate.primitives.backends.keys.backend import backend_of
@@ -223,5 +224,20 @@ class ServerWorld(RelayedWorld):
         else:
             backend = on = Adapted(sync.ZooKeeperBackend(addresses[0]))
         self.entered.push_async_callback(on.close)
+        self.relays[backend] = relays
+        return backend
+
+
+class SqlWorld(RelayedWorld):
+    """Gives each simulated process a synchronous backend on an Engine of its own."""
+
+    def __init__(self, entered: AsyncExitStack, url: str) -> None:
+        super().__init__(entered)
+        self._url = make_url(url)
+
+    async def backend(self) -> Adapted:
+        relays = await self.relay(self._url.port)
+        backend = Adapted(sync.SqlBackend(create_engine(self._url.set(port=relays[0].port))))
+        self.entered.push_async_callback(backend.close)
         self.relays[backend] = relays
         return backend

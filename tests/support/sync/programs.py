@@ -1,5 +1,6 @@
 """Programs that use the synchronous API in processes of their own, and the servers that they share with the test."""
 
+import asyncio
 import os
 import select
 import signal
@@ -36,7 +37,8 @@ def in_daemon(function): threading.Thread(target=function, daemon=True).start()
 def wait_for_child(): assert 0 == os.waitstatus_to_exitcode(os.wait()[1])
 name, LONG_S = sys.argv[1], 300
 """
-EVERY_SERVER = pytest.mark.parametrize("site", ["cluster", "redis", "zookeeper"], indirect=True)
+SQL_KINDS = ("postgresql", "mariadb", "sqlite")
+EVERY_SERVER = pytest.mark.parametrize("site", ["cluster", "redis", "zookeeper", *SQL_KINDS], indirect=True)
 
 
 @dataclass
@@ -56,11 +58,23 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield cluster
 
 
+def sql_source(request: pytest.FixtureRequest, kind: str) -> str:
+    """Returns the expression for a SQL backend on a new database. The test's module must import the server's fixture."""
+    if kind == "sqlite":
+        url = f"sqlite:///{request.getfixturevalue('tmp_path')}/locks.db"
+    else:
+        server = request.getfixturevalue(kind)
+        url = server.url(asyncio.run(server.new_database()), "psycopg2" if kind == "postgresql" else "pymysql")
+    return f"sync.SqlBackend(__import__('sqlalchemy').create_engine({url!r}))"
+
+
 @pytest.fixture
 def site(request: pytest.FixtureRequest) -> Iterator[Site]:
     kind = getattr(request, "param", "cluster")
     if kind == "cluster":
         source = f"sync.connect({request.getfixturevalue('cluster').endpoints!r}, timeout={PATIENCE_S})"
+    elif kind in SQL_KINDS:
+        source = sql_source(request, kind)
     elif kind == "zookeeper":
         source = f"sync.ZooKeeperBackend({request.getfixturevalue('zookeeper_server').url()!r})"
     else:

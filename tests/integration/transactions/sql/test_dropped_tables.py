@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 from sqlalchemy import inspect, text
 
-from quorate import Client, Refused, clock
+from quorate import Client, Lock, Refused, SqlBackend, clock
+from quorate.primitives.backends.sql.tables import COLUMNS
+from quorate.sql_tables import CONTENTS
 from quorate.transactions import Coordinator, Outcome, detached
 from quorate.transactions.administration import Administration
 from quorate.transactions.doctor import examine
-from quorate.transactions.sql.witnesses import CONTENTS
 from tests.support.databases import new_user
 from tests.support.transactions.services import cluster, new_stock, sql, stock_of
 from tests.support.waiting import PATIENCE_S, until
@@ -129,7 +130,8 @@ async def test_mysql_lets_an_administrator_drop_the_user_even_after_release_0_5(
 ENV_PY = """
 from alembic import context
 from sqlalchemy import MetaData, create_engine
-from quorate.sync.transactions import Coordinator, alembic_filter
+from quorate import SqlBackend, alembic_filter, sync
+from quorate.sync.transactions import Coordinator
 
 url, options = {url!r}, dict()
 {setup}
@@ -138,10 +140,12 @@ with create_engine(url).connect() as connection:
     context.run_migrations()
 """
 SETUPS = {
-    "": {"stock", "quorate_votes", *CONTENTS},
+    "": {"stock", "quorate_votes", *CONTENTS, *COLUMNS},
     "options['include_name'] = alembic_filter()": {"stock", "quorate_votes"},
     "options['include_name'] = alembic_filter(lambda name, kind, parents: name != 'stock')": {"quorate_votes"},
     "Coordinator(service='shop').database('shop', url, mode='local')": {"stock", "quorate_votes"},
+    "SqlBackend(url)": {"stock", "quorate_votes"},
+    "sync.SqlBackend(create_engine(url))": {"stock", "quorate_votes"},
 }
 
 
@@ -152,6 +156,8 @@ async def test_autogenerate_drops_only_the_tables_of_the_application(cluster: Cl
 
     url = await new_stock(host, tmp_path, "shop")
     await use_all_tables(cluster, url)
+    async with SqlBackend(url) as backend, Lock("a", on=backend):
+        pass
     await sql(url, "CREATE TABLE quorate_votes (id INT PRIMARY KEY)")
     plain_url = url.replace("+aiosqlite", "").replace("+asyncpg", "+psycopg").replace("+asyncmy", "+pymysql")
     alembic("init", "migrations")

@@ -1,4 +1,4 @@
-"""Keeps Alembic's autogenerate from dropping Quorate's tables, which the application's metadata does not contain.
+"""Lists Quorate's tables, which the application's metadata does not contain, and keeps Alembic's autogenerate from dropping them.
 
 Invariant: Alembic is used only if the application has imported it.
 """
@@ -10,10 +10,25 @@ from typing import TYPE_CHECKING, Any
 
 from quorate.inputs.arguments import require
 from quorate.logs import application_logger
-from quorate.transactions.sql.witnesses import TABLES
 
 if TYPE_CHECKING:
     from alembic.operations.ops import UpgradeOps
+
+CONTENTS = {
+    "quorate_branches": "the database's identity and the records of its branches",
+    "quorate_coordinator": "",
+    "quorate_dead_letters": "the dead letters",
+    "quorate_inbox": "the ids of the messages that must not be handled again",
+    "quorate_outbox": "the unpublished messages",
+    "quorate_outbox_claims": "",
+    "quorate_results": "the results of the actions of durable sagas",
+    "quorate_undo": "the undo records of unfinished transactions",
+}
+"""The tables of transactions, and what is lost with each. A table with a description has a witness (transactions/sql/witnesses.py)."""
+LOCK_TABLES = ("quorate_locks", "quorate_lock_tokens", "quorate_runs")
+"""The tables of `SqlBackend`."""
+TABLES = {*CONTENTS, *(f"{table}_witness" for table, contents in CONTENTS.items() if contents), *LOCK_TABLES}
+"""The names that Quorate's tables can have, including witnesses."""
 
 
 def alembic_filter(include_name: Callable[[Any, Any, Any], bool] | None = None) -> Callable[[str | None, str, Any], bool]:
@@ -42,7 +57,7 @@ def alembic_filter(include_name: Callable[[Any, Any, Any], bool] | None = None) 
 
 
 def guard_autogenerate() -> None:
-    """Protects the tables without the filter, in an Alembic process that imports the declaration of a database."""
+    """Protects the tables without the filter, in an Alembic process that imports the declaration of a database or a `SqlBackend`."""
     if "alembic" in sys.modules:
         _register_comparator()
 
@@ -64,6 +79,6 @@ def _keep_tables(context: object, upgrade: "UpgradeOps", schemas: object) -> Any
         upgrade.ops[:] = [each for each in upgrade.ops if getattr(each, "table_name", None) not in kept]  # This keeps their indexes too.
         application_logger().warning(
             "Quorate's tables were left out of this migration, which would have dropped them; pass "
-            "`include_name=quorate.transactions.alembic_filter()` to `context.configure`",
+            "`include_name=quorate.alembic_filter()` to `context.configure`",
             tables=",".join(sorted(kept)),
         )
