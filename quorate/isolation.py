@@ -1,6 +1,6 @@
 """The hooks through which `quorate.testing` takes over the objects that an application has declared at import time.
 
-Invariant: outside tests, no hook is set and nothing reads the registry, which keeps no object alive.
+Invariant: outside tests, no hook is called and nothing reads the registry, which keeps no object alive.
 """
 
 from collections.abc import Awaitable, Callable
@@ -16,6 +16,8 @@ on_begin: Callable[[Any], None] | None = None
 """If set, each outermost `Transaction` calls this function with itself when it is entered."""
 on_transition: Callable[[Any, Any], None] | None = None
 """If set, each transaction's `LifeCycle` calls this function with itself and the `Status` that it has just reached."""
+test_finalizers: list[Callable[[], None]] = []
+"""The functions that the pytest plugin calls after every test, whether or not it uses a cluster."""
 database_ids: dict[object, str] = {}
 """The unique id of each database that was read while `redirect` was set. A database keeps it when a test empties all its tables."""
 

@@ -1,4 +1,4 @@
-"""The Django application: settings, migrations, the outbox and inbox, actions that use the ORM, and a worker command.
+"""The Django application: settings, migrations, locks, the outbox and inbox, actions that use the ORM, and a worker command.
 
 Example:
     ```python

@@ -7,10 +7,12 @@ from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 from django.utils.module_loading import autodiscover_modules
 
+from quorate import isolation
 from quorate.django.checks import check_settings
 from quorate.django.guard import install_guard
+from quorate.django.locks import project_backend, remember_real_databases
 from quorate.django.schema import APP_LABEL
-from quorate.django.testing import release_test_database, reset_tables
+from quorate.django.testing import release_test_database, reset_tables, watch_test_cases
 from quorate.django.threads import managing_connections
 from quorate.sync.bridge.calls import worker_contexts
 from quorate.sync.bridge.threads import worker_finalizers
@@ -28,9 +30,13 @@ class QuorateConfig(AppConfig):
         for connection in connections.all(initialized_only=True):
             install_guard(connection)
         guard_engines()
+        remember_real_databases()
+        connection_created.connect(watch_test_cases)
         connection_created.connect(release_test_database)
         post_migrate.connect(reset_tables, sender=self)
         if managing_connections not in worker_contexts:  # Tests that change INSTALLED_APPS call this method again.
+            isolation.reset_between_tests(project_backend)
+            isolation.test_finalizers.append(project_backend._reset_state)
             worker_contexts.append(managing_connections)
             # A persistent connection is part of a reference cycle, so it would outlive its thread until a full garbage collection.
             worker_finalizers.append(connections.close_all)

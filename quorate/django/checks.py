@@ -18,7 +18,7 @@ WRITING_MIDDLEWARE = ("django.contrib.sessions.middleware.SessionMiddleware", "d
 
 def check_settings(**_: object) -> list[checks.CheckMessage]:
     try:
-        return [*_check_configuration(), *_check_middleware()]
+        return [*_check_configuration(), *_check_locks(), *_check_middleware()]
     except InvalidSetting as error:
         return [checks.Error(f"{error.problem}.", hint=f"{error.hint}.", id="quorate.E001")]
 
@@ -29,14 +29,28 @@ def _check_configuration() -> Iterator[checks.CheckMessage]:
     for alias, database in configuration.databases.items():
         engine_for(database)
         if not has_tables(connections[alias]):
-            yield checks.Error(
-                f'QUORATE["DATABASES"] lists {alias!r}, but a database router does not allow Quorate\'s tables there.',
-                hint=f'Make `allow_migrate` return True for the database {alias!r} and the app label "quorate".',
-                id="quorate.E002",
-            )
+            yield _router_error('QUORATE["DATABASES"] lists', alias)
     if not configuration.has_cluster and (lifetime.declarations or MIDDLEWARE in settings.MIDDLEWARE):
         problem, _, hint = NO_ENDPOINTS.partition("; ")
         yield checks.Warning(f"{problem}.", hint=f"{hint[0].upper()}{hint[1:]}.", id="quorate.W001")
+
+
+def _check_locks() -> Iterator[checks.CheckMessage]:
+    configuration = current_configuration()
+    database = configuration.lock_database
+    # Without the setting, the project may not use the backend at all.
+    if configuration.has_lock_setting and database.alias not in configuration.databases and connections[database.alias].vendor != "sqlite":
+        engine_for(database)
+        if not has_tables(connections[database.alias]):
+            yield _router_error('QUORATE["LOCKS"]["DATABASE"] is', database.alias)
+
+
+def _router_error(subject: str, alias: str) -> checks.Error:
+    return checks.Error(
+        f"{subject} {alias!r}, but a database router does not allow Quorate's tables there.",
+        hint=f'Make `allow_migrate` return True for the database {alias!r} and the app label "quorate".',
+        id="quorate.E002",
+    )
 
 
 def _check_middleware() -> Iterator[checks.CheckMessage]:

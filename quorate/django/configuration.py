@@ -35,8 +35,8 @@ CLUSTER_KEYS = ("ENDPOINTS", "CREDENTIALS", "OPTIONS")
 RELAY_DEFAULTS = {"ATTEMPTS": 20, "LEASE": 60.0, "BACKOFF": 60.0}
 """The defaults of `Database.outbox`."""
 NO_ENDPOINTS = (
-    'QUORATE["ENDPOINTS"] is not set, but everything except the outbox and the inbox needs a cluster; start one with `quorate up`, and set '
-    '"ENDPOINTS" to the addresses that it prints'
+    'QUORATE["ENDPOINTS"] is not set, but everything except the outbox, the inbox and `quorate.django.backend` needs a cluster; start one '
+    'with `quorate up`, and set "ENDPOINTS" to the addresses that it prints'
 )
 NO_SETTING: Mapping[str, object] = {}
 
@@ -77,7 +77,7 @@ class Configuration:
     """A validated QUORATE setting. Creating it imports no publisher and opens no connection."""
 
     def __init__(self, setting: object) -> None:
-        top = _section(setting, "QUORATE", (*CLUSTER_KEYS, "SERVICE", "DATABASES", "OUTBOX", "TEST"))
+        top = _section(setting, "QUORATE", (*CLUSTER_KEYS, "SERVICE", "DATABASES", "LOCKS", "OUTBOX", "TEST"))
         with _explaining('QUORATE["SERVICE"] is invalid', 'Use a name such as "shop"', BadRequest):
             self.service = check_service(top.get("SERVICE")) or None
         self._connect = _connector(top, "QUORATE")
@@ -91,6 +91,15 @@ class Configuration:
         names = [database.name for database in self.databases.values() if database.name is not None]
         if repeated := [name for name in names if names.count(name) > 1]:
             raise InvalidSetting(f'QUORATE["DATABASES"] has several databases with the NAME {repeated[0]!r}', "Give each a different name")
+        locks = _section(top.get("LOCKS", {}), 'QUORATE["LOCKS"]', ("DATABASE",))
+        if (alias := locks.get("DATABASE", DEFAULT_DB_ALIAS)) not in list(connections.settings):
+            raise InvalidSetting(
+                f'QUORATE["LOCKS"]["DATABASE"] must be an alias from DATABASES, got {alias!r:.80}',
+                f"The possible aliases are {', '.join(connections.settings)}",
+            )
+        self.lock_database = self.databases.get(alias) or DatabaseSettings(alias, None, None)
+        """The database of `quorate.django.backend`."""
+        self.has_lock_setting = "LOCKS" in top
         self._outbox = _section(top.get("OUTBOX", {}), 'QUORATE["OUTBOX"]', ("PUBLISHER", "OPTIONS", *RELAY_DEFAULTS))
         self.relay = _relay_settings({**RELAY_DEFAULTS, **self._outbox})
 

@@ -3,9 +3,10 @@
 Invariants:
 
 - A connection option is honoured, known to be irrelevant, or refused. It is never ignored.
-- An engine is used only after `_check_location` has confirmed that it reaches the same schema as Django's connection.
+- An engine is used only after `_compare_locations` has confirmed that it reaches the same schema as Django's connection.
 """
 
+import asyncio
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -56,7 +57,7 @@ def engine_for(database: DatabaseSettings) -> AsyncEngine:
     if connection.vendor not in VENDORS:
         raise InvalidSetting(
             f"{where} has the unsupported ENGINE {connection.settings_dict['ENGINE']!r}",
-            'List only PostgreSQL, MariaDB, MySQL and SQLite databases in QUORATE["DATABASES"]',
+            'List only PostgreSQL, MariaDB, MySQL and SQLite databases in QUORATE["DATABASES"] and QUORATE["LOCKS"]',
         )
     try:
         if database.url is not None and not is_testing():  # The URL leads to the real database, not to the test database.
@@ -77,7 +78,8 @@ def _postgresql_engine(connection: BaseDatabaseWrapper) -> AsyncEngine:
     first = parameters()  # They are computed again for each connection, because a backend may supply short-lived passwords.
     port = str(first.get("port", ""))
     shown = URL.create("postgresql", password=first.get("password"), host=first.get("host"), port=int(port) if port.isdigit() else None)
-    engine = make_psycopg_engine(shown, parameters)
+    # Test runners change NAME in place. An engine for a test database must not follow that change back to the real database.
+    engine = make_psycopg_engine(shown, lambda: parameters() | {"dbname": first.get("dbname")})
     if role := connection.settings_dict["OPTIONS"].get("assume_role"):
 
         @event.listens_for(engine.sync_engine, "connect", insert=True)
@@ -124,27 +126,47 @@ def adopt(alias: str, own: Connections) -> None:
 
 
 async def _check_location(alias: str, own: AsyncConnection) -> None:
-    """Raises BadRequest if the database has not been migrated, or if Quorate's connection reaches a different schema than Django's.
+    await _compare_locations(alias, await call_in_thread(partial(_locate, alias, OUTBOX.name), in_worker=True), own)
+
+
+async def check_location_outside_pool(alias: str, table: str, own: AsyncConnection) -> None:
+    """Checks a connection on any event loop, and without Django's pool, which the requests that wait for a lock may have exhausted."""
+
+    def locate() -> object:
+        original = connections[alias]
+        copy = connections[alias] = original.copy()  # A receiver of `connection_created` may look its connection up by alias.
+        copy.settings_dict["OPTIONS"].pop("pool", None)
+        try:
+            return _locate(alias, table)
+        finally:
+            connections[alias] = original
+            copy.close()
+
+    await _compare_locations(alias, await asyncio.to_thread(locate), own)
+
+
+def _locate(alias: str, table: str) -> object:
+    """Returns the schema that Django's connection reaches. Raises BadRequest if the table has not been migrated."""
+    connection = connections[alias]
+    try:
+        with connection.cursor() as cursor:
+            if table not in connection.introspection.table_names(cursor):
+                raise BadRequest(
+                    f"Quorate's tables are missing from database {alias!r}; run `manage.py migrate --database {alias}`. If they "
+                    f"have been dropped since, first run `manage.py migrate quorate zero --fake --database {alias}`"
+                )
+            cursor.execute(LOCATION[connection.vendor])
+            return cursor.fetchone()[0]
+    except Error as error:
+        raise Unavailable(f"database {alias!r} cannot be reached through Django: {first_line(error)}") from error
+
+
+async def _compare_locations(alias: str, expected: object, own: AsyncConnection) -> None:
+    """Raises BadRequest if Quorate's connection reaches a different schema than Django's.
 
     The schemas differ if the application changes its connections after opening them, for example in a `connection_created` receiver.
     """
-
-    def locate() -> tuple[str, object]:
-        connection = connections[alias]
-        try:
-            with connection.cursor() as cursor:
-                if OUTBOX.name not in connection.introspection.table_names(cursor):
-                    raise BadRequest(
-                        f"Quorate's tables are missing from database {alias!r}; run `manage.py migrate --database {alias}`. If they "
-                        f"have been dropped since, first run `manage.py migrate quorate zero --fake --database {alias}`"
-                    )
-                cursor.execute(LOCATION[connection.vendor])
-                return LOCATION[connection.vendor], cursor.fetchone()[0]
-        except Error as error:
-            raise Unavailable(f"database {alias!r} cannot be reached through Django: {first_line(error)}") from error
-
-    query, expected = await call_in_thread(locate, in_worker=True)
-    found = (await own.exec_driver_sql(query)).scalar()
+    found = (await own.exec_driver_sql(LOCATION[connections[alias].vendor])).scalar()
     await own.rollback()
     if found != expected:
         raise BadRequest(f"Django's connection {alias!r} reaches {expected}, but Quorate's own reaches {found}. {_url_hint(alias)}")

@@ -13,6 +13,8 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from quorate.django.configuration import VENDORS
+from quorate.primitives.backends.sql.postgresql import PostgreSQL
+from quorate.primitives.backends.sql.scripts import MySQL, SQLite
 
 APP_LABEL = "quorate"
 CONTENTS = {
@@ -21,8 +23,12 @@ CONTENTS = {
     "quorate_inbox": ("the ids of messages that must not be handled again", "1 = 1"),
     "quorate_branches": ("the records of actions that must not run again", "gid <> 'identity'"),
     "quorate_results": ("the results of actions in durable sagas", "1 = 1"),
+    "quorate_locks": ("locks that are in use", "token > 0 AND expires_ms >= {now}"),
+    "quorate_runs": ("the records of periodic jobs that must not run again", "1 = 1"),
 }
 """For each table whose rows cannot be recreated: a description of the rows, and the SQL condition that selects them."""
+NOW = {each.vendor: each.now for each in (PostgreSQL, MySQL, SQLite)}
+"""The SQL that replaces `{now}` in these conditions."""
 
 
 def has_tables(connection: BaseDatabaseWrapper) -> bool:
@@ -79,7 +85,7 @@ def _check_empty(connection: BaseDatabaseWrapper) -> None:
     with connection.cursor() as cursor:
         for table, (contents, condition) in CONTENTS.items():
             if table in existing:
-                cursor.execute(f"SELECT 1 FROM {table} WHERE {condition} LIMIT 1")
+                cursor.execute(f"SELECT 1 FROM {table} WHERE {condition.format(now=NOW[connection.vendor])} LIMIT 1")
                 if cursor.fetchone() is not None:
                     found.append(f"{table} holds {contents}")
     if found:

@@ -1,6 +1,7 @@
 """The pytest plugin, which provides the `quorate_cluster` fixture.
 
-Invariant: the plugin imports neither the client nor the server, and changes nothing, unless a test uses the fixture.
+Invariant: the plugin imports neither the client nor the server, and changes nothing, unless a test uses the fixture or
+`quorate.django.backend`.
 """
 
 from collections.abc import Iterator
@@ -40,6 +41,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         isolation.redirect = None
         if FIXTURE in getattr(item, "fixturenames", ()):
             _redirect()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown() -> None:
+    for finalize in isolation.test_finalizers:
+        finalize()
 
 
 def _redirect() -> None:

@@ -45,6 +45,9 @@ def test_the_code_of_the_guide_passes_its_tests_and_sells_an_item(tmp_path: Path
 
         assert "[409, 201, 409] 0\n" == python("manage.py", "shell", "-v", "0", "-c", SHOPPING)
 
+        restock = "from shop.stock import Item, restock; restock(1); print(Item.objects.get().stock)"
+        assert "10\n" == python("manage.py", "shell", "-v", "0", "-c", restock)
+
         count = "from shop.models import Invoice; print(Invoice.objects.count())"
         with subprocess.Popen([sys.executable, "manage.py", "quorate_worker"], cwd=tmp_path, env=environment) as worker:
             try:

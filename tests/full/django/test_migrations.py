@@ -6,6 +6,7 @@ import re
 import pytest
 from sqlalchemy import inspect
 
+from quorate import Lock, SqlBackend
 from quorate.transactions import Coordinator
 from tests.support.databases import mariadb, postgresql
 from tests.support.django.project import Project, only, project
@@ -20,7 +21,7 @@ def use_without_django(project: Project) -> None:
         coordinator = Coordinator(data=project.folder / "data")
         database = coordinator.database("shop", project.async_url, mode="local")
         outbox = database.outbox()
-        async with coordinator:
+        async with coordinator, SqlBackend(project.async_url) as backend, Lock("a", on=backend):
             await database._resource.results.prepare()
             async with database.engine.begin() as connection:
                 await database.is_first_delivery(connection, "billing", "m")
@@ -55,7 +56,7 @@ def test_the_migration_adopts_and_equals_the_tables_that_quorate_creates(project
     assert [] == tables(project)
     project.manage("migrate", "quorate")
 
-    assert (7, own, [(1,)]) == (len(tables(project)), schema(project), project.sql("SELECT * FROM quorate_outbox_claims"))
+    assert (10, own, [(1,)]) == (len(tables(project)), schema(project), project.sql("SELECT * FROM quorate_outbox_claims"))
 
 
 @pytest.mark.exhaustive(keep=1)
@@ -64,15 +65,15 @@ def test_a_reversal_drops_nothing_while_a_message_is_unpublished(project: Projec
     project.python("outbox.send('orders', 7)")
 
     assert "quorate_outbox holds unpublished messages" in project.manage("migrate", "quorate", "zero", code=1)
-    assert 7 == len(tables(project))
+    assert 10 == len(tables(project))
 
 
 def test_the_output_of_sqlmigrate_creates_the_tables(project: Project) -> None:
-    output = "".join(project.manage("sqlmigrate", "quorate", number, "--skip-checks") for number in ("0001", "0002"))
+    output = "".join(project.manage("sqlmigrate", "quorate", number, "--skip-checks") for number in ("0001", "0002", "0003"))
     script = re.sub(r"^(--.*|BEGIN;|COMMIT;)\n", "", output, flags=re.MULTILINE)
     project.sql(*filter(str.strip, script.split(";")))
 
-    assert 7 == len(tables(project))
+    assert 10 == len(tables(project))
 
 
 @only("sqlite")
@@ -114,4 +115,4 @@ def test_the_advice_for_a_dropped_table_restores_it_and_keeps_the_others(project
     for command in reversed(re.findall(r"`manage.py (.+?)`", project.manage("quorate_worker", code=1))):
         project.manage(*command.split())
 
-    assert (7, [(1,)]) == (len(tables(project)), project.sql("SELECT COUNT(*) FROM quorate_inbox"))
+    assert (10, [(1,)]) == (len(tables(project)), project.sql("SELECT COUNT(*) FROM quorate_inbox"))

@@ -28,11 +28,17 @@ def test_the_central_cases_pass(project: Project) -> None:
         "cases.messages.InTestCase",
         "cases.guard",
         "cases.locks",
+        "cases.database_locks",
         "cases.views.Joining",
         "cases.async_views",
         "cases.tracing",
         "cases.isolation",
     )
+
+
+@only("postgresql")
+def test_locks_in_the_database_do_not_outlast_their_test(project: Project) -> None:
+    run_cases(project, "cases.database_locks.LeaksInTestCase")
 
 
 @only("sqlite", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("postgresql", "mariadb")))

@@ -28,6 +28,8 @@ INVALID = [
     ({"DATABASES": {"defualt": {}}}, "unknown key 'defualt'", "Replace it with 'default'"),
     ({"DATABASES": {"default": {"NAME": "my-shop"}}}, "got 'my-shop'", "shop"),
     ({"DATABASES": {"default": {"NAME": "a"}, "other": {"NAME": "a"}}}, "several databases", "different name"),
+    ({"LOCKS": {"DATABASE": "locks"}}, "must be an alias from DATABASES, got 'locks'", "default, other"),
+    ({"LOCKS": "other"}, "must be a dictionary", '{"DATABASE": ...}'),
     ({"OUTBOX": {"PUBLISHER": "shop.missing"}}, "cannot be imported", "dotted path"),
     ({"OUTBOX": {"PUBLISHER": 7}}, "is not a publisher", "function"),
     ({"OUTBOX": {"PUBLISHER": "quorate.transactions.RabbitMQ"}}, "'url'", "OPTIONS"),
