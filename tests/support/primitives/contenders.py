@@ -11,13 +11,12 @@ import signal
 import time
 import traceback
 from collections.abc import Awaitable, Callable
-from itertools import count
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate import Busy, Election, Grant, Lock, LockLost, OncePerPeriod, Semaphore, SqlBackend, Unavailable, claim_token
 from quorate.primitives.backends.sql.wait_queue import Entry
@@ -103,7 +102,7 @@ class Contender:
         self.pid = self._process.pid
 
     def linger(self, is_on: bool) -> None:
-        """While this is on, the process keeps whatever it acquires until it has lost it, and makes its deposit afterwards."""
+        """While this is on, the process keeps whatever it acquires until it has lost it, and completes its deposit afterwards."""
         _flag(self.plan, self.pid).touch() if is_on else _flag(self.plan, self.pid).unlink(missing_ok=True)
 
     def pause(self) -> None:
@@ -174,18 +173,13 @@ class _Program:
         else:
             grant = await (Lock(name, **options) if name == "lock" else Semaphore(name, permits=PERMITS, **options)).acquire()
         try:
-            token = grant.hold.token
-            self.log("granted", name, token)
-            for index in count():
-                if not self.attest(name, grant) or not _flag(self.plan, os.getpid()).exists():
-                    break
-                if not index:
-                    self.log("lingers", name, token)
-                await asyncio.sleep(STEP_S)
+            self.log("granted", name, grant.hold.token)
+            self.attest(name, grant)
             if name == "semaphore":
+                await self.linger(name, grant)
                 await asyncio.sleep(self.rng.uniform(0, 4 * STEP_S))
             else:
-                await self.deposit(name, token)  # It does so even if it knows of its loss, as if it had been paused after a check.
+                await self.deposit(name, grant)
             self.attest(name, grant)
         finally:
             await grant.release()
@@ -196,13 +190,29 @@ class _Program:
             self.log("holds", name, grant.hold.token, at_ns)
         return is_valid
 
-    async def deposit(self, name: str, token: int) -> None:
-        row, balance = ACCOUNTS.c.name == name, None
+    async def linger(self, name: str, grant: Grant) -> None:
+        flag = _flag(self.plan, os.getpid())
+        if flag.exists() and self.attest(name, grant):
+            self.log("lingers", name, grant.hold.token)
+            while self.attest(name, grant) and flag.exists():  # noqa: ASYNC110
+                await asyncio.sleep(STEP_S)
+
+    async def deposit(self, name: str, grant: Grant) -> None:
+        """Reads and writes in separate transactions. In a single one, the row lock alone would prevent a lost update."""
+        row, token = ACCOUNTS.c.name == name, grant.hold.token
+
+        async def claim(connection: AsyncConnection) -> None:
+            await connection.exec_driver_sql(LOCK_TIMEOUTS.get(self.bank.name, "SET innodb_lock_wait_timeout = 1"))
+            if self.plan.ablation != "claims_no_token":
+                await claim_token(sa.select(ACCOUNTS).where(row), token=token, on=connection)
+
         try:
             async with self.bank.begin() as connection:
-                await connection.exec_driver_sql(LOCK_TIMEOUTS.get(self.bank.name, "SET innodb_lock_wait_timeout = 1"))
-                await claim_token(sa.select(ACCOUNTS).where(row), token=token, on=connection)
+                await claim(connection)
                 balance = await connection.scalar(sa.select(ACCOUNTS.c.balance).where(row)) + 1
+            await self.linger(name, grant)
+            async with self.bank.begin() as connection:  # It writes even if it knows of its loss, as if it had been paused after a check.
+                await claim(connection)
                 await connection.execute(ACCOUNTS.update().where(row).values(balance=balance))
                 self.log("commits", name, balance)
         except LockLost:

@@ -231,16 +231,15 @@ async def test_no_fault_causes_a_second_holder_or_a_lost_update(kind: str, seed:
         assert any(each.what == "stale" for each in events), "no former holder has tried to write"
 
 
-async def test_the_checker_finds_a_second_holder_if_a_process_trusts_its_lease_for_too_long(
-    entered: AsyncExitStack, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize(("ablation", "violated"), [("trusts_its_lease_for_too_long", "lock"), ("claims_no_token", "balances")])
+async def test_the_checkers_notice_a_missing_safeguard(ablation: str, violated: str, entered: AsyncExitStack, tmp_path: Path) -> None:
     run = Run(entered, tmp_path, 0)
-    await run.start("postgresql-psycopg", "trusts_its_lease_for_too_long")
+    await run.start("postgresql-psycopg", ablation)
+    await run.inject(run.pause, "lock")
     await run.inject(run.isolate, "lock")
 
     verdicts = await run.verdicts()
-    assert Validity.INVALID == verdicts["lock"].answer
-    assert Validity.VALID == verdicts["balances"].answer  # The tokens still protect them.
+    assert [violated] == [name for name in ("lock", "balances") if verdicts[name].answer is Validity.INVALID]
 
 
 @pytest.mark.parametrize("sql_server", sampled(*FIRST_KINDS, without="sqlite"), indirect=True)
