@@ -1,6 +1,7 @@
 """Every primitive that runs or guards an application's code, in both APIs, with every way in which that code can end.
 
-Each cell checks that the application's own exception arrives, and that another client makes progress afterwards.
+Each cell checks that the application's own exception arrives, and that another client makes progress afterwards. The cells run
+on the in-memory backend, and those of locks, semaphores, elections and periodic jobs also on the SQL backend.
 """
 
 import asyncio
@@ -11,14 +12,22 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from inspect import isawaitable
+from uuid import uuid4
 
 import gevent
 import pytest
+import sqlalchemy
 
 import quorate
 import quorate.sync
 from quorate.backoff import Backoff
+from quorate.sql_engines import make_sync_engine
+from tests.support.databases import mariadb, mysql, mysql8, postgresql
+from tests.support.pgbouncer import pgbouncer
+from tests.support.primitives.sql_backends import sampled, sql_server, sql_url
 from tests.support.waiting import PATIENCE_S, until, wait_until
+
+__all__ = ["mariadb", "mysql", "mysql8", "pgbouncer", "postgresql", "sql_server", "sql_url"]
 
 
 @dataclass(frozen=True)
@@ -70,6 +79,7 @@ class World:
     def __init__(self, api):
         self.q, self.is_sync = APIS[api], api == "sync"
         self.on = self.q.InMemoryBackend()
+        self.new_job = lambda: self.q.OncePerPeriod("x", period="1d", on=self.q.InMemoryBackend(clock=quorate.ManualClock()))
         self.raised = None
 
     def run(self, test):
@@ -224,7 +234,7 @@ def test_a_job_uses_up_an_attempt_unless_it_was_stopped_on_request(w, ending):
 def test_a_periodic_job_runs_again_unless_it_has_succeeded(w, ending):
     @w.run
     async def _():
-        once = w.q.OncePerPeriod("x", period="1d", on=w.q.InMemoryBackend(clock=quorate.ManualClock()))
+        once = w.new_job()
         await w.expect_own_exception(once(w.function(ENDINGS[ending])))
         assert ("succeeded" if ending in SUCCESSES else "failed") == (await done(once.last_run())).state
         again = await done(once(w.function(ENDINGS["return"]))())
@@ -363,3 +373,60 @@ def test_a_generator_that_is_abandoned_in_a_reference_cycle_is_closed(w, primiti
         del cycle
         await w.until(lambda: closed)
         await progress(w, block)
+
+
+ON_SQL = ["Lock", "Lock with on_loss=event", "Lock.all", "Semaphore", "Candidacy"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "sql_server", sampled("postgresql-asyncpg", "pgbouncer-psycopg", "mariadb-asyncmy", "mysql-asyncmy", "sqlite"), indirect=True
+)
+class TestSql:
+    """Each cell also checks that it has left no row, because a lock that merely expires would let the next client make progress too."""
+
+    @pytest.fixture
+    def w(self, w, sql_url):
+        w.on = w.q.SqlBackend(sql_url)
+        w.new_job = lambda: w.q.OncePerPeriod(f"x{uuid4().hex}", period="5000w", on=w.on)
+        engine = make_sync_engine(sql_url)
+
+        def rows():
+            with engine.connect() as connection:
+                if not sqlalchemy.inspect(connection).has_table("quorate_locks"):
+                    return set()
+                return set(connection.exec_driver_sql("SELECT name, token FROM quorate_locks WHERE token > 0"))
+
+        earlier = rows()
+        yield w
+        if w.is_sync:
+            w.on.close()
+        left = rows() - earlier
+        engine.dispose()
+        assert set() == left
+
+    @crossed(ENDINGS)
+    @pytest.mark.parametrize("primitive", ON_SQL)
+    def test_a_block(self, w, ending, primitive):
+        test_a_block_passes_the_exception_on_and_holds_nothing(w, ending, primitive)
+
+    @crossed(ENDINGS)
+    def test_a_decorator(self, w, ending):
+        test_a_decorator_passes_the_exception_on_and_admits_the_next_call(w, ending, "Lock")
+
+    @crossed(ENDINGS)
+    def test_a_periodic_job(self, w, ending):
+        test_a_periodic_job_runs_again_unless_it_has_succeeded(w, ending)
+
+    @crossed(FAILURES)
+    def test_a_leader_function_that_is_retried(self, w, ending, caplog, monkeypatch):
+        test_a_failed_leader_function_is_logged_and_called_again(w, ending, caplog, monkeypatch)
+
+    @crossed(FAILURES)
+    def test_a_leader_function_that_fails_the_block(self, w, ending, caplog):
+        test_by_default_a_failed_leader_function_resigns_at_once_and_fails_the_block(w, ending, caplog)
+
+    @pytest.mark.parametrize("api", APIS)
+    @pytest.mark.parametrize("primitive", ON_SQL)
+    def test_an_abandoned_generator(self, w, primitive, monkeypatch, request):
+        test_a_generator_that_is_abandoned_in_a_reference_cycle_is_closed(w, primitive, monkeypatch, request)
