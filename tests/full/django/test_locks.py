@@ -2,6 +2,7 @@
 
 import os
 
+import django
 import pytest
 
 from tests.support.databases import mariadb, mysql, postgresql
@@ -62,6 +63,15 @@ def test_a_declaration_does_not_connect_and_missing_tables_ask_for_a_migration(p
     assert [] == project.sql("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
     project.database["NAME"] = "missing"
     project.python(JOB + "Lock('a', on=backend)")
+
+
+@pytest.mark.skipif(django.VERSION < (5, 1), reason="Django has had a connection pool since version 5.1")
+@only("postgresql")
+def test_the_backend_does_not_use_the_pool_of_django(project: Project) -> None:
+    project.manage("migrate")
+    project.database["OPTIONS"] = {"pool": {"min_size": -1}}  # Any use of this pool fails.
+
+    assert "ran\n" == project.python(RUN + "; connection.settings_dict['OPTIONS'].clear()")
 
 
 @only("sqlite")
