@@ -1,6 +1,7 @@
 """The public class of the SQL backend, with its waiters, holders and job records. It can be imported without SQLAlchemy."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from importlib.util import find_spec
@@ -38,8 +39,8 @@ _shared: "WeakValueDictionary[object, SharedSource]" = WeakValueDictionary()
 class SqlBackend(Backend):
     """A backend that stores locks, semaphores, elections and the records of `OncePerPeriod` in PostgreSQL, MariaDB, MySQL or SQLite.
 
-    The backend opens one connection of its own, which the backends with the same URL or engine share. It can be created without a running
-    event loop, and used in any number of event loops. It does not support read-write locks or lock delay.
+    The backend can be created without a running event loop. In each loop, it opens one connection of its own, which the backends with the
+    same URL or engine share. It does not support read-write locks or lock delay.
 
     After a failover to an asynchronous replica, two processes may hold the same lock for up to its `ttl`.
 
@@ -156,14 +157,14 @@ def _source_of(database: object, *, create_tables: bool) -> "SharedSource":
         url = with_async_driver(database.url)  # This refuses an in-memory database.
     elif isinstance(database, str | URL):
         names_driver = "+" in str(database).partition(":")[0]
+        if isinstance(database, str) and re.match(r"\s*(?!sqlite)[\w+]+://[^:/]*:.*@.*@", database):  # Errors would show the rest.
+            raise BadRequest("the URL has a second @; in the password and in parameters, write @ as %40")
         url = with_async_driver(database)
         database = url if names_driver else url.set(drivername=url.get_backend_name())  # The default driver also works on Windows.
     else:
         raise BadRequest(
             f"database must be a URL or an AsyncEngine, got {type(database).__name__}; for a plain Engine, use quorate.sync.SqlBackend"
         )
-    if url.get_backend_name() != "sqlite" and "@" in f"{url.host} {url.database} {list(url.query)}":
-        raise BadRequest("the URL has an @ after its host; in the password, write @ as %40")  # Later errors would show the password's end.
     if (source := _shared.get((database, create_tables))) is None:
         source = SharedSource(database if isinstance(database, AsyncEngine) else make_engine(database), creates_tables=create_tables)
         if url.get_backend_name() != "sqlite":  # SQLite keeps no connection, and a relative path can change its meaning.

@@ -18,7 +18,7 @@ from typing import Any, ClassVar, NamedTuple
 from quorate.primitives.backends.sql.tables import COLUMNS, create_statement, escaped, key_of, unescaped
 
 LOCK_WAIT_S = 1
-"""How long the server lets a statement wait for a row or table lock. An abandoned statement would otherwise occupy a connection."""
+"""How long the server lets a statement wait for a row or table lock. Renewals wait meanwhile."""
 INSERT_ENTRY = "INSERT INTO quorate_locks (id, queue, token, ttl_ms, expires_ms, name, description)"
 
 Rows = Sequence[Sequence[Any]]
@@ -35,6 +35,7 @@ class Failure(Enum):
     READ_ONLY = auto()
     NOT_DURABLE = auto()
     LOST = auto()
+    SILENT = auto()
     OTHER = auto()
 
 
@@ -108,7 +109,7 @@ class Database(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Closes the connection without waiting for the server."""
+        """Closes the connection in an orderly way. After `abort`, it does not wait for the server."""
 
     @abstractmethod
     def failure(self, error: BaseException) -> Failure:
@@ -195,7 +196,9 @@ class Database(ABC):
         return bool(await self.change([write], f"SELECT 1 {entry}"))
 
     async def delete_record(self, name: str) -> None:
-        await self.change([f"DELETE FROM quorate_runs WHERE job = '{key_of('once', name)}'"])
+        record = f"FROM quorate_runs WHERE job = '{key_of('once', name)}'"
+        for token, version in await self.fetch(f"SELECT token, version {record}"):
+            await self.change([f"DELETE {record} AND token = {token} AND version = {version}"])
 
     async def _fetch_if_created(self, query: str) -> Rows:
         try:

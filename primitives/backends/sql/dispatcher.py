@@ -3,7 +3,6 @@
 Invariants:
 
 - Renewals go first. They wait for at most one other batch, however many contenders are waiting.
-- A request stays pending until it has been answered or its sender has withdrawn it, so a failure loses nothing.
 - An entry is lost one TTL after its last successful renewal was sent, which is before the database lets anyone delete its row.
 """
 
@@ -15,7 +14,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import islice
 from secrets import token_hex
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from quorate.backoff import Backoff
 from quorate.clock import Cancellable, LoopTiming, sleep, to_ms
@@ -23,18 +22,15 @@ from quorate.errors import Forbidden, QuorateError, Unavailable, recreated
 from quorate.logs import application_logger
 from quorate.primitives.backends.inactivity import inactivity_timeout
 from quorate.primitives.backends.per_loop import PerLoop
-from quorate.primitives.backends.sql.database import REFUSALS, Database, Leave, Row
+from quorate.primitives.backends.sql.database import REFUSALS, Database, Failure, Leave, Row
+from quorate.primitives.backends.sql.lane import ATTEMPT_S_MAX, ATTEMPT_S_MIN, BATCH_MAX, Lane
 from quorate.primitives.backends.sql.link import Failed, Link, Source
 from quorate.primitives.backends.sql.wait_queue import REMOVED, Entry, WaitQueue
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_set
 
 T = TypeVar("T")
 
-BATCH_MAX = 200
-"""The number of requests in one batch. The results fit into a socket's buffer, so the server commits even if the client is paused."""
 RENEWALS_PER_TTL = 3
-ATTEMPT_S_MIN, ATTEMPT_S_MAX = 2.0, 16.0
-"""The limits of the time after which a silent connection is replaced. In between, it is twice the duration of the previous attempt."""
 RESPONSE_S = 10.0
 """How long a caller waits while no request of its kind succeeds."""
 RELEASE_S = 5.0
@@ -44,22 +40,6 @@ IDLE_S = 30.0
 """How long an unused connection stays open. Firewalls drop connections that are idle for some minutes."""
 SWEEP_MS = 60_000
 """The interval at which a process that takes locks deletes the expired rows of all queues, including those that nobody uses again."""
-
-
-class Lane(Generic[T]):
-    """The pending requests of one kind, oldest first."""
-
-    def __init__(
-        self,
-        send: Callable[[Database, list[T]], Awaitable[None]],
-        give_up: Callable[[T, QuorateError], None] | None = None,
-        size_max: int = BATCH_MAX,
-    ) -> None:
-        self.send, self.give_up, self.size_max = send, give_up, size_max
-        self.pending: dict[T, object] = {}
-        """Each value changes when its request is made again, so that a batch in flight does not count as the answer."""
-        self.success_count = self.failure_count = 0
-        self.limit_s = ATTEMPT_S_MIN
 
 
 @dataclass(eq=False)
@@ -106,10 +86,12 @@ class Dispatcher:
         self._polls = Lane(self._send_polls, self._fail_poll)
         self._joins = Lane(self._send_joins, self._fail_join)
         self._calls = Lane(self._send_call, self._fail_call, size_max=1)
-        self._sweeps: Lane[None] = Lane(self._sweep, lambda *_: self._sweeps.pending.clear())
+        self._sweeps: Lane[None] = Lane(self._sweep)
         self._lanes: list[Lane[Any]] = [self._departures, self._polls, self._joins, self._calls, self._sweeps]
         self._renewal: tuple[int, Cancellable] | None = None
         self._sweep_at_ms = 0
+        self._is_exiting = False
+        """True once `asyncio.run` has cancelled all tasks. Their releases must still be sent, but nobody would cancel an idle task."""
         self._has_work = asyncio.Event()
         self._tasks = BackgroundTasks()
         self._task: asyncio.Task[None] | None = None
@@ -117,8 +99,9 @@ class Dispatcher:
     async def join(self, entry: Entry) -> None:
         """Waits until the entry is decided. Whatever the outcome, the caller must call `leave` eventually."""
         self._request(self._joins, entry)
-        await self._wait(self._joins, entry.answered, RESPONSE_S)
-        await entry.decided.wait()
+        await self._wait(entry.answered, RESPONSE_S, self._joins)
+        if not entry.decided.is_set():
+            await (self._wait(entry.decided, RESPONSE_S) if entry.wanted.timeout == 0 else entry.decided.wait())
 
     def _queue_of(self, entry: Entry) -> WaitQueue | None:
         return self._queues.get((entry.queue, entry.wanted.permits))
@@ -143,14 +126,14 @@ class Dispatcher:
     async def wait_for(self, departure: Departure) -> None:
         """Waits until the row is deleted, or the database has turned out to be unavailable."""
         with suppress(Unavailable):
-            await self._wait(self._departures, departure.done, RELEASE_S)
+            await self._wait(departure.done, RELEASE_S, self._departures)
 
     async def call(self, operation: Callable[[Database], Awaitable[T]]) -> T:
         """Runs an operation, which is retried if its connection fails."""
         call = Call(operation, asyncio.Event())
         self._request(self._calls, call)
         try:
-            await self._wait(self._calls, call.done, RESPONSE_S)
+            await self._wait(call.done, RESPONSE_S, self._calls)
         finally:
             self._calls.pending.pop(call, None)
         if call.error is not None:
@@ -167,9 +150,10 @@ class Dispatcher:
             task, self._task = self._task, None
             await cancel_all(task)
 
-    async def _wait(self, lane: Lane[Any], done: asyncio.Event, limit_s: float) -> None:
+    async def _wait(self, done: asyncio.Event, limit_s: float, lane: Lane[Any] | None = None) -> None:
+        """Raises Unavailable after `limit_s`. With a lane, that time starts over with each of its successes."""
         try:
-            async with inactivity_timeout(self.timing, lambda: lane.success_count, limit_s):
+            async with inactivity_timeout(self.timing, lambda: 0 if lane is None else lane.success_count, limit_s):
                 await done.wait()
         except TimeoutError:
             raise Unavailable(self.failure or f"{self._source} did not respond within {limit_s:g} s") from None
@@ -178,60 +162,59 @@ class Dispatcher:
         lane.pending[request] = object()
         self._has_work.set()
         if self._task is None or self._task.done() or self._task.cancelling():
-            # When `asyncio.run` has cancelled all tasks, their releases still need to be sent, but nobody would cancel an idle task again.
-            is_exiting = self._task is not None and bool(self._task.cancelling())
+            self._is_exiting |= self._task is not None and bool(self._task.cancelling())
             # The caller's context could make the engine's listeners choose a tenant, and with it another table.
-            self._task = Context().run(self._tasks.start, self._run(0 if is_exiting else IDLE_S))
+            self._task = Context().run(self._tasks.start, self._run())
 
-    @property
     def _has_requests(self) -> bool:
         return any(lane.pending for lane in [self._renewals, *self._lanes])
 
-    async def _run(self, idle_s: float) -> None:
+    async def _run(self) -> None:
         link = Link(self._source, self._on_connected)
         try:
-            while self._has_requests:
+            while self._has_requests():
+                await self._send_renewals(link)
                 for lane in self._lanes:
-                    while self._renewals.pending and await self._send(link, self._renewals):
-                        pass
                     if lane.pending:
                         await self._send(link, lane)
-                if idle_s and not self._has_requests:
+                        await self._send_renewals(link)
+                if not self._has_requests() and (self._entries or not self._is_exiting):
                     self._has_work.clear()
-                    await wait_until_set(self._has_work, idle_s)
+                    await wait_until_set(self._has_work, IDLE_S)
             self._task = None
         finally:
             await link.close()
 
-    async def _send(self, link: Link, lane: Lane[T]) -> bool:
-        """Makes one attempt to send the oldest requests of a lane. Returns True if it has succeeded."""
+    async def _send_renewals(self, link: Link) -> None:
+        # While the server is silent, other requests would only use up the time that the locks have left.
+        while self._renewals.pending and await self._send(link, self._renewals) in (None, Failure.SILENT):
+            pass
+
+    async def _send(self, link: Link, lane: Lane[T]) -> Failure | None:
+        """Makes one attempt to send the oldest requests of a lane, and returns its failure."""
 
         async def send(database: Database) -> None:
-            if batch := dict(islice(lane.pending.items(), lane.size_max)):  # Requests can be withdrawn while the link connects.
+            if batch := lane.oldest():  # Requests can be withdrawn while the link connects.
                 await lane.send(database, list(batch))
-            for request, value in batch.items():
-                if lane.pending.get(request) is value:
-                    del lane.pending[request]
+            lane.on_success(batch)
 
-        began_ms = self.timing.now_ms()
+        limit_s, began_ms, failure = lane.limit_s, self.timing.now_ms(), None
+        if limit_s > ATTEMPT_S_MIN and self._entries:  # There must be time for a renewal on another connection.
+            limit_s = min(limit_s, max(ATTEMPT_S_MIN, min(entry.left_ms for entry in self._entries.values()) / 3000))
         try:
-            await link.run(send, lane.limit_s)
+            await link.run(send, limit_s)
+            self.failure = ""
         except Failed as failed:
-            self.failure = failed.error.message
-            if failed.is_final and lane.give_up is not None:
-                for request in list(islice(lane.pending, lane.size_max)):
-                    lane.give_up(request, recreated(failed.error))
+            self.failure, failure = failed.error.message, failed.failure
+            lane.on_failure(failed)
+            self._sweeps.pending.clear()  # The next sweep is early enough.
             for departure in [each for each in self._departures.pending if each.deadline_ms < began_ms]:
                 del self._departures.pending[departure]
                 departure.done.set()
-            lane.failure_count += 1
-        else:
-            self.failure, lane.failure_count = "", 0
-            lane.success_count += 1
         lane.limit_s = min(max(ATTEMPT_S_MIN, 2 * (self.timing.now_ms() - began_ms) / 1000), ATTEMPT_S_MAX)
-        if lane.failure_count and lane.pending:
+        if failure is not None and lane.pending:
             await sleep(self.timing, to_ms(BACKOFF_S.delay(lane.failure_count - 1)))
-        return not lane.failure_count
+        return failure
 
     def _on_connected(self) -> None:
         for queue in self._queues.values():  # Notifications may have been missed.
@@ -310,6 +293,8 @@ class Dispatcher:
             else:
                 entry.valid_until_ms = sent_ms + entry.ttl_ms
                 entry.is_described = entry.is_described or descriptions[entry.id] == entry.describe()
+        if database.is_listening and not self._queues:  # Each notification in the database wakes the server process of every listener.
+            await database.stop_listening()
 
     async def _send_departures(self, database: Database, departures: list[Departure]) -> None:
         entries = [departure.entry for departure in departures]
@@ -337,8 +322,7 @@ class Dispatcher:
             queue.waiting[entry.id] = entry
         if entry.wanted.timeout == 0:
             queue.trying[entry.id] = entry
-        else:
-            entry.answered.set()
+        entry.answered.set()
         self._request(self._polls, queue)
 
     def _forget_if_empty(self, queue: WaitQueue) -> None:
@@ -388,8 +372,6 @@ class Dispatcher:
         call.done.set()
 
     async def _sweep(self, database: Database, _: list[None]) -> None:
-        if database.is_listening and not self._queues:  # Each notification in the database wakes the server process of every listener.
-            await database.stop_listening()
         if expired := await database.expired(BATCH_MAX):
             await database.delete_expired(expired)
         if len(expired) == BATCH_MAX:

@@ -6,7 +6,7 @@ include it in a transaction.
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -20,10 +20,10 @@ from quorate.primitives.backends.sql.database import Database, Failure
 from quorate.primitives.backends.sql.postgresql import Asyncpg, Psycopg
 from quorate.primitives.backends.sql.scripts import MySQL, SQLite
 from quorate.primitives.backends.sql.tables import COLUMNS, create_statement
-from quorate.tasks import BackgroundTasks
+from quorate.tasks import BackgroundTasks, cancel_all, timeout_after
 
-ABORT_S = 0.1
-"""How long an operation may take to notice that its connection has been aborted, before its task is cancelled."""
+CLOSE_S = 1.0
+"""How long a connection may take to cancel its statement and to close, before it is aborted."""
 DATABASES: dict[str, type[Database]] = {
     "asyncpg": Asyncpg,
     "psycopg": Psycopg,
@@ -63,6 +63,8 @@ class Source:
         try:
             connection = await AsyncEngine(Engine(engine.pool.recreate(), engine.dialect, engine.url)).connect()
         except (TypeError, ProgrammingError) as error:
+            if getattr(_root(error), "sqlstate", None):
+                raise  # The server has sent it.
             raise BadRequest(f"the driver rejected the connection settings for {self}: {_text_of(error)}") from None
         try:
             if self.check is not None:
@@ -78,10 +80,10 @@ class Source:
 
 
 class Failed(Exception):
-    """An attempt has failed, and its connection has been closed."""
+    """An attempt has failed, and its connection is being closed."""
 
-    def __init__(self, error: QuorateError, *, is_final: bool) -> None:
-        self.error = error
+    def __init__(self, error: QuorateError, failure: Failure, *, is_final: bool) -> None:
+        self.error, self.failure = error, failure
         self.is_final = is_final
         """True if a new connection has failed in a way that an immediate retry would repeat."""
 
@@ -100,55 +102,57 @@ class Link:
         """Runs an operation, and abandons it after `limit_s`. Raises Failed."""
         is_new, driver = self._database is None, self._source.engine.dialect.driver
         database = self._database = self._database or DATABASES[driver](driver, self._source.open)
-        task = self._tasks.spawn(self._connect_and_run(database, operation) if is_new else _awaited(operation(database)))
+        task = self._tasks.spawn(self._connect_and_run(database, operation, is_new=is_new))
         try:
             for _ in range(CHECK_COUNT):  # A single timeout would mistake a blocked event loop for a silent server.
                 if (await asyncio.wait([task], timeout=limit_s / CHECK_COUNT))[0]:
                     break
         finally:
-            if is_silent := not task.done():
-                database.abort()
-                await asyncio.wait([task], timeout=ABORT_S)
+            if is_silent := not task.done() or task.cancelled():
+                # The driver then cancels the statement, which would otherwise occupy a server process while it waits for a replica.
                 task.cancel()
-                task.add_done_callback(lambda task: task.cancelled() or task.exception())
-        if is_silent or task.cancelled():
-            await self.close()
-            raise Failed(Unavailable(f"{self._source} did not respond within {limit_s:.0f} s"), is_final=False)
+                self._discard(task)
+        if is_silent:
+            raise Failed(Unavailable(f"{self._source} did not respond within {limit_s:.0f} s"), Failure.SILENT, is_final=False)
         if (error := task.exception()) is not None:
-            await self.close()
+            self._discard(task)
             raise self._explain(database, error, is_new=is_new) from error
 
     async def close(self) -> None:
+        self._discard()
+        await self._tasks.wait()
+
+    def _discard(self, *tasks: "asyncio.Task[None]") -> None:
         database, self._database = self._database, None
         if database is not None:
-            with suppress(Exception):  # Drivers raise many different errors for a connection that is already lost.
-                await database.close()
+            self._tasks.start(_close(database, tasks))
 
-    async def _connect_and_run(self, database: Database, operation: Operation) -> None:
-        await database.connect()
-        if self._lacks_tables:
-            self._lacks_tables = False
-            await database.create_tables()
-        self._on_connected()
+    async def _connect_and_run(self, database: Database, operation: Operation, *, is_new: bool) -> None:
+        if is_new:
+            await database.connect()
+            if self._lacks_tables:
+                self._lacks_tables = False
+                await database.create_tables()
+            self._on_connected()
         await operation(database)
 
     def _explain(self, database: Database, error: BaseException, *, is_new: bool) -> Failed:
         if isinstance(error, QuorateError):
-            return Failed(error, is_final=True)
+            return Failed(error, Failure.OTHER, is_final=True)
         failure, server, text = database.failure(_root(error)), self._source, _text_of(error)
         explained: QuorateError
         match failure:
             case Failure.CONFLICT:
                 hint = "; give the locks a file that the application does not write to" if database.vendor == "sqlite" else ""
-                return Failed(Unavailable(f"{server} is busy: {text}{hint}"), is_final=False)
+                return Failed(Unavailable(f"{server} is busy: {text}{hint}"), failure, is_final=False)
             case Failure.MISSING if server.creates_tables:
                 self._lacks_tables = True
-                return Failed(Unavailable(f"{server} has no tables for locks yet: {text}"), is_final=False)
+                return Failed(Unavailable(f"{server} has no tables for locks yet: {text}"), failure, is_final=False)
             case Failure.MISSING:
                 explained = BadRequest(f"{server} has no tables for locks. {server.missing_tables_remedy or _set_up(database)}")
-            case Failure.FORBIDDEN:
+            case Failure.FORBIDDEN if database.grantee:
                 explained = Forbidden(f"{server} denied a privilege that locks need: {text}. {_set_up(database)}")
-            case Failure.LOGIN:
+            case Failure.LOGIN | Failure.FORBIDDEN:
                 explained = Forbidden(f"{server} rejected the login: {text}")
             case Failure.READ_ONLY:
                 remedy = "make the file and its directory writable" if database.vendor == "sqlite" else "connect to the primary"
@@ -158,15 +162,25 @@ class Link:
                     f"{server} has innodb_flush_log_at_trx_commit = 0, so a crash could give a held lock to a second process. As an "
                     "administrator, run SET GLOBAL innodb_flush_log_at_trx_commit = 1, and change the option file too"
                 )
-            case Failure.LOST:
+            case Failure.LOST | Failure.SILENT:
                 explained = Unavailable(f"{server} cannot be reached: {text}")
             case Failure.OTHER:
                 explained = own_refusal(f"{server} rejected the request: {text}")
-        return Failed(explained, is_final=is_new)  # An old connection may have been closed, or may lead to a former primary.
+        return Failed(explained, failure, is_final=is_new)  # An old connection may have been closed, or may lead to a former primary.
 
 
-async def _awaited(work: Awaitable[None]) -> None:
-    await work
+async def _close(database: Database, tasks: "Sequence[asyncio.Task[None]]") -> None:
+    try:
+        with suppress(Exception):  # Drivers raise many different errors for a connection that is already lost.
+            async with timeout_after(CLOSE_S):
+                if tasks:
+                    await asyncio.wait(tasks)
+                await database.close()
+    finally:
+        database.abort()
+        await cancel_all(*tasks)
+        with suppress(Exception):
+            await database.close()
 
 
 def _root(error: BaseException) -> BaseException:

@@ -8,6 +8,7 @@ Behind a pooler, the connection has no session state: it neither prepares named 
 
 import asyncio
 import json
+import re
 import socket
 from abc import abstractmethod
 from collections import Counter
@@ -24,11 +25,12 @@ FAILURES = {
     **dict.fromkeys(("23505", "42P07", "42710"), Failure.CONFLICT),  # Another process is creating the tables.
     **dict.fromkeys(("42501", "3F000"), Failure.FORBIDDEN),
     **dict.fromkeys(("08", "53", "57"), Failure.LOST),
-    "28": Failure.LOGIN,
+    **dict.fromkeys(("28", "3D000"), Failure.LOGIN),
     "25006": Failure.READ_ONLY,
     "42P01": Failure.MISSING,
 }
 """The meaning of each SQLSTATE, or of its class."""
+LOGIN_ERRORS = r"FATAL: .*(authentication failed|permission denied|does not exist|pg_hba)"
 NOW = "CAST(floor(extract(epoch FROM clock_timestamp()) * 1000) AS bigint)"
 TRANSACTION_SETTINGS = f"""
     SELECT set_config('lock_timeout', '{LOCK_WAIT_S}s', true),
@@ -81,11 +83,12 @@ RENEW = f"""
 """
 LEAVE = f"""
     WITH batch AS (SELECT batch.* FROM ({TRANSACTION_SETTINGS}) AS settings, {BATCH} AS batch(id text, queue text, staying_count bigint)),
-    gone AS (DELETE FROM quorate_locks WHERE id = ANY(ARRAY(SELECT id FROM batch)) AND token > 0 RETURNING id)
+    gone AS (DELETE FROM quorate_locks WHERE id = ANY(ARRAY(SELECT id FROM batch)) AND coalesce(token, 0) > 0 RETURNING id)
     {RESULT} SELECT id, id IN (SELECT id FROM gone),
         (SELECT token {QUEUE} AND id NOT IN (SELECT id FROM batch) ORDER BY token OFFSET staying_count LIMIT 1) IS NOT NULL
     FROM batch
 """
+"""The statement that deletes rows. With a plain `token > 0`, statistics of an empty table make the planner scan the wrong index."""
 NOTIFY = f"""
     SELECT pg_notify('quorate_' || process, concat_ws(' ', queue, permits, max(token)))
     FROM {BATCH} AS batch(queue text, permits bigint),
@@ -129,7 +132,7 @@ class PostgreSQL(Database):
 
     def failure(self, error: BaseException) -> Failure:
         if not (state := getattr(error, "sqlstate", None)):  # libpq reports no SQLSTATE for a failed login.
-            return Failure.LOGIN if "authentication failed" in str(error) else Failure.LOST
+            return Failure.LOGIN if re.search(LOGIN_ERRORS, str(error)) else Failure.LOST
         return FAILURES.get(state) or FAILURES.get(state[:2], Failure.OTHER)
 
     def literal(self, text: str) -> str:
@@ -192,7 +195,8 @@ class Asyncpg(PostgreSQL):
             self._connection.terminate()
 
     async def close(self) -> None:
-        self.abort()
+        if self._connection is not None:
+            await self._connection.close()  # This first completes the cancellation of a statement.
 
     async def _execute(self, statements: str) -> None:
         await self._connection.execute(statements)
@@ -235,7 +239,6 @@ class Psycopg(PostgreSQL):
         await self._configure()
 
     def abort(self) -> None:
-        # If its task were cancelled instead, psycopg would wait for the server to confirm a cancellation.
         with suppress(Exception), socket.socket(fileno=socket.dup(self._connection.fileno())) as copy:
             copy.shutdown(socket.SHUT_RDWR)
 

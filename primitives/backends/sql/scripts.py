@@ -11,11 +11,11 @@ from quorate.primitives.backends.sql.database import INSERT_ENTRY, LOCK_WAIT_S, 
 from quorate.primitives.backends.sql.tables import counter_of
 
 MYSQL_FAILURES = {
-    **dict.fromkeys((1020, 1205, 1213, 1412), Failure.CONFLICT),
+    **dict.fromkeys((1020, 1205, 1213, 1317, 1412, 1969, 3024), Failure.CONFLICT),
     **dict.fromkeys((1142, 1143), Failure.FORBIDDEN),
-    **dict.fromkeys((1044, 1045, 1130, 1698), Failure.LOGIN),
+    **dict.fromkeys((1044, 1045, 1049, 1130, 1698), Failure.LOGIN),
     **dict.fromkeys((1290, 1792, 1836), Failure.READ_ONLY),
-    **dict.fromkeys((1040, 1053, 1927, 4031), Failure.LOST),
+    **dict.fromkeys((1040, 1047, 1053, 1152, 1158, 1159, 1160, 1161, 1180, 1203, 1226, 1927, 4031), Failure.LOST),
     1146: Failure.MISSING,
 }
 MYSQL_CLIENT_ERRORS = range(2000, 3000)

@@ -16,6 +16,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     """Parametrize it indirectly. The test module must import the fixtures of the servers, with `own_redis` for Redis."""
     match request.param:
         case "sqlite":
+            (tmp_path / "locks.db").touch()
             yield f"sqlite:///{tmp_path}/locks.db"
         case "redis":
             yield f"redis://127.0.0.1:{request.getfixturevalue('own_redis').port}/1"

@@ -8,7 +8,7 @@ from sqlalchemy import NullPool
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate import Busy, Lock, LockRequest, Semaphore, SqlBackend, Unavailable
-from quorate.primitives.backends.sql import dispatcher, wait_queue
+from quorate.primitives.backends.sql import dispatcher, lane, wait_queue
 from quorate.primitives.backends.sql.link import DATABASES
 from quorate.primitives.backends.sql.tables import counter_of, key_of
 from tests.contracts.backends import LONG_S, lock, name, start_waiter
@@ -81,7 +81,8 @@ async def test_a_lost_request_or_response_is_retried_without_a_second_row(sql_wo
 
 @on("postgresql-psycopg", only=SERVERS)
 async def test_a_silent_connection_is_replaced_and_its_delayed_request_blocks_nobody(sql_world, name, monkeypatch):
-    monkeypatch.setattr(dispatcher, "ATTEMPT_S_MIN", 0.2)
+    for module in dispatcher, lane:
+        monkeypatch.setattr(module, "ATTEMPT_S_MIN", 0.2)
     backend = await connected(sql_world)
     with sql_world.relays[backend][0].stalled():
         hold = await backend.acquire(lock(name))
@@ -152,6 +153,74 @@ async def test_a_waiter_on_postgresql_is_notified_also_after_its_connection_was_
             await other.contenders("lock", name)
         await hold.release()
         await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
+
+
+@on(only=SERVERS)
+async def test_a_row_that_an_operator_has_locked_does_not_stop_the_renewals_of_other_locks(new_sql_world):
+    backend = await connected(new_sql_world)
+    blocked, *others = await asyncio.gather(*(backend.acquire(lock(str(number))) for number in range(10)))
+    engine = create_async_engine(new_sql_world.url, poolclass=NullPool, connect_args=new_sql_world.connect_args)
+    async with engine.connect() as operator:
+        await operator.exec_driver_sql(f"DELETE FROM quorate_locks WHERE id = '{blocked.entry.id}'")
+        first_deadline_ms = blocked.entry.valid_until_ms
+        for hold in blocked, *others:
+            hold.entry.renew_at_ms = 0
+        blocked._dispatcher._request_renewals()
+        await until(lambda: all(hold.entry.valid_until_ms > first_deadline_ms for hold in others))
+
+    await asyncio.gather(*(hold.release() for hold in (blocked, *others)))
+
+
+@on(only="^pgbouncer")
+async def test_abandoned_statements_do_not_pile_up_while_the_table_is_locked(new_sql_world, monkeypatch):
+    for module in dispatcher, lane:
+        monkeypatch.setattr(module, "ATTEMPT_S_MIN", 0.2)
+    backend, seen = await connected(new_sql_world), set()
+
+    async def has_replaced_its_statement():
+        waiting = await new_sql_world.execute(
+            "SELECT pid, query_start FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        )
+        seen.update(waiting)
+        return len(seen) >= 2 and len(waiting) == 1
+
+    engine = create_async_engine(new_sql_world.url, poolclass=NullPool, connect_args=new_sql_world.connect_args)
+    async with engine.connect() as operator:
+        await operator.exec_driver_sql("LOCK TABLE quorate_locks")
+        acquiring = asyncio.create_task(backend.acquire(lock("a")))
+        await until(has_replaced_its_statement)
+
+    await (await acquiring).release()
+
+
+@on(only="^postgresql")
+async def test_no_statement_scans_the_table_although_it_was_analyzed_while_empty(new_sql_world):
+    async def rows_read():
+        await backend.close()  # A server process reports its statistics at the latest when it exits.
+
+        async def has_exited():
+            return [(1,)] == await new_sql_world.execute("SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()")
+
+        await until(has_exited)
+        [(count,)] = await new_sql_world.execute("SELECT sum(idx_tup_read) FROM pg_stat_user_indexes")
+        return count + (await new_sql_world.execute("SELECT sum(seq_tup_read) FROM pg_stat_user_tables"))[0][0]
+
+    backend = await connected(new_sql_world)
+    await new_sql_world.execute(
+        "ALTER TABLE quorate_locks SET (autovacuum_enabled = off)",
+        "VACUUM ANALYZE quorate_locks",
+        "INSERT INTO quorate_locks SELECT n, n, n, 1, 9e15, '', '' FROM generate_series(1, 10000) AS n",
+    )
+    backend._dispatchers.get()._sweep_at_ms = 2**62
+    before = await rows_read()
+    for _ in range(10):
+        hold = await backend.acquire(lock("a"))
+        waiting = await start_waiter(backend, lock("a"))
+        await hold.proclaim("renewed")
+        await hold.release()
+        await (await waiting).release()
+
+    assert 0 < await rows_read() - before < 10_000
 
 
 @on(only="^pgbouncer")

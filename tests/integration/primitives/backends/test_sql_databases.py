@@ -74,6 +74,13 @@ async def test_a_user_without_privileges_gets_the_statements_that_make_locks_wor
     assert await job.reset()
 
 
+@on(only=SERVERS)
+async def test_a_database_that_does_not_exist_is_not_mistaken_for_an_outage(sql_world):
+    async with SqlBackend(sql_world.url.set(database="mistyped")) as backend:
+        with pytest.raises(Forbidden, match="rejected the login"):
+            await use(backend)
+
+
 @on(only="^(mariadb|mysql)")
 async def test_a_wrong_password_is_refused_without_being_shown(sql_world):
     async with SqlBackend(sql_world.url.set(password="hunter2")) as backend:
@@ -101,6 +108,7 @@ async def test_a_server_that_refuses_connections_is_unavailable(scheme, rest):
         (lambda: SqlBackend(create_async_engine("sqlite+aiosqlite:///:memory:")), "in-memory"),
         (lambda: SqlBackend("redis://localhost"), "not supported"),
         (lambda: SqlBackend("postgresql://app:hunter@two/three@db/shop"), "write @ as %40"),
+        (lambda: SqlBackend("mysql://app:hunter@two?three@db/shop"), "write @ as %40"),
         (lambda: SqlBackend("shop"), "cannot be parsed"),
         (lambda: SqlBackend(create_engine("sqlite:///a.db")), r"quorate\.sync\.SqlBackend"),
         (lambda: SqlBackend("sqlite:///a.db", create_tables="no"), "create_tables"),
