@@ -19,7 +19,6 @@ from quorate.primitives.backends.sql.wait_queue import REMOVED, Entry
 from quorate.primitives.backends.waiter import Waiter, contender_of, reject_cluster_only_features
 from quorate.primitives.errors import LockLost
 from quorate.sql_tables import guard_autogenerate
-from quorate.tasks import wait_until_set
 
 if TYPE_CHECKING:
     from sqlalchemy import URL
@@ -187,7 +186,7 @@ class SqlWaiter(Waiter):
             raise  # The event loop has been closed.
         except BaseException:
             if self._departure is not None:  # If the program exits now, the other waiters would have to wait for the row to expire.
-                await wait_until_set(self._departure.done, LEAVE_S)
+                await self.dispatcher.wait_for(self._departure, LEAVE_S)
             raise
 
     async def _join_and_wait(self) -> LockHandle:

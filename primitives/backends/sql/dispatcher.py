@@ -24,7 +24,7 @@ from quorate.primitives.backends.inactivity import inactivity_timeout
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.backends.sql.database import REFUSALS, Database, Failure, Leave, Row
 from quorate.primitives.backends.sql.lane import ATTEMPT_S_MAX, ATTEMPT_S_MIN, BATCH_MAX, Lane
-from quorate.primitives.backends.sql.link import Failed, Link, Source
+from quorate.primitives.backends.sql.link import CLOSE_S, Failed, Link, Source
 from quorate.primitives.backends.sql.wait_queue import REMOVED, Entry, WaitQueue
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_set
 
@@ -123,10 +123,12 @@ class Dispatcher:
             departure.done.set()
         return departure
 
-    async def wait_for(self, departure: Departure) -> None:
+    async def wait_for(self, departure: Departure, limit_s: float | None = None) -> None:
         """Waits until the row is deleted, or the database has turned out to be unavailable."""
         with suppress(Unavailable):
-            await self._wait(departure.done, RELEASE_S, self._departures)
+            await self._wait(departure.done, limit_s or RELEASE_S, self._departures)
+        if self._is_exiting and not self._entries and self._tasks.running:  # Nobody else waits for the connection to close.
+            await asyncio.wait(self._tasks.running, timeout=CLOSE_S)
 
     async def call(self, operation: Callable[[Database], Awaitable[T]]) -> T:
         """Runs an operation, which is retried if its connection fails."""

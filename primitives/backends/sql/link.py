@@ -178,9 +178,9 @@ async def _close(database: Database, tasks: "Sequence[asyncio.Task[None]]") -> N
                 await database.close()
     finally:
         database.abort()
-        await cancel_all(*tasks)
-        with suppress(Exception):
-            await database.close()
+    await cancel_all(*tasks)
+    with suppress(Exception):
+        await database.close()
 
 
 def _root(error: BaseException) -> BaseException:

@@ -21,7 +21,7 @@ WAITERS_READ_MAX = 100
 TOKEN_MAX = 2**63 - 1
 POLL_MS_MIN, POLL_MS_MAX = 4, 250
 """The limits of the polling interval of the first waiter. The n-th waiter's interval is n times as long."""
-HOLD_PER_POLL = 16
+HOLD_PER_POLL = 32
 """The first waiter polls at this fraction of the time for which the queue has not moved, so a handover is short compared with the hold."""
 DISTANT_POLL_MS_MAX = 1_000
 NOTIFIED_POLL_MS_MAX = 5_000

@@ -1,6 +1,9 @@
 """The SQL backend when requests are lost, delayed or concurrent, and what it costs."""
 
 import asyncio
+import re
+import subprocess
+import sys
 from contextlib import asynccontextmanager, suppress
 
 import pytest
@@ -360,3 +363,35 @@ async def test_a_thousand_locks_of_one_process_are_renewed_in_a_few_requests(new
     assert sum(sizes) / len(sizes) > 50
     await asyncio.gather(*(hold.release() for hold in holds))
     assert 0 == await new_sql_world.row_count()
+
+
+EXITING = """
+import asyncio, sys
+from quorate import Lock, SqlBackend
+
+backend, entered = SqlBackend(sys.argv[1]), asyncio.Event()
+
+async def hold():
+    async with Lock("outer", on=backend, ttl=300):
+        try:
+            async with Lock("inner", on=backend, ttl=300):
+                entered.set()
+                await asyncio.Event().wait()
+        finally:
+            await backend.contenders("lock", "outer")
+
+async def main():
+    tasks = [asyncio.create_task(hold()) for _ in range(2)]
+    await entered.wait()
+
+asyncio.run(main())
+"""
+
+
+@on()
+async def test_asyncio_run_releases_the_locks_of_the_tasks_that_it_cancels_and_leaves_nothing_pending(new_sql_world):
+    url = new_sql_world.url.render_as_string(hide_password=False)
+    ended = await asyncio.to_thread(subprocess.run, [sys.executable, "-X", "dev", "-c", EXITING, url], capture_output=True, text=True)
+
+    assert 0 == ended.returncode and not re.search("pending|never|unclosed|Traceback", ended.stderr), ended.stderr
+    assert [] == await new_sql_world.execute("SELECT name FROM quorate_locks WHERE token > 0")
