@@ -3,17 +3,19 @@
 Invariants:
 
 - Declaring a primitive on the backend reads no setting and opens nothing. Each operation looks up the storage of the current configuration.
-- While Django's tests run, the backend uses a test database or memory, and never a real database.
+- While Django's tests run, the backend uses a test database or a temporary file, and never a real database.
 """
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from tempfile import mkstemp
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, finalize
 
 from django.db import connections
 from sqlalchemy import URL
@@ -23,9 +25,7 @@ from quorate.django.engines import check_location_outside_pool, engine_for, is_i
 from quorate.errors import QuorateError
 from quorate.primitives.backends import interface as aio
 from quorate.primitives.backends.interface import Contender, JobRecords, LockHandle, LockRequest, prefix_of
-from quorate.primitives.backends.memory import InMemoryBackend
 from quorate.primitives.backends.sql.backend import SqlBackend
-from quorate.primitives.backends.waiter import reject_cluster_only_features
 from quorate.sync.backends import Backend
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.django_internals import is_testing
@@ -71,13 +71,14 @@ class Storage:
         self.configuration, self.runtime, self.is_for_tests = configuration, current_runtime(), is_testing()
         self.holds: WeakKeyDictionary[LockHandle, asyncio.AbstractEventLoop] = WeakKeyDictionary()
         """The locks that tests have acquired, with their event loops."""
-        self._file: Path | None = None
-        self.backend: InMemoryBackend | SqlBackend
         alias = configuration.lock_database.alias
         if is_in_memory(alias) or (self.is_for_tests and not is_test_database(alias)):
-            self.backend = InMemoryBackend()
-            return
-        self._file = sqlite_file(alias)
+            descriptor, name = mkstemp(SQLITE_SUFFIX)  # An InMemoryBackend could not be shared by several event loops.
+            os.close(descriptor)
+            self._file: Path | None = Path(name)
+            finalize(self, Path(name).unlink, missing_ok=True)
+        else:
+            self._file = sqlite_file(alias)
         database = URL.create("sqlite", database=str(self._file)) if self._file else engine_for(configuration.lock_database)
         # A test may forbid Django's connections, which the location check needs.
         is_migrated = self._file is None and not self.is_for_tests
@@ -93,11 +94,10 @@ class Storage:
             if loop is self.runtime.loop:
                 hold.lose("was released at the end of the test")
                 await hold.release()
-        if isinstance(self.backend, SqlBackend):
-            if self._file is None:
-                with suppress(QuorateError):  # An error here would keep Django from rolling the test back.
-                    await self.backend._call(lambda database: database.change(["DELETE FROM quorate_locks", "DELETE FROM quorate_runs"]))
-            await self.backend.close()
+        if self._file is None:
+            with suppress(QuorateError):  # An error here would keep Django from rolling the test back.
+                await self.backend._call(lambda database: database.change(["DELETE FROM quorate_locks", "DELETE FROM quorate_runs"]))
+        await self.backend.close()
         if self._file is not None:
             self._file.unlink(missing_ok=True)
 
@@ -140,7 +140,6 @@ class ProjectBackend(aio.Backend):
         super()._check(wanted)
 
     async def acquire(self, wanted: LockRequest) -> LockHandle:
-        reject_cluster_only_features(wanted, "SQL")  # A test in memory must not accept what production refuses.
         storage = self._storage()
         hold = await storage.backend.acquire(wanted)
         if storage.is_for_tests:
@@ -179,8 +178,9 @@ backend: Backend = Backend(lambda: project_backend)
 `quorate.sync`. It has the guarantees of `quorate.SqlBackend`.
 
 It opens a connection of its own to the database `QUORATE["LOCKS"]["DATABASE"]`, which is "default" by default, and needs the tables of
-`manage.py migrate`. On SQLite, it uses a file beside the database, such as `db.sqlite3.locks`, or memory if the database is in memory.
+`manage.py migrate`. On SQLite, it uses a file beside the database, such as `db.sqlite3.locks`, or a temporary file if the database is in
+memory.
 """
 
 async_backend: aio.Backend = project_backend
-"""The same backend for the asyncio primitives of `quorate`, as in asynchronous views. Their locks exclude those on `backend`."""
+"""The counterpart of `backend` for the asyncio primitives of `quorate`, as in asynchronous views. Both use the same locks."""

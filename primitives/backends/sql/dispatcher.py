@@ -34,7 +34,7 @@ RENEWALS_PER_TTL = 3
 RESPONSE_S = 10.0
 """How long a caller waits while no request of its kind succeeds."""
 RELEASE_S = 5.0
-"""The same limit for a release, which then continues in the background. It leaves time to replace a silent connection."""
+"""How long a release waits before it continues in the background. The time suffices to replace a silent connection."""
 BACKOFF_S = Backoff(0.005, 0.5)
 IDLE_S = 30.0
 """How long an unused connection stays open. Firewalls drop connections that are idle for some minutes."""

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from quorate.logs import application_logger
 from quorate.primitives.backends.sql.database import INSERT_ENTRY, LOCK_WAIT_S, Database, Failure, Head, Join, Joined, Leave, Rows
 from quorate.primitives.backends.sql.tables import counter_of
 from quorate.sql_engines import is_behind_pooler
@@ -106,6 +107,10 @@ HEADS = f"""
     FROM {BATCH} AS batch(index int, queue text, row_count bigint, token_max bigint),
         LATERAL (SELECT id, token, expires_ms, description {QUEUE} AND token <= token_max ORDER BY token LIMIT row_count) AS head
 """
+OTHER_SCHEMAS = """
+    SELECT CAST(CAST(relnamespace AS regnamespace) AS text) FROM pg_class
+    WHERE relname = 'quorate_locks' AND oid <> to_regclass('quorate_locks') ORDER BY 1 LIMIT 10
+"""
 
 
 class PostgreSQL(Database):
@@ -144,6 +149,15 @@ class PostgreSQL(Database):
     async def change(self, statements: Sequence[str], query: str = "") -> Rows:
         await self._execute("; ".join([TRANSACTION_SETTINGS, *statements]))
         return await self.fetch(query) if query else []
+
+    async def create_tables(self) -> None:
+        await super().create_tables()
+        if others := await self.fetch(OTHER_SCHEMAS):
+            application_logger().warning(
+                "other schemas of this database have tables for locks too, and their locks do not exclude those of this process",
+                schemas=",".join(schema for (schema,) in others),
+                fix="give all users of a lock the same search_path",
+            )
 
     async def join(self, joins: Sequence[Join]) -> dict[str, Joined]:
         batch, counts = [], Counter[str]()

@@ -329,3 +329,14 @@ async def test_after_a_move_to_another_backend_the_error_says_how_to_reset_the_s
     async with engine.begin() as db:
         await db.execute(account.update().values(fence=0))
     await claim(InMemoryBackend())
+
+
+@on(only="^postgresql")
+async def test_tables_in_a_second_schema_are_reported_when_they_are_created(new_sql_world, caplog):
+    await new_sql_world.execute("CREATE SCHEMA billing")
+    async with SqlBackend(new_sql_world.url.update_query_dict({"options": "-csearch_path=billing"})) as backend:
+        await use(backend)
+    assert "other schemas" not in caplog.text
+
+    await use(await new_sql_world.backend())
+    assert "other schemas" in caplog.text and "billing" in caplog.text

@@ -98,6 +98,11 @@ class Use(TransactionTestCase):
             assert 202 == self.client.get("/try").status_code
         assert 200 == self.client.get("/try").status_code
 
+    def test_an_asynchronous_view_can_take_a_lock_after_a_thread_has(self):
+        with Lock("another", on=backend):
+            pass
+        assert 200 == self.client.get("/try").status_code
+
     def test_an_election_has_a_leader(self):
         election = Election("a", on=backend)
         assert election.campaign().token == next(election.observe()).token
