@@ -52,8 +52,8 @@ _HOST_AND_PORT = re.compile(r"\[?(?P<host>.*?)\]?(?::(?P<port>\d+))?")
 def check_supported(backend: str, driver: str) -> None:
     """Raises BadRequest if the database or the driver is not supported."""
     if driver not in DRIVERS.get(backend, ()):
-        choices = ", ".join(f"{name}+{driver}" for name, drivers in DRIVERS.items() for driver in drivers)
-        raise BadRequest(f"the URL scheme {backend}+{driver} is not supported; use one of {choices}")
+        choices = ", ".join([*DRIVERS, *(f"{name}+{driver}" for name, drivers in DRIVERS.items() for driver in drivers)])
+        raise BadRequest(f"the URL scheme {backend}{driver and '+'}{driver} is not supported; use one of {choices}")
 
 
 def make_engine(database: object, **options: Any) -> AsyncEngine:

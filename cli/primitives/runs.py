@@ -49,7 +49,7 @@ def runs(
             output.table([Column("NAME"), Column("CALLED (UTC)"), Column("STATE"), Column("PROCESS")], rows)
     if not is_found:
         if not invocation.json:
-            output.line("no runs are recorded")
+            output.line("no runs are recorded" if name is None else f"no runs of {name!r} are recorded")
         raise ExitWith(Exit.NO if name else Exit.OK)
 
 

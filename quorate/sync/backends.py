@@ -151,7 +151,10 @@ def _asyncio_client(client: Any) -> Any:
     if isinstance(client, redis.asyncio.Redis | redis.asyncio.RedisCluster):
         return client
     if not isinstance(client, redis.Redis | redis.RedisCluster):
-        raise BadRequest(f"redis must be a redis.Redis or a client from redis.asyncio, got {client!r:.80}")
+        raise BadRequest(
+            f"redis must be a redis.Redis or a client from redis.asyncio, got a value of type {type(client).__name__}; "
+            "for a URL, pass redis.Redis.from_url(url)"
+        )
     pool = getattr(client, "connection_pool", None)
     if pool is None or pool.connection_class not in (redis.Connection, redis.SSLConnection, redis.UnixDomainSocketConnection):
         raise BadRequest(f"for Sentinel, Redis Cluster or a custom connection class, pass a client from redis.asyncio, got {client!r:.80}")
@@ -181,5 +184,8 @@ class ZooKeeperBackend(_ServerBackend):
 def asyncio_backend(on: Client | Backend) -> aio.Backend:
     """Returns the asyncio backend of this process for a primitive's `on` argument."""
     if not isinstance(on, Client | Backend):
-        raise BadRequest(f"`on` must be a client or a backend from quorate.sync, got {on!r:.80}; use quorate.sync.connect() to create one")
+        raise BadRequest(
+            f"`on` must be a client or a backend from quorate.sync, got a value of type {type(on).__module__}.{type(on).__name__}; "
+            "use quorate.sync.connect() or quorate.sync.SqlBackend() to create one"
+        )
     return backend_of(on._inner)

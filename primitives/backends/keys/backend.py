@@ -116,7 +116,8 @@ def backend_of(on: Client | Backend) -> Backend:
         return on
     if not isinstance(on, Client):
         raise BadRequest(
-            f"`on` must be an asyncio client or backend, got {on!r:.80}; for a synchronous one, import the primitive from `quorate.sync`"
+            f"`on` must be an asyncio client or backend, got a value of type {type(on).__name__}; pass a database URL or an engine as "
+            "SqlBackend(...). For a synchronous client or backend, import the primitive from `quorate.sync`"
         )
     backend = on.kept.get(KeyBackend)
     if not isinstance(backend, KeyBackend):

@@ -149,7 +149,10 @@ class RedisBackend(Backend):
         from redis.asyncio import Redis, RedisCluster
 
         if not isinstance(redis, Redis | RedisCluster):
-            raise BadRequest(f"redis must be a Redis or RedisCluster client from redis.asyncio, got {redis!r:.80}")
+            raise BadRequest(
+                f"redis must be a Redis or RedisCluster client from redis.asyncio, got a value of type {type(redis).__name__}; "
+                "for a URL, pass redis.asyncio.Redis.from_url(url)"
+            )
         self.redis = redis
         self.timing = LoopTiming()
         self.background = BackgroundTasks()

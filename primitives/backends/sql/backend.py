@@ -145,7 +145,7 @@ class SqlBackend(Backend):
 
 
 def _source_of(database: object, *, create_tables: bool) -> "SharedSource":
-    from sqlalchemy import URL
+    from sqlalchemy import URL, Engine
     from sqlalchemy.ext.asyncio import AsyncEngine
 
     from quorate.primitives.backends.sql.dispatcher import SharedSource
@@ -161,9 +161,8 @@ def _source_of(database: object, *, create_tables: bool) -> "SharedSource":
         url = with_async_driver(database)
         database = url if names_driver else url.set(drivername=url.get_backend_name())  # The default driver also works on Windows.
     else:
-        raise BadRequest(
-            f"database must be a URL or an AsyncEngine, got {type(database).__name__}; for a plain Engine, use quorate.sync.SqlBackend"
-        )
+        hint = "; use quorate.sync.SqlBackend" if isinstance(database, Engine) else ""
+        raise BadRequest(f"database must be a URL or an AsyncEngine, got {type(database).__name__}{hint}")
     if (source := _shared.get((database, create_tables))) is None:
         source = SharedSource(database if isinstance(database, AsyncEngine) else make_engine(database), creates_tables=create_tables)
         if url.get_backend_name() != "sqlite":  # SQLite keeps no connection, and a relative path can change its meaning.

@@ -8,7 +8,6 @@ Invariants:
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -124,9 +123,12 @@ class Dispatcher:
         return departure
 
     async def wait_for(self, departure: Departure, limit_s: float | None = None) -> None:
-        """Waits until the row is deleted, or the database has turned out to be unavailable."""
-        with suppress(Unavailable):
+        """Waits until the row is deleted, or the database has turned out to be unavailable. After `limit_s`, `close` still waits."""
+        try:
             await self._wait(departure.done, limit_s or RELEASE_S, self._departures)
+        except Unavailable as error:
+            if limit_s is None:
+                self._fail_departure(departure, error)
         if self._is_exiting and not self._entries and self._tasks.running:  # Nobody else waits for the connection to close.
             await asyncio.wait(self._tasks.running, timeout=CLOSE_S)
 

@@ -31,7 +31,7 @@ FAILURES = {
     "42P01": Failure.MISSING,
 }
 """The meaning of each SQLSTATE, or of its class."""
-LOGIN_ERRORS = r"FATAL: .*(authentication failed|permission denied|does not exist|pg_hba)"
+LOGIN_ERRORS = r"no password supplied|FATAL: .*(authentication failed|permission denied|does not exist|pg_hba)"
 NOW = "CAST(floor(extract(epoch FROM clock_timestamp()) * 1000) AS bigint)"
 TRANSACTION_SETTINGS = f"""
     SELECT set_config('lock_timeout', '{LOCK_WAIT_S}s', true),

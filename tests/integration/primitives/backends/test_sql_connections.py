@@ -97,13 +97,14 @@ async def test_a_silent_connection_is_replaced_and_its_delayed_request_blocks_no
 
 
 @on(only=SERVERS)
-async def test_a_server_that_stays_silent_is_unavailable(sql_world, name, monkeypatch):
+async def test_a_server_that_stays_silent_is_unavailable(sql_world, name, monkeypatch, caplog):
     backend = await connected(sql_world)
     hold = await backend.acquire(lock(name))
     monkeypatch.setattr(dispatcher, "RESPONSE_S", 0.2)
     monkeypatch.setattr(dispatcher, "RELEASE_S", 0.2)
     with sql_world.cut_off(backend):
         await hold.release()
+        assert "cannot release a lock yet" in caplog.text
         for call in backend.acquire(lock(name)), backend.contenders("lock", name):
             with pytest.raises(Unavailable, match="did not respond"):
                 await call

@@ -7,6 +7,7 @@ import pytest
 from sqlalchemy import BigInteger, Column, MetaData, NullPool, Table, create_engine, event, select, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
+import quorate.sync
 from quorate import (
     BadRequest,
     Busy,
@@ -129,6 +130,15 @@ async def test_an_unknown_parameter_or_a_missing_file_is_a_bad_request(url, tmp_
             await backend.contenders("lock", "a")
 
     assert [] == list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("api", [quorate, quorate.sync])
+def test_a_url_in_place_of_an_object_is_refused_without_its_password(api):
+    url = "redis://app:hunter2@127.0.0.1/0"
+    for make, advice in (lambda: api.RedisBackend(url), "from_url"), (lambda: api.Lock("a", on=url), "SqlBackend"):
+        with pytest.raises(BadRequest, match=advice) as refused:
+            make()
+        assert "hunter2" not in str(refused.value)
 
 
 async def test_features_that_need_a_cluster_are_refused(tmp_path):
