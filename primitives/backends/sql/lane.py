@@ -1,6 +1,6 @@
 """The pending requests of one kind in the SQL backend, and how they are batched.
 
-Invariant: a request stays pending until it has been answered, has failed for good, or has been withdrawn by its sender.
+Invariant: a request stays pending until it has been answered, has failed permanently, or has been withdrawn by its sender.
 """
 
 from collections.abc import Awaitable, Callable

@@ -12,14 +12,16 @@ import re
 import socket
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from quorate.logs import application_logger
 from quorate.primitives.backends.sql.database import INSERT_ENTRY, LOCK_WAIT_S, Database, Failure, Head, Join, Joined, Leave, Rows
 from quorate.primitives.backends.sql.tables import counter_of
 from quorate.sql_engines import is_behind_pooler
+
+T = TypeVar("T")
 
 FAILURES = {
     **dict.fromkeys(("40001", "40P01", "55P03", "57014"), Failure.CONFLICT),
@@ -32,10 +34,13 @@ FAILURES = {
 }
 """The meaning of each SQLSTATE, or of its class."""
 LOGIN_ERRORS = r"no password supplied|FATAL: .*(authentication failed|permission denied|does not exist|pg_hba)"
+CANCELLED_WAIT = "01000", "SyncRepWaitForLSN"
+"""The SQLSTATE and the source function of the only sign that a commit has not reached the synchronous standby."""
 NOW = "CAST(floor(extract(epoch FROM clock_timestamp()) * 1000) AS bigint)"
 TRANSACTION_SETTINGS = f"""
     SELECT set_config('lock_timeout', '{LOCK_WAIT_S}s', true),
-        CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END
+        CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END,
+        set_config('client_min_messages', 'warning', true)
 """
 SESSION_SETTINGS = f"""
     SET lock_timeout = '{LOCK_WAIT_S}s'; SET default_transaction_isolation = 'read committed'; SET enable_seqscan = off; SET jit = off
@@ -121,6 +126,7 @@ class PostgreSQL(Database):
     for_share = "FOR SHARE"
     _is_pooled = True
     _channel = ""
+    _is_unreplicated = False
 
     async def _configure(self) -> None:
         self._is_pooled = await is_behind_pooler(self._driver, self._connection)
@@ -135,6 +141,16 @@ class PostgreSQL(Database):
     @abstractmethod
     async def _query(self, query: str, *parameters: str) -> Rows: ...
 
+    def _on_notice(self, state: str, function: str) -> None:
+        self._is_unreplicated |= (state, function) == CANCELLED_WAIT
+
+    async def _replicated(self, change: Awaitable[T]) -> T:
+        """Treats a commit that a failover could lose like a lost response, so that it is repeated."""
+        result = await change
+        if self._is_unreplicated:
+            raise ConnectionError("the wait for the synchronous standby was cancelled")
+        return result
+
     def failure(self, error: BaseException) -> Failure:
         if not (state := getattr(error, "sqlstate", None)):  # libpq reports no SQLSTATE for a failed login.
             return Failure.LOGIN if re.search(LOGIN_ERRORS, str(error)) else Failure.LOST
@@ -147,7 +163,7 @@ class PostgreSQL(Database):
         return await self._query(query)
 
     async def change(self, statements: Sequence[str], query: str = "") -> Rows:
-        await self._execute("; ".join([TRANSACTION_SETTINGS, *statements]))
+        await self._replicated(self._execute("; ".join([TRANSACTION_SETTINGS, *statements])))
         return await self.fetch(query) if query else []
 
     async def create_tables(self) -> None:
@@ -165,11 +181,12 @@ class PostgreSQL(Database):
             place = {"counter": counter_of(each.queue), "number": number, "size": len(joins), "earlier_count": counts[each.queue]}
             batch.append(each._asdict() | place)
             counts[each.queue] += 1
-        return {id: Joined(token, is_holder) for id, token, is_holder in await self._query(JOIN, json.dumps(batch))}
+        rows = await self._replicated(self._query(JOIN, json.dumps(batch)))
+        return {id: Joined(token, is_holder) for id, token, is_holder in rows}
 
     async def renew(self, descriptions: Mapping[str, str | None]) -> dict[str, int]:
         batch = [{"id": id, "description": description} for id, description in descriptions.items()]
-        return dict(map(tuple, await self._query(RENEW, json.dumps(batch))))
+        return dict(map(tuple, await self._replicated(self._query(RENEW, json.dumps(batch)))))
 
     async def leave(self, leaves: Sequence[Leave]) -> set[str]:
         counts = Counter(each.queue for each in leaves)
@@ -202,6 +219,7 @@ class Asyncpg(PostgreSQL):
         self._connection = await self._open()
         if self._connection.is_in_transaction():  # A "connect" listener of the application's engine has begun it.
             await self._execute("COMMIT")
+        self._connection.add_log_listener(lambda _, notice: self._on_notice(notice.sqlstate, notice.server_source_function))
         await self._configure()
 
     def abort(self) -> None:
@@ -249,6 +267,7 @@ class Psycopg(PostgreSQL):
         self._connection = await self._open()
         await self._connection.commit()  # A "connect" listener of the application's engine may have begun a transaction.
         await self._connection.set_autocommit(True)
+        self._connection.add_notice_handler(lambda notice: self._on_notice(notice.sqlstate, notice.source_function))
         self._connection.add_notify_handler(lambda notification: self._on_notification(notification.payload))
         await self._configure()
 

@@ -23,9 +23,10 @@ from quorate import (
     claim_token,
 )
 from tests.contracts.backends import lock, name, start_waiter
-from tests.support.databases import MariaDB, MySQL, new_user, running
+from tests.support.databases import MariaDB, MySQL, PostgreSQL, new_user, running
 from tests.support.ports import reserved_port
 from tests.support.primitives.sql_backends import SqlWorld, on
+from tests.support.replication import cancel_waits, configure
 from tests.support.waiting import PATIENCE_S, until
 
 __all__ = ["name"]
@@ -200,6 +201,26 @@ async def test_mysql_settings_that_would_break_a_lock_are_refused_even_for_an_ad
 
             await server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 1")
             assert await use(backend)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("driver", PostgreSQL.drivers)
+async def test_a_lock_is_not_granted_if_an_operator_cancels_the_wait_for_the_synchronous_standby(driver):
+    with running(PostgreSQL, "") as server:
+        async with SqlBackend(server.url("", driver)) as backend:
+            await use(backend)
+            await configure(server, "synchronous_standby_names", "absent")
+
+            async def has_ended():
+                await cancel_waits(server)
+                return acquiring.done()
+
+            await server.execute("CHECKPOINT")  # The checkpointer publishes the setting to the other processes.
+            acquiring = asyncio.create_task(backend.acquire(lock("a")))
+            await until(has_ended)
+            with pytest.raises(Unavailable, match="synchronous standby"):
+                await acquiring
+            await configure(server, "synchronous_standby_names", "")
 
 
 async def test_a_read_only_sqlite_file_is_refused(tmp_path):
