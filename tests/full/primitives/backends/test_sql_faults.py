@@ -273,6 +273,8 @@ async def test_a_process_that_is_paused_at_any_moment_blocks_nobody_beyond_its_t
             assert max(left_ms.scalars(), default=0) <= TTL_S * 1000
         return True
 
+    # SQLAlchemy reads the server's settings in a transaction, once in each process. That transaction locks nothing.
+    await until(lambda: len({each.pid for each in journal.since() if each.what == "granted"}) == PROCESS_COUNT, "all have connected")
     for index in range(PAUSE_COUNT):
         began_ns = monotonic_ns()
         await until(lambda began_ns=began_ns: any(each.what == "granted" for each in journal.since(began_ns)), "a grant")
