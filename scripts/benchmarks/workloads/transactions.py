@@ -63,6 +63,7 @@ from quorate import QuorateError, connect
 from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.quantiles import quantile
+from quorate.sql_engines import CONNECTIONS_MAX
 from quorate.testkit import closed_loop
 from quorate.testkit.comparison.transactions.observations import AccountObserver
 from quorate.testkit.comparison.transactions.transfers import (
@@ -78,7 +79,6 @@ from quorate.testkit.databases import servers
 from quorate.transactions import Coordinator, Database, Outcome, RolledBack, SagaContext
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import GROUP, Branch, BranchState, Mode
-from quorate.transactions.sql.dialect import CONNECTIONS_MAX
 
 ACCOUNTS = 10_000
 """The number of accounts. It is large enough that two transactions rarely contend for a row."""

@@ -1,3 +1,5 @@
+"""The servers and worlds of the SQL backend's tests."""
+
 from tests.support.databases import mariadb, mysql, mysql8, postgresql
 from tests.support.pgbouncer import pgbouncer
 from tests.support.primitives.backends import entered

@@ -34,7 +34,7 @@ async def account(server: Server) -> AsyncIterator[Account]:
     [
         ("two words", "sqlite+aiosqlite://", "local", "name must be"),
         ("bank", "no address with secret", "xa", "cannot be parsed"),
-        ("bank", "oracle://ada:secret@host/bank", "xa", "not supported; use one of postgresql\\+asyncpg"),
+        ("bank", "oracle://ada:secret@host/bank", "xa", "not supported; use one of postgresql, .*postgresql\\+asyncpg"),
         ("bank", "postgresql+psycopg2://ada:secret@host/bank", "xa", "not supported"),
         ("bank", "sqlite+aiosqlite:///bank.db", "xa", 'mode="local"'),
     ],
