@@ -103,6 +103,11 @@ class Database(ABC):
     @abstractmethod
     async def connect(self) -> None: ...
 
+    @property
+    def can_cancel(self) -> bool:
+        """True if the driver can cancel a statement without blocking the event loop."""
+        return True
+
     @abstractmethod
     def abort(self) -> None:
         """Makes the current operation fail without waiting for the server."""

@@ -109,8 +109,10 @@ class Link:
                     break
         finally:
             if is_silent := not task.done() or task.cancelled():
-                # The driver then cancels the statement, which would otherwise occupy a server process while it waits for a replica.
-                task.cancel()
+                if database.can_cancel:
+                    task.cancel()  # The driver cancels the statement, which would occupy a server process while it waits for a replica.
+                else:
+                    database.abort()
                 self._discard(task)
         if is_silent:
             raise Failed(Unavailable(f"{self._source} did not respond within {limit_s:.0f} s"), Failure.SILENT, is_final=False)

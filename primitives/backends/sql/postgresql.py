@@ -271,6 +271,13 @@ class Psycopg(PostgreSQL):
         self._connection.add_notify_handler(lambda notification: self._on_notification(notification.payload))
         await self._configure()
 
+    @property
+    def can_cancel(self) -> bool:
+        import psycopg
+
+        # Before psycopg 3.2 or libpq 17, a cancellation holds the GIL until the server has responded.
+        return self._connection is None or (hasattr(psycopg, "capabilities") and psycopg.capabilities.has_cancel_safe())
+
     def abort(self) -> None:
         with suppress(Exception), socket.socket(fileno=socket.dup(self._connection.fileno())) as copy:
             copy.shutdown(socket.SHUT_RDWR)
