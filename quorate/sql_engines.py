@@ -1,4 +1,4 @@
-"""Creates engines from a database URL in the form that hosting providers issue.
+"""Creates engines from a database URL in the form that hosting providers issue, and unwraps their errors.
 
 A security parameter is either honoured or refused, never ignored. Sources: "Connection Strings" in the libpq manual, and "Command Options
 for Encrypted Connections" in the MySQL manual.
@@ -14,7 +14,7 @@ from urllib.parse import unquote, urlencode
 from sqlalchemy import create_engine, event
 from sqlalchemy.engine import URL, Engine, make_url
 from sqlalchemy.engine import Dialect as EngineDialect
-from sqlalchemy.exc import ArgumentError, NoSuchModuleError
+from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from quorate.errors import BadRequest
@@ -107,6 +107,22 @@ def make_sync_engine(database: str | URL) -> Engine:
         engine = create_engine(url, **POOL_OPTIONS)
         _configure_mysql_tls(engine, tls)
         return engine
+
+
+def root(error: BaseException) -> BaseException:
+    """Returns the driver's own error, which SQLAlchemy wraps once or twice."""
+    while True:
+        inner = error.orig if isinstance(error, DBAPIError) else None
+        if inner is None:
+            return error
+        error = inner
+
+
+def first_line(error: BaseException) -> str:
+    """Returns the first line of the driver's message. The other lines repeat the statement and its parameters."""
+    cause = root(error)
+    message = cause.args[1] if len(cause.args) == 2 else cause  # MariaDB drivers put the error number first.
+    return str(message).strip().partition("\n")[0] or type(cause).__name__
 
 
 def _scheme(url: URL) -> tuple[str, str]:

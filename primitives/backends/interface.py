@@ -11,7 +11,8 @@ A backend provides these guarantees, unless its `caveat` attribute says otherwis
 import asyncio
 import math
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, cast
 
@@ -20,8 +21,9 @@ from quorate.clock import to_ms
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX, LEASE_TTL_MS_MAX
 from quorate.cluster.kv_api.loss import LossEvent
 from quorate.cluster.wire.request_limits import check_size
-from quorate.errors import BadRequest
+from quorate.errors import BadRequest, Unavailable, Uncertain
 from quorate.logs import warn_once
+from quorate.tasks import timeout_after
 
 PREFIX = "_quorate/"
 """The prefix of all keys that the primitives store."""
@@ -34,6 +36,8 @@ DELETED = 0
 TTL_S_MAX = LEASE_TTL_MS_MAX / 1000
 OBSERVE_S = 1.0
 """The polling interval for a backend that does not report changes."""
+RECORD_RETRY_S = 0.1
+"""The backoff before a job's record is written again."""
 COUNT_MAX = (1 << 31) - 1
 """The upper limit for count arguments such as `permits`. It exceeds the capacity of any cluster, but is small enough for 64-bit sums and
 for Lua numbers in Redis.
@@ -194,6 +198,18 @@ class JobRecords(ABC):
     @abstractmethod
     async def delete(self, name: str) -> bool:
         """Deletes a record. Returns True if there was one."""
+
+    async def _write_with_retries(self, name: str, hold: LockHandle, attempt: Callable[[], Awaitable[bool]]) -> bool:
+        """Retries for as long as the lock was certain to be held, because a job whose success is not recorded runs again."""
+        if not (left_ms := hold._left_ms):
+            return False
+        with suppress(TimeoutError):
+            async with timeout_after(left_ms / 1000):
+                while True:
+                    with suppress(Unavailable):
+                        return await attempt()
+                    await asyncio.sleep(RECORD_RETRY_S)
+        raise Uncertain(f"the server did not confirm the record of the job {name} within {left_ms / 1000:.1f} s")
 
 
 class Backend(RenamedMembers, ABC):

@@ -23,6 +23,7 @@ from quorate.django.results import check_table, read_result, store_result
 from quorate.django.statements import insert_unless_present
 from quorate.errors import BadRequest, Refused, Uncertain, own_refusal
 from quorate.interruptions import is_interruption
+from quorate.sql_engines import first_line
 from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.transactions.actions.actions import TccAction
@@ -32,7 +33,7 @@ from quorate.transactions.client.current import open_transaction
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase, admit
-from quorate.transactions.sql.dialect import Failure, first_line
+from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.evidence import proof
 from quorate.transactions.sql.postgresql import Unacknowledged
 from quorate.transactions.sql.tables import Mark, Row, row

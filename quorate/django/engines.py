@@ -19,12 +19,11 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.django.configuration import VENDORS, DatabaseSettings, InvalidSetting
 from quorate.errors import BadRequest, Unavailable
-from quorate.sql_engines import make_engine, make_psycopg_engine
+from quorate.sql_engines import first_line, make_engine, make_psycopg_engine
 from quorate.sync.bridge.calls import call_in_thread
 from quorate.sync.django_internals import is_testing
 from quorate.transactions.outbox.tables import OUTBOX
 from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.dialect import first_line
 
 PSYCOPG_ARGUMENTS = ("context", "cursor_factory", "connection_factory", "row_factory", "prepare_threshold", "autocommit")
 """The arguments of psycopg that shape Django's cursors. All its other arguments are libpq parameters."""

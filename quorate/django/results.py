@@ -7,8 +7,9 @@ from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.errors import BadRequest
+from quorate.sql_engines import first_line
 from quorate.transactions.resources import BranchId
-from quorate.transactions.sql.dialect import Failure, first_line
+from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.urls import DIALECTS
 
 REMEDIES = {Failure.MISSING: "run `manage.py migrate --database {}`", Failure.FORBIDDEN: "grant SELECT, INSERT and DELETE on it"}

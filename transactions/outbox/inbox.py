@@ -13,13 +13,14 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
 from quorate.inputs.arguments import check_column_text
+from quorate.sql_engines import root
 from quorate.transactions.actions.writes import admit_inbox_record
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX
 from quorate.transactions.outbox.outbox import own_connection
 from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, create_now, delete_by_key, is_mysql, now_ms
 from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.dialect import Dialect, root
+from quorate.transactions.sql.dialect import Dialect
 from quorate.transactions.sql.evidence import inbox_proof
 from quorate.transactions.sql.open_transaction import is_autocommit, is_quorate_connection, transaction_of
 

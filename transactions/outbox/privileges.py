@@ -11,9 +11,10 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest
+from quorate.sql_engines import first_line, root
 from quorate.transactions.outbox.tables import CLAIMS, DEAD_LETTERS, INBOX, OUTBOX, create_statement
 from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.dialect import Failure, first_line, root, scalar
+from quorate.transactions.sql.dialect import Failure, scalar
 
 PRIVILEGES = {
     OUTBOX: "SELECT, INSERT, UPDATE, DELETE",

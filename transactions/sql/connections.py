@@ -16,10 +16,10 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePoo
 
 from quorate.errors import BadRequest, QuorateError, Unavailable, own_refusal
 from quorate.logs import application_logger
-from quorate.sql_engines import make_engine
+from quorate.sql_engines import first_line, make_engine
 from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId, check_name
-from quorate.transactions.sql.dialect import Failure, first_line
+from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.location import Location, locate
 from quorate.transactions.sql.mysql_results import read_all_results
 from quorate.transactions.sql.open_transaction import CONTROL_OPTION, OpenTransaction, discard, install, is_autocommit, notice_loss

@@ -20,6 +20,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import QuorateError
 from quorate.logs import application_logger
+from quorate.sql_engines import first_line, root
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql import witnesses
 
@@ -279,22 +280,6 @@ class Dialect(ABC):
 
     def install(self, engine: AsyncEngine) -> None:  # noqa: B027
         """Installs the event listeners that every transaction of the engine needs, including the application's own transactions."""
-
-
-def root(error: BaseException) -> BaseException:
-    """Returns the driver's own error, which SQLAlchemy wraps once or twice."""
-    while True:
-        inner = error.orig if isinstance(error, DBAPIError) else None
-        if inner is None:
-            return error
-        error = inner
-
-
-def first_line(error: BaseException) -> str:
-    """Returns the first line of the driver's message. The other lines repeat the statement and its parameters."""
-    cause = root(error)
-    message = cause.args[1] if len(cause.args) == 2 else cause  # MariaDB drivers put the error number first.
-    return str(message).strip().partition("\n")[0] or type(cause).__name__
 
 
 async def verbatim(connection: AsyncConnection, statement: str) -> None:

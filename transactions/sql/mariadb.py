@@ -18,8 +18,9 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, own_refusal
+from quorate.sql_engines import root
 from quorate.transactions.resources import BranchId
-from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Durability, Failure, ReadOnlyServer, Send, root, scalar
+from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Durability, Failure, ReadOnlyServer, Send, scalar
 from quorate.transactions.sql.statements import Routine, mysql_ending
 
 FAILURES = {

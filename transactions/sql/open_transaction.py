@@ -24,10 +24,11 @@ from sqlalchemy.sql.expression import RollbackToSavepointClause
 from quorate.errors import BadRequest, own_refusal
 from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
+from quorate.sql_engines import first_line
 from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.connection_user import ConnectionUser
-from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send, first_line
+from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send
 from quorate.transactions.sql.savepoints import follow_statement
 from quorate.transactions.sql.session_writes import SessionWrites
 from quorate.transactions.sql.sqlalchemy_internals import before_commit_listeners

@@ -14,9 +14,10 @@ from sqlalchemy.engine import AdaptedConnection, Connection, ExceptionContext
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, own_refusal
+from quorate.sql_engines import first_line
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.asyncpg_internals import asyncpg_sender
-from quorate.transactions.sql.dialect import Dialect, Durability, Failure, Send, first_line, scalar, verbatim
+from quorate.transactions.sql.dialect import Dialect, Durability, Failure, Send, scalar, verbatim
 from quorate.transactions.sql.statements import standard_ending
 
 FAILURES = {

@@ -17,10 +17,11 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate import isolation
 from quorate.errors import BadRequest
+from quorate.sql_engines import root
 from quorate.transactions.owners import as_owner
 from quorate.transactions.records import ROW_RETENTION_MS
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
-from quorate.transactions.sql.dialect import Dialect, Failure, root, scalar, verbatim
+from quorate.transactions.sql.dialect import Dialect, Failure, scalar, verbatim
 
 IDENTITY = "identity"
 """The gid of the row that holds the database's unique id. It sorts after every real gid, so the row is never deleted."""

@@ -75,7 +75,7 @@ JOIN_OR_RENEW = f"""{COMMON}
 brief_first_waiter()
 local mode, description, token = ARGV[4], ARGV[5], redis.call('ZSCORE', queue, id)
 if token then
-  -- A renewal needs no further memory, and a full server lets a script go on that has begun with a removal.
+  -- A renewal needs no further memory, and a full server lets a script continue if it has begun with a removal.
   redis.call('ZREM', deadlines, '')
 else
   if mode == 'stay' or redis.call('ZSCORE', deadlines, id) then return {{'gone'}} end

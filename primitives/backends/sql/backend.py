@@ -268,8 +268,9 @@ class SqlJobRecords(JobRecords):
 
     async def write(self, name: str, record: str, hold: LockHandle) -> bool:
         assert isinstance(hold, SqlHandle), hold
-        version = hold.write_count = hold.write_count + 1
-        return await self._call(lambda database: database.write_record(name, record, hold.entry.id, hold.token, version))
+        hold.write_count += 1
+        write = methodcaller("write_record", name, record, hold.entry.id, hold.token, hold.write_count)
+        return await self._write_with_retries(name, hold, partial(self._call, write))
 
     async def delete(self, name: str) -> bool:
         if existed := bool(await self.read(name)):

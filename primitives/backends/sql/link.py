@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from sqlalchemy import Engine
-from sqlalchemy.exc import DBAPIError, ProgrammingError
+from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, Forbidden, QuorateError, Unavailable, own_refusal
@@ -20,6 +20,7 @@ from quorate.primitives.backends.sql.database import Database, Failure
 from quorate.primitives.backends.sql.postgresql import Asyncpg, Psycopg
 from quorate.primitives.backends.sql.scripts import MySQL, SQLite
 from quorate.primitives.backends.sql.tables import COLUMNS, create_statement
+from quorate.sql_engines import first_line, root
 from quorate.tasks import BackgroundTasks, cancel_all, timeout_after
 
 CLOSE_S = 1.0
@@ -63,9 +64,9 @@ class Source:
         try:
             connection = await AsyncEngine(Engine(engine.pool.recreate(), engine.dialect, engine.url)).connect()
         except (TypeError, ProgrammingError) as error:
-            if getattr(_root(error), "sqlstate", None):
+            if getattr(root(error), "sqlstate", None):
                 raise  # The server has sent it.
-            raise BadRequest(f"the driver rejected the connection settings for {self}: {_text_of(error)}") from None
+            raise BadRequest(f"the driver rejected the connection settings for {self}: {first_line(error)}") from None
         try:
             if self.check is not None:
                 await self.check(connection)
@@ -141,7 +142,7 @@ class Link:
     def _explain(self, database: Database, error: BaseException, *, is_new: bool) -> Failed:
         if isinstance(error, QuorateError):
             return Failed(error, Failure.OTHER, is_final=True)
-        failure, server, text = database.failure(_root(error)), self._source, _text_of(error)
+        failure, server, text = database.failure(root(error)), self._source, first_line(error)
         explained: QuorateError
         match failure:
             case Failure.CONFLICT:
@@ -183,19 +184,6 @@ async def _close(database: Database, tasks: "Sequence[asyncio.Task[None]]") -> N
     await cancel_all(*tasks)
     with suppress(Exception):
         await database.close()
-
-
-def _root(error: BaseException) -> BaseException:
-    """Returns the driver's own error, which SQLAlchemy wraps while it connects."""
-    while isinstance(error, DBAPIError) and error.orig is not None:
-        error = error.orig
-    return error
-
-
-def _text_of(error: BaseException) -> str:
-    error = _root(error)
-    message = error.args[1] if len(error.args) == 2 else error  # MySQL's drivers put the error number first.
-    return str(message).strip().partition("\n")[0] or type(error).__name__
 
 
 def _set_up(database: Database) -> str:

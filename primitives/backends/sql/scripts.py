@@ -37,10 +37,10 @@ def is_sqlite_in_use() -> bool:
 
 class ScriptedDatabase(Database):
     async def join(self, joins: Sequence[Join]) -> dict[str, Joined]:
-        size, floor = len(joins), f"{self.now} * 1000"
+        size, now_us = len(joins), f"{self.now} * 1000"
         statements = [
-            f"INSERT INTO quorate_lock_tokens (counter, token, version) VALUES ({counter}, {floor} + {size}, 1) "
-            f"{self.on_conflict.format('counter')} token = {self.greatest}(token, {floor}) + {size}, version = version + 1"
+            f"INSERT INTO quorate_lock_tokens (counter, token, version) VALUES ({counter}, {now_us} + {size}, 1) "
+            f"{self.on_conflict.format('counter')} token = {self.greatest}(token, {now_us}) + {size}, version = version + 1"
             for counter in sorted({counter_of(each.queue) for each in joins})
         ]
         queries = []

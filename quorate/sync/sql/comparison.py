@@ -13,7 +13,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, Unavailable
-from quorate.transactions.sql.dialect import first_line
+from quorate.sql_engines import first_line
 from quorate.transactions.sql.sqlalchemy_internals import connection_listeners
 
 _MYSQL = "SELECT concat_ws(':', @@hostname, @@port) AS server, DATABASE() AS `database`"

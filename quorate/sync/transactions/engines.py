@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import call_in_forked_child
 from quorate.logs import application_logger
-from quorate.sql_engines import make_engine, make_sync_engine, with_async_driver
+from quorate.sql_engines import first_line, make_engine, make_sync_engine, with_async_driver
 from quorate.sync.bridge.threads import GeventThreads, threads_in_use
 from quorate.sync.sql.comparison import has_mysql_tls, outside_pool
 from quorate.sync.transactions.sqlite_forks import pause_during_forks
@@ -27,7 +27,6 @@ from quorate.transactions.actions.functions import name_of
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
-from quorate.transactions.sql.dialect import first_line
 from quorate.transactions.sql.mysql_results import refusing_stacked
 from quorate.transactions.sql.psycopg_internals import waits_in_c
 from quorate.transactions.sql.sqlalchemy_internals import connection_listeners, engine_arguments

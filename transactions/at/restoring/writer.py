@@ -14,13 +14,13 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from quorate.errors import BadRequest
+from quorate.sql_engines import first_line
 from quorate.transactions.at.capturing.capture import CaptureContext
 from quorate.transactions.at.capturing.dependents import AffectedRows, children
 from quorate.transactions.at.catalog import QualifiedName, Table
 from quorate.transactions.at.record import Change
 from quorate.transactions.at.restoring.differences import format_image, row_name
 from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
-from quorate.transactions.sql.dialect import first_line
 
 NOW_TOLERANCE_S = 24 * 3600
 """The maximum difference between a timestamp and the database's time for the timestamp to count as "now".

@@ -11,8 +11,8 @@ from redis.backoff import NoBackoff
 
 from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, RedisBackend
 from quorate.primitives.backends.interface import LockRequest
-from quorate.primitives.backends.redis.backend import LEAVE, RedisEntry, keys_of
-from quorate.primitives.backends.redis.scripts import DELETE_RECORD, READ_RECORD, WRITE_RECORD
+from quorate.primitives.backends.redis.entry import RedisEntry
+from quorate.primitives.backends.redis.scripts import DELETE_RECORD, LEAVE, READ_RECORD, WRITE_RECORD, keys_of
 from tests.contracts.backends import LONG_S, SHORT_S, lock, name, start_waiter
 from tests.support.databases import Server
 from tests.support.lock_servers import own_redis, redis_server
@@ -68,7 +68,7 @@ async def test_a_request_to_join_that_arrives_after_the_one_to_leave_is_refused(
 async def test_a_program_that_gives_up_and_exits_does_not_block_others(
     world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.primitives.backends.redis.backend.LEAVE_S", PATIENCE_S)
+    monkeypatch.setattr("quorate.primitives.backends.redis.entry.LEAVE_S", PATIENCE_S)
 
     async def give_up() -> None:
         async with Redis(port=world.server.port) as redis:

@@ -210,7 +210,7 @@ async def test_a_user_without_channels_acquires_locks_and_gets_one_warning(world
 
 
 async def test_a_user_without_channels_does_not_have_to_poll(world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.primitives.backends.redis.backend.POLL_MS", LONG_S * 1000)
+    monkeypatch.setattr("quorate.primitives.backends.redis.entry.POLL_MS", LONG_S * 1000)
     await take_turns(await backend_of_user(world, name, "~quorate:* +@all"), name, 50)
 
 

@@ -15,6 +15,7 @@ from quorate.primitives.backends.sql import dispatcher, lane, wait_queue
 from quorate.primitives.backends.sql.link import DATABASES
 from quorate.primitives.backends.sql.tables import counter_of, key_of
 from tests.contracts.backends import LONG_S, lock, name, start_waiter
+from tests.support.ports import reserved_port
 from tests.support.primitives.costs import Cost, assert_constant_cost
 from tests.support.primitives.sql_backends import on
 from tests.support.relay import Lost
@@ -110,6 +111,22 @@ async def test_a_server_that_stays_silent_is_unavailable(sql_world, name, monkey
                 await call
 
     await (await asyncio.wait_for((await sql_world.backend()).acquire(lock(name)), PATIENCE_S)).release()
+
+
+@on("postgresql-psycopg", only=SERVERS)
+async def test_the_record_of_a_job_is_written_after_a_restart_that_its_lock_survives(sql_world, name):
+    backend = await connected(sql_world)
+    hold, records, [relay] = await backend.acquire(lock(name)), backend._job_records(), sql_world.relays[backend]
+    port, count = relay.target, len(relay.connections)
+    relay.target = reserved_port()
+    relay.lose(Lost.REQUEST, "quorate_runs")
+    writing = asyncio.create_task(records.write(name, "succeeded", hold))
+    await until(lambda: writing.done() or len(relay.connections) > count + 4, "several attempts to connect")
+    relay.target = port
+
+    assert await writing
+    assert {name: "succeeded"} == await records.read(name)
+    await hold.release()
 
 
 @on("sqlite")
