@@ -6,10 +6,9 @@ from importlib.util import find_spec
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from quorate.clock import LoopTiming
 from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import OBSERVE_S, Backend, Contender, JobRecords, LockHandle, LockRequest
-from quorate.primitives.backends.redis.connector import RedisConnector, SharedPoolState
+from quorate.primitives.backends.redis.connector import RedisConnector
 from quorate.primitives.backends.redis.entry import RedisWaiter
 from quorate.primitives.backends.redis.job_records import RedisJobRecords
 from quorate.primitives.backends.redis.pipeline import BATCH_COUNT_MAX
@@ -19,7 +18,6 @@ from quorate.primitives.backends.redis.scripts import (
     LIST,
 )
 from quorate.primitives.backends.waiter import contender_of, reject_cluster_only_features
-from quorate.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis, RedisCluster
@@ -77,12 +75,8 @@ class RedisBackend(RedisConnector, Backend):
                 "for a URL, pass redis.asyncio.Redis.from_url(url)"
             )
         self.redis = redis
-        self.timing = LoopTiming()
-        self.background = BackgroundTasks()
-        self._is_cluster = isinstance(redis, RedisCluster)
         source = redis if isinstance(redis, RedisCluster) else redis.connection_pool
-        # The shared state refers to the pool, so as the value of a WeakKeyDictionary it would keep the pool alive forever.
-        self._shared = vars(source).setdefault("_quorate_shared", SharedPoolState(source, repr(self), is_cluster=self._is_cluster))
+        super().__init__(source, is_cluster=source is redis)
 
     def __repr__(self) -> str:
         redis: Any = self.redis

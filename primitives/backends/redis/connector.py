@@ -66,11 +66,17 @@ class SharedPoolState:
 class RedisConnector:
     """The base class of `RedisBackend`, with what its waiters, holders and job records need."""
 
-    timing: LoopTiming
-    background: BackgroundTasks
     _task_prefix: str
-    _is_cluster: bool
-    _shared: SharedPoolState
+
+    def __init__(self, source: Any, *, is_cluster: bool) -> None:
+        """Initializes the connector for `source`, which is either a connection pool or a Redis Cluster client."""
+        self.timing = LoopTiming()
+        self.background = BackgroundTasks()
+        self._is_cluster = is_cluster
+        # The shared state refers to the pool, so as the value of a WeakKeyDictionary it would keep the pool alive forever.
+        self._shared: SharedPoolState = vars(source).setdefault(
+            "_quorate_shared", SharedPoolState(source, repr(self), is_cluster=is_cluster)
+        )
 
     @property
     def id(self) -> str:
