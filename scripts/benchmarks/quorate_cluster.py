@@ -93,9 +93,9 @@ class QuorateAsEtcd(Cluster):
 
     name = ETCD_API
 
-    def __init__(self, children: Children, data: Path) -> None:
+    def __init__(self, children: Children, data: Path, root: Path = ROOT) -> None:
         super().__init__(children, data)
-        self._nodes = Quorate(children, data / "nodes")
+        self._nodes = Quorate(children, data / "nodes", root=root)
         self._nodes.log = self.log
         self._endpoints = [f"127.0.0.1:{port}" for port in free_ports(MEMBERS, data)]
         for number, endpoint in enumerate(self._endpoints):

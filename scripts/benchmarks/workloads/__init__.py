@@ -17,7 +17,7 @@ _NETWORK = {"json": None, "rounds": 1, "situations": SITUATIONS, "engines": [], 
 WORKLOADS: dict[str, tuple[str, dict[str, object]]] = {
     "page": ("all commands of docs/reference/benchmarks.md", {"sections": [], "baseline": None}),
     "requests": ("writes, reads, watches, locks and failover (the default)", _LOOPS | _OTHERS | _REQUESTS),
-    "production": ("the etcd port and etcd under Kubernetes' load", _ROUNDS | {"secs": 10.0}),
+    "production": ("the etcd port and etcd under Kubernetes' load", _ROUNDS | {"secs": 10.0, "baseline": None}),
     "expensive": ("a light client beside expensive requests", _OTHERS | {"json": None, "quick": False, "secs": 2.0, "loads": []}),
     "network": ("thin links, packet loss and firewalls between separate hosts", _OTHERS | _NETWORK),
     "idle": ("the CPU time of idle clusters", _ROUNDS | _OTHERS | {"rounds": 3, "secs": 10.0, "counts": [1, 1_000]}),

@@ -1,6 +1,7 @@
 """Compares the etcd port with etcd under the load of a Kubernetes control plane.
 
 All connections use mutual TLS, and Go's client is a user who may only read and write one prefix. load/etcd/production.go has the requests.
+`--baseline` also measures the etcd port of another checkout.
 """
 
 import json
@@ -13,10 +14,11 @@ from statistics import median
 from typing import Any
 
 from benchmarks import peers
+from benchmarks.checkouts import ROOT
 from benchmarks.cluster import FILL_TIMEOUT_S, MEMBERS, READY_TIMEOUT_S, Cluster, System, cell
 from benchmarks.peers.etcd import Etcd
 from benchmarks.processes import BenchError, Children, LoadGenerator, cores_used
-from benchmarks.quorate_cluster import ETCD_API, QuorateAsEtcd
+from benchmarks.quorate_cluster import BASELINE, ETCD_API, QuorateAsEtcd
 from benchmarks.rounds import progress, turns
 from benchmarks.run import Run
 from quorate.cluster.security.tls import authority
@@ -81,8 +83,8 @@ class SecuredEtcd(Secured, Etcd):
 
 
 class SecuredQuorate(Secured, QuorateAsEtcd):
-    def __init__(self, children: Children, data: Path, etcd_settings: str = "") -> None:
-        super().__init__(children, data)
+    def __init__(self, children: Children, data: Path, etcd_settings: str = "", root: Path = ROOT) -> None:
+        super().__init__(children, data, root)
         self.name = data.name
         for number in range(MEMBERS):
             files = zip(("authority", "certificate", "key"), self.tls_files(f"n{number + 1}"))
@@ -103,6 +105,7 @@ def measure(run: Run) -> None:
         SecuredEtcd(children, data / "etcd"),
         SecuredQuorate(children, data / ETCD_API),
         SecuredQuorate(children, data / LEASE_READS, "leader_lease_reads = true"),
+        *([SecuredQuorate(children, data / BASELINE, root=options.baseline)] if options.baseline else []),
     ):
         progress(f"starting {cluster.name}")
         cluster.start()
