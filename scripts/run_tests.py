@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO
+from typing import IO, NoReturn
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = Path(os.environ.pop("TEST_RESULTS", "build/test-results"))
@@ -36,6 +36,7 @@ examples:
   scripts/test                                   the default stages: deterministic, integration and smoke
   scripts/test --area transactions               the default stages for one area
   scripts/test --all --area cluster/storage      the full suite for one area
+  scripts/test --compiled --area cluster         one area on the compiled build, which is cached in build/compiled
   scripts/test tests/deterministic -k vote       selected tests of one stage
   scripts/test tests/smoke/test_wheel.py --pdb   one file, in a debugger
 """
@@ -194,10 +195,20 @@ def targets_of(stage: Stage, paths: Sequence[str], areas: Sequence[str], *, with
     return targets
 
 
+def restart_on_compiled_build(arguments: Sequence[str]) -> NoReturn:
+    """Runs this script again with a Python that imports the compiled package, as do all processes that the tests start with it."""
+    built = subprocess.run([sys.executable, "-m", "tests.support.builds"], stdout=subprocess.PIPE, text=True)
+    if built.returncode:
+        sys.exit("scripts/test: the compiled build failed")
+    tree = built.stdout.strip()
+    python = f"{tree}/environment/bin/python"
+    os.execve(python, [python, __file__, *arguments], os.environ | {"TEST_COMPILED_TREE": tree})
+
+
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="scripts/test",
-        usage="%(prog)s [--all [--exhaustive]] [--area AREA] [tests/STAGE/PATH ...] [pytest options]",
+        usage="%(prog)s [--all [--exhaustive]] [--compiled] [--area AREA] [tests/STAGE/PATH ...] [pytest options]",
         description="Run the tests in stages and print the duration of each stage.",
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -209,10 +220,11 @@ def main(arguments: Sequence[str]) -> int:
         help="run the full suite, which adds tests/full, long randomized tests, and the other engines and database drivers",
     )
     parser.add_argument("--exhaustive", action="store_true", help="with --all: run every seed, engine and combination of parameters")
+    parser.add_argument("--compiled", action="store_true", help="test the compiled build; TEST_OPTIMIZATION=0 compiles it faster")
     parser.add_argument("--area", action="append", default=[], help="run only this folder of each stage; may be repeated")
     chosen, others = parser.parse_known_args(arguments)
     paths, options = split_paths(others)
-    options += ["--all"] * chosen.all + ["--exhaustive"] * chosen.exhaustive
+    options += ["--all"] * chosen.all + ["--exhaustive"] * chosen.exhaustive + ["--compiled"] * chosen.compiled
 
     for path in paths:
         if not any(targets_of(stage, [path], [], with_full=True) for stage in STAGES):
@@ -225,6 +237,8 @@ def main(arguments: Sequence[str]) -> int:
     # The tests start hundreds of processes. Without cached bytecode, each of them would recompile its modules.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     os.environ.setdefault("PYTHONHASHSEED", "0")
+    if chosen.compiled and "TEST_COMPILED_TREE" not in os.environ:
+        restart_on_compiled_build(arguments)
     shutil.rmtree(RESULTS, ignore_errors=True)
     RESULTS.mkdir(parents=True)
     started = time.monotonic()

@@ -9,7 +9,7 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.support.results", "tests.support.selection", "tests.support.time_limits"]
+pytest_plugins = ["tests.support.interpreted_only", "tests.support.results", "tests.support.selection", "tests.support.time_limits"]
 
 SKIPS_FORBIDDEN = os.environ.get("REQUIRE_SERVERS", "") not in ("", "0")
 """Set in CI, so that a machine without a server cannot pass by skipping the tests that need it."""

@@ -4,7 +4,6 @@ import os
 import shutil
 import subprocess
 import sys
-import sysconfig
 import venv
 import zipfile
 from pathlib import Path
@@ -54,7 +53,7 @@ def test_the_installed_wheel_provides_the_command(wheel: Path, tmp_path: Path) -
     subprocess.run(install, cwd=empty, check=True, timeout=600)
 
     def run(*command: str | Path) -> str:
-        dependencies = os.environ | {"PYTHONPATH": sysconfig.get_path("purelib")}
+        dependencies = os.environ | {"PYTHONPATH": str(Path(pytest.__file__).parents[1])}
         done = subprocess.run(command, cwd=empty, env=dependencies, capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
         return done.stdout
