@@ -1,5 +1,22 @@
 # The image of one Quorate node. It reads its settings from the environment (QUORATE_*) and stores its data in /data.
 #   docker build --network=host -t quorate .
+# The option --build-arg COMPILED=true selects the compiled build.
+
+# The wheel is built in a stage of its own, so the final image has no C compiler.
+FROM python:3.11-slim-bookworm AS wheel
+ARG COMPILED=false
+# The official image has Python's headers. A base image with Debian's Python needs a package for them.
+RUN if [ "$COMPILED" = true ]; then \
+      apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev $([ -e /usr/bin/python3 ] && echo python3-dev); \
+    fi
+
+WORKDIR /build
+COPY . ./
+# Git on Windows checks out a symbolic link as a text file that holds the link's target.
+RUN cp --remove-destination docs/operations/runbooks.md cluster/dashboard/templates/runbooks.md \
+ && install -D --mode=644 docker-compose.proxy.toml /etc/quorate/proxy.toml \
+ && pip wheel --disable-pip-version-check --no-cache-dir --no-deps --wheel-dir wheel --config-settings compiled="$COMPILED" .
+
 FROM python:3.11-slim-bookworm
 
 # The node runs as an unprivileged user who owns only the data directories. A named volume inherits this owner.
@@ -17,11 +34,9 @@ RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb
 print(*project['dependencies'], *project['optional-dependencies']['etcd'], sep='\n')" >requirements.txt \
  && pip install -r requirements.txt
 
-COPY . ./
-# Git on Windows checks out a symbolic link as a text file that holds the link's target.
-RUN cp --remove-destination docs/operations/runbooks.md cluster/dashboard/templates/runbooks.md \
- && install -D --mode=644 docker-compose.proxy.toml /etc/quorate/proxy.toml \
- && pip wheel --no-deps --wheel-dir wheel . && pip install --no-deps wheel/*.whl && rm -rf /build/*
+COPY --from=wheel /build/wheel wheel
+RUN pip install --no-deps wheel/*.whl && rm -rf /build/*
+COPY --from=wheel /etc/quorate /etc/quorate
 
 WORKDIR /data
 USER quorate

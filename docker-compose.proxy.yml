@@ -38,7 +38,7 @@ services:
   n1:
     <<: *node
     # Only one service builds the shared image, because parallel builds of one tag fail.
-    build: {context: ., network: host}
+    build: {context: ., network: host, args: {COMPILED: "${QUORATE_COMPILED:-false}"}}
     environment:
       <<: *environment
       QUORATE_NODE: n1

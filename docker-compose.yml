@@ -3,6 +3,7 @@
 #   quorate --compose status
 #   quorate --compose chaos run leader-kill-loop
 # QUORATE_NODES=5 runs five nodes. See docs/operations/compose.md for changing the size of a cluster that has data.
+# QUORATE_COMPILED=true, with --build, selects the compiled build. See docs/operations/compiled-build.md.
 # The data of each engine survives `down`, `up` and a change of the engine. `down --volumes` deletes all of it.
 # To serve etcd's API too, add the options --file docker-compose.yml --file docker-compose.etcd.yml.
 
@@ -100,7 +101,7 @@ services:
     <<: *image
     extends: {file: "deploy/compose/${QUORATE_NODES:-3}-nodes.yml", service: proxy}
     # Only one service builds the shared image, because parallel builds of one tag fail.
-    build: {context: ., network: host}
+    build: {context: ., network: host, args: {COMPILED: "${QUORATE_COMPILED:-false}"}}
     healthcheck:
       test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/8474; printf "GET /ports HTTP/1.0\r\n\r\n" >&3; grep -q "200 OK" <&3']
       interval: 2s

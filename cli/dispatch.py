@@ -89,7 +89,9 @@ def _show_version(asked: bool) -> None:
     if asked:
         from importlib.metadata import version
 
-        line(f"quorate {version('quorate')}")
+        from quorate.builds import build_name
+
+        line(f"quorate {version('quorate')} ({build_name()})")
         raise typer.Exit
 
 
@@ -145,7 +147,9 @@ def quorate(
     token_file: Annotated[str | None, _credential("token_file", "Authenticate with the token in this file.")] = None,
     user: Annotated[str | None, _credential("user", "Authenticate as this user, with a password.", "NAME")] = None,
     password_file: Annotated[str | None, _credential("password_file", "The file that contains the user's password.")] = None,
-    version: Annotated[bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version.")] = False,
+    version: Annotated[
+        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and the build.")
+    ] = False,
 ) -> None:
     """Replicated, linearizable coordination: a key-value service, its nodes, and tools to test them.
 

@@ -81,10 +81,23 @@ def show(view: View, addressed: Callable[[str], str] = str) -> None:
         output.line(addressed(line))
 
 
+def builds(view: View) -> Iterator[str]:
+    """Yields a line with the build of the nodes that report one. The line names the nodes unless all that answer run the same build."""
+    names: dict[str, list[str]] = {}
+    for node in view.nodes:
+        if node.reported:
+            names.setdefault(node.reported.build, []).append(node.name)
+    if len(names) > 1:
+        yield "Build: " + "; ".join(f"{build or 'not reported'} on {', '.join(nodes)}" for build, nodes in names.items()) + "."
+    elif any(names):
+        yield f"Build: {next(iter(names))}."
+
+
 def _lines(view: View) -> Iterator[str]:
     """Yields the summary lines that are printed below the table."""
     if view.engine:
         yield f"Engine: {view.engine}."
+    yield from builds(view)
     yield describe_state(view)
     yield from describe_faults(view)
     if groups := other_groups(view):

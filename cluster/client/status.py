@@ -194,6 +194,8 @@ class NodeStatus:
     """The node's links to the other members. The tuple is empty if the node's release does not report them."""
     data_bytes: int | None = None
     """The part of `store_bytes` that is not history, or `None` if the node's release does not report it."""
+    build: str = ""
+    """The build that the node runs, `"compiled"` or `"interpreted"`. It is empty if the node's release does not report it."""
 
 
 @dataclass(frozen=True, slots=True)

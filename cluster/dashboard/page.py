@@ -195,5 +195,5 @@ def _row(view: View, node: NodeView) -> NodeRow:
         disk=format_size(status.disk_free_bytes) if status.disk_free_bytes else "",
         sync=f"≤ {status.sync_p99_us / 1_000:g} ms" if status.sync_p99_us else "",
         uptime=format_duration(status.uptime_ms),
-        release=status.version,
+        release=f"{status.version} ({status.build})" if status.build else status.version,
     )

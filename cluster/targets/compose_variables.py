@@ -22,7 +22,7 @@ DEFAULTS = {
     **{f"QUORATE_HTTP_PORT_{number}": f"720{number}" for number in range(1, 6)},
     **{f"QUORATE_ETCD_PORT_{number}": port for number, port in enumerate(("2379", "22379", "32379", "24379", "25379"), 1)},
 }
-"""The defaults in the Compose files of all variables but the engine and the size."""
+"""The defaults in the Compose files of all variables but the engine, the size, and QUORATE_COMPILED, which only `--build` uses."""
 
 
 def setting_variable(name: str) -> str:

@@ -1,9 +1,10 @@
 """Compiles the modules that [tool.quorate.compiled] lists into one shared library, and packs it into a wheel beside their source.
 
 The functions run in the root of a checkout or an sdist. They work in a new temporary folder, so nothing that they generate can end up in a
-later wheel. `python -m scripts.building.compiling` runs only mypyc's analysis, which needs no C compiler.
+later wheel. `python -m scripts.building.compiling` stops after mypyc, so it needs no C compiler.
 """
 
+import gc
 import importlib.metadata
 import os
 import shlex
@@ -120,11 +121,9 @@ def build_wheel(destination: Path, *, optimization: str = "2") -> Path:
         return Path(shutil.copy(wheel, destination))
 
 
-def analyze() -> None:
-    """Exits with mypyc's errors if it cannot compile the listed modules."""
-    with _workspace() as folder:
-        _generate(folder, "0")
-
-
 if __name__ == "__main__":
-    analyze()
+    gc.disable()  # mypyc keeps millions of objects. Scanning them, and freeing them at exit, would take a third of the time.
+    with _workspace() as workspace:
+        _generate(workspace, "0")
+    print("Success: mypyc translates the modules of the compiled build", flush=True)
+    os._exit(0)

@@ -59,7 +59,7 @@ def test_the_installed_wheel_provides_the_command(wheel: Path, tmp_path: Path) -
         return done.stdout
 
     version = wheel.name.split("-")[1]
-    assert version in run(environment / "bin" / "quorate", "--version")
+    assert f"quorate {version} (interpreted)\n" == run(environment / "bin" / "quorate", "--version")
     assert "Usage" in run(environment / "bin" / "quorate", "--help")
     where = Path(run(python, "-c", "import quorate; print(quorate.__file__)").strip())
     assert environment in where.parents

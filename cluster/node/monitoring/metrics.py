@@ -20,6 +20,7 @@ RECENT_MS = 60_000
 
 METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     "up": ("gauge", "1 while the process is running; the labels identify the node and its version"),
+    "build_info": ("gauge", "always 1; the label `build` is `compiled` or `interpreted`"),
     "alarm": ("gauge", "active alarms of each kind that this node has raised"),
     "loop_longest_step_seconds": (
         "gauge",

@@ -51,7 +51,7 @@ def test_the_known_defaults_are_those_of_the_files():
     files = [*ROOT.glob("docker-compose*.yml"), *ROOT.glob("deploy/compose/*.yml")]
     found = {pair for file in files for pair in re.findall(r"\$\{(\w+):-(.*?)\}", file.read_text())}
 
-    assert {("QUORATE_ENGINE", "raft"), ("QUORATE_NODES", "3"), *DEFAULTS.items()} == found
+    assert {("QUORATE_ENGINE", "raft"), ("QUORATE_NODES", "3"), ("QUORATE_COMPILED", "false"), *DEFAULTS.items()} == found
 
 
 @pytest.mark.parametrize("name", scenario_files.names())

@@ -3,11 +3,13 @@
 import os
 import subprocess
 import sys
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 from typer.main import get_command
 
+from quorate.builds import build_name
 from quorate.cli.application import app
 from quorate.cli.cluster.node_start import parse_settings
 from quorate.cli.exits import Exit, UsageError, exit_code, explain
@@ -157,8 +159,8 @@ def test_a_service_that_cannot_be_imported_is_reported_and_the_help_works(tmp_pa
     assert "warning: service 'hello' (greeting:Hello) cannot be imported: No module named 'nowhere'" in done.stderr
 
 
-def test_the_version_is_printed(quorate: Command) -> None:
-    assert quorate("--version").out.startswith("quorate ")
+def test_the_version_and_the_build_are_printed(quorate: Command) -> None:
+    assert f"quorate {version('quorate')} ({build_name()})" == quorate("--version").out.strip()
 
 
 def test_settings_are_nested_and_typed_as_in_a_file() -> None:

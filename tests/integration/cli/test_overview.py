@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.cli.cluster.overview import as_json, rows
+from quorate.cli.cluster.overview import as_json, builds, rows
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeAlarm, NodeStatus, PeerStatus
 from quorate.cluster.local.directory import ClusterRecord, NodeRecord
 from quorate.cluster.overview.diagnosis import describe_state, other_groups
@@ -40,6 +40,22 @@ def test_a_healthy_cluster_can_lose_one_node() -> None:
 
     assert "n1 is the leader; 3 of 3 voters are up; 1 more can fail." == describe_state(seen)
     assert ["n3", "follower", "2", "10", "7", "3", "5", "1 min 1 s", "127.0.0.1:3"] == rows(seen)[0][2]
+
+
+@pytest.mark.parametrize(
+    ("running", "expected"),
+    [
+        (["compiled"] * 3, ["Build: compiled."]),
+        (["compiled", "interpreted", "compiled"], ["Build: compiled on n1, n3; interpreted on n2."]),
+        (["", "", "compiled"], ["Build: not reported on n1, n2; compiled on n3."]),
+        ([""] * 3, []),
+    ],
+)
+def test_the_status_names_the_build_of_each_node(running: list[str], expected: list[str]) -> None:
+    nodes = [NodeView(f"n{number}", "", replace(reported(f"n{number}"), build=build)) for number, build in enumerate(running, 1)]
+
+    assert expected == list(builds(view(*nodes, silent("n4"))))
+    assert running == [each["build"] for each in as_json(view(*nodes))["nodes"]]
 
 
 def test_with_one_node_down_no_failure_is_tolerated_and_the_start_command_is_shown() -> None:
