@@ -1,6 +1,6 @@
 """Implements `quorate status` and the table of nodes, which `quorate up` also shows."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Annotated
@@ -68,16 +68,16 @@ def as_json(view: View) -> dict[str, Json]:
     }
 
 
-def renderable(view: View, heading: str, footer: str, addressed: Callable[[str], str] = str) -> output.LiveView:
+def renderable(view: View, heading: str, footer: str, addressed: Callable[[str], str] = str, notes: Iterable[str] = ()) -> output.LiveView:
     """Returns the status for a live view."""
-    reported = addressed("\n".join(_lines(view)))
+    reported = addressed("\n".join(_lines(view, notes)))
     return output.styled(heading, "bold"), output.rich_table(COLUMNS, *rows(view)), output.styled(reported), output.styled(footer, "dim")
 
 
-def show(view: View, addressed: Callable[[str], str] = str) -> None:
+def show(view: View, addressed: Callable[[str], str] = str, notes: Iterable[str] = ()) -> None:
     cells, styles = rows(view)
     output.table(COLUMNS, cells, styles)
-    for line in _lines(view):
+    for line in _lines(view, notes):
         output.line(addressed(line))
 
 
@@ -93,11 +93,11 @@ def builds(view: View) -> Iterator[str]:
         yield f"Build: {next(iter(names))}."
 
 
-def _lines(view: View) -> Iterator[str]:
-    """Yields the summary lines that are printed below the table."""
+def _lines(view: View, notes: Iterable[str]) -> Iterator[str]:
+    """Yields the summary lines that are printed below the table. The `notes` follow the engine."""
     if view.engine:
         yield f"Engine: {view.engine}."
-    yield from builds(view)
+    yield from notes
     yield describe_state(view)
     yield from describe_faults(view)
     if groups := other_groups(view):
@@ -148,7 +148,7 @@ def status(
     if invocation.json:
         output.document(as_json(view))
     else:
-        show(view, invocation.addressed)
+        show(view, invocation.addressed, builds(view))
     if not view.answering and (hint := invocation.stale_endpoints_hint()):
         output.error_line(f"warning: {hint}")
     if view.leader is None:
@@ -158,7 +158,8 @@ def status(
 def _watch(now: Callable[[], View], addressed: Callable[[str], str]) -> None:
     with output.live() as update:
         while True:
-            update(renderable(now(), "", "Press Ctrl-C to exit", addressed))
+            view = now()
+            update(renderable(view, "", "Press Ctrl-C to exit", addressed, builds(view)))
             sleep_blocking(REFRESH_S)
 
 
