@@ -51,6 +51,8 @@ def _create_environment(tree: Path) -> None:
         f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n"
         f"import compiled_finder; compiled_finder.install({str(ROOT.resolve())!r})\n"
     )
+    for marker in Path(sys.prefix).glob("quorate-*.installed"):  # Without them, scripts/environment would install the source here.
+        shutil.copy(marker, folder)
     scripts = sysconfig.get_path("scripts")
     for command in Path(scripts).iterdir():
         if command.is_file() and not (copy := folder / "bin" / command.name).exists():
