@@ -15,7 +15,9 @@ from contextlib import closing
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
+
+from mypy_extensions import mypyc_attr
 
 from quorate.clock import perf_counter
 from quorate.steps import Steps
@@ -23,36 +25,36 @@ from quorate.steps import Steps
 T = TypeVar("T")
 Job = Callable[[], object]
 
-STEP_S = 0.00025
+STEP_S: Final = 0.00025
 """The time for long work in one iteration of the event loop. A write needs about four iterations, and waits this long in each."""
-TURN_S_MAX = 0.004
+TURN_S_MAX: Final = 0.004
 """The time for requests as they arrive in one iteration, and again for those that had to wait. It lets about a hundred writes share a log
 record. While a much lighter client is active, a connection gets only STEP_S.
 """
-LIGHT_TURN_S_MAX = 0.012
+LIGHT_TURN_S_MAX: Final = 0.012
 """The time for the arriving requests of the two lightest classes. Queueing such a request costs about as much as serving it."""
 LIGHT_S, CLASS_COUNT = 0.0001, 6
 """The time that the connections of class 0 need at most, and the number of classes. The time doubles from class to class."""
-NEW_COUNT = 4
+NEW_COUNT: Final = 4
 """The number of times that a connection becomes idle before it is no longer new."""
-ACTIVE_S = 0.1
+ACTIVE_S: Final = 0.1
 """How long after its last request a light client keeps the turns of heavy ones short."""
 CREDIT_FACTOR, CREDIT_S_MAX = 8, 2.0
 """The credit that a connection earns for each second of light work, and the most that it can have."""
-WAKE_S = 0.00005
+WAKE_S: Final = 0.00005
 """The least time that is charged for waking a task, whose work happens after the turn and so cannot be measured."""
-CROWD_COUNT = 100
+CROWD_COUNT: Final = 100
 """The number of waiting owners that is more than one turn can serve."""
-READS_MAX = 4
+READS_MAX: Final = 4
 """The number of long reads that run at once. Each holds a frozen view, which slows every write, and its partial result."""
-SHORT_READ_S = 0.001
+SHORT_READ_S: Final = 0.001
 """A read that ends within this time does not wait for the long ones."""
 
-_HEAVY_S = LIGHT_S * (1 << CLASS_COUNT - 2)
+_HEAVY_S: Final = LIGHT_S * (1 << CLASS_COUNT - 2)
 _NEW, _NODE = CLASS_COUNT, CLASS_COUNT + 1
-URGENT = _NODE + 1
+URGENT: Final = _NODE + 1
 """The class of lease renewals. A tunnel that forwards them never leaves it, and is served as its requests arrive."""
-_RENEWALS = object()
+_RENEWALS: Final = object()
 
 
 class Share:
@@ -90,6 +92,7 @@ class _Class:
         """The virtual start time of this class among the classes."""
 
 
+@mypyc_attr(weakrefs=True)
 class Scheduler:
     """Runs short jobs for a bounded time in each iteration of the event loop. The owner of a client's job is its connection."""
 

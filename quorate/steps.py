@@ -1,11 +1,16 @@
 """Long computations, written as generators that yield whenever other work should run."""
 
 from collections.abc import Generator
-from typing import TypeVar
+from typing import Any, TypeGuard, TypeVar
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]
 """A computation that does less than a millisecond of work between two yields, and returns its result."""
+
+
+def is_steps(started: object) -> TypeGuard[Steps[Any]]:
+    """Returns True for a computation, and False for a result. A compiled generator is not an instance of `types.GeneratorType`."""
+    return isinstance(started, Generator)
 
 
 def run_at_once(steps: Generator[object, None, T]) -> T:

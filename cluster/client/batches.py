@@ -1,13 +1,13 @@
 """The writes that one session issues on a connection during one event loop iteration (see wire/batches.py)."""
 
-from typing import Protocol
+from typing import Final, Protocol
 
 from quorate.cluster.kv_api.codes import PUT
 from quorate.cluster.wire.batches import encode_batch
 from quorate.cluster.wire.rpc import REQUEST, pack
 from quorate.protocols.shared.sessions import in_session
 
-PLAIN_PUT = pack((PUT, b"", b""))[:2]
+PLAIN_PUT: Final = pack((PUT, b"", b""))[:2]
 """The start of a put without options, the only command that can make a batch long."""
 
 

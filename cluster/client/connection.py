@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from quorate.cluster.client.batches import PLAIN_PUT, OpenBatch, WritingSession
 from quorate.cluster.security.tls.names import is_encrypted
@@ -35,31 +35,31 @@ IN_FLIGHT_MAX = 2048
 """The maximum number of requests in flight on one connection. It is lower than two limits that the node enforces: the number of requests
 per connection, and the number of stored results per session.
 """
-QUEUE_MAX = 100_000
+QUEUE_MAX: Final = 100_000
 """The maximum number of callers that can wait to send a request. Each waiting caller is a coroutine that uses about two kilobytes."""
-SILENCE_MS_MAX = 250
+SILENCE_MS_MAX: Final = 250
 """How long the client waits for data from a node before it pings the node. This applies only after an unanswered request."""
-BUSY_SILENCE_MS_MAX = 1_000
+BUSY_SILENCE_MS_MAX: Final = 1_000
 """How long the client waits for data before it pings a node that has reported being busy. Earlier pings from thousands of waiting clients
 would keep the node busy. The value equals the default election timeout, so it does not delay a failover.
 """
-PING_MS_MAX = 750
+PING_MS_MAX: Final = 750
 """How long the client waits for the response to a ping before it closes the connection. This timeout and SILENCE_MS_MAX add up to about one
 second, which is well within an operation's timeout.
 """
-TRANSFER_PING_MS_MAX = 3_000
+TRANSFER_PING_MS_MAX: Final = 3_000
 """The timeout of a ping during a large transfer. The ping waits behind the data, and a new connection would repeat the whole transfer, so
 the client sits out a few retransmission timeouts.
 """
-BULK_BYTES = 32 << 10
+BULK_BYTES: Final = 32 << 10
 """The size of the requests between two sweeps from which they count as a large transfer until they are answered."""
-BACKLOG_COUNT = 128
+BACKLOG_COUNT: Final = 128
 """The number of requests in flight from which an urgent request uses a spare connection. A node stops reading at twice this number."""
-FUTILE_SWEEPS_MAX = 20
+FUTILE_SWEEPS_MAX: Final = 20
 """For how many sweeps, a second or more, the link may carry only abandoned requests while others wait. The client then reconnects, which
 makes the node drop the backlog. Each new request would otherwise time out behind that backlog, and become part of it.
 """
-IGNORED_ID = 0
+IGNORED_ID: Final = 0
 """The ID that is given to requests whose response is ignored. Pings use this ID, because the client needs only to receive some data to know
 that the node is alive. Other request IDs start at 1.
 """

@@ -4,7 +4,7 @@ A request is retried only if another attempt could succeed, and never after its 
 """
 
 from contextlib import suppress
-from typing import cast
+from typing import Final, cast
 
 from quorate.clock import sleep
 from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
@@ -14,16 +14,16 @@ from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import BadRequest, ChangeRefused, Forbidden, NotLeader, Overloaded, QuorateError, Superseded, Unavailable, Uncertain
 
-IMMEDIATE_RETRIES = 2
+IMMEDIATE_RETRIES: Final = 2
 """The number of retries without backoff. A redirect or a lost connection should not add a delay."""
-LEADER_WAIT_MS = 300
+LEADER_WAIT_MS: Final = 300
 """How long the client waits for the leader before it sends a read to another node. This applies only to reads that any node can serve. The
 value is about the duration of a failover.
 """
-ATTEMPT_MS_MAX = 2_000
+ATTEMPT_MS_MAX: Final = 2_000
 """The timeout of each attempt when a request can be served by any node. After a timeout, the next attempt goes to another node."""
 
-RETRYABLE = (Unavailable, Uncertain, NotLeader, Superseded, Overloaded)
+RETRYABLE: Final = (Unavailable, Uncertain, NotLeader, Superseded, Overloaded)
 """The errors after which a retry might succeed, either on another node or on the same node at a later time."""
 
 

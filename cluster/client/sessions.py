@@ -21,6 +21,7 @@ import secrets
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random, SystemRandom
+from typing import Final
 
 from quorate.clock import sleep
 from quorate.cluster.client.requests import Requests
@@ -29,19 +30,19 @@ from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, rec
 from quorate.protocols.shared.session_table import NONCE_BYTES
 from quorate.protocols.shared.sessions import RESULTS_MAX, TOUCH, Status, close, in_session, open_session, opened, plain, touch
 
-OPEN_MS_MAX = 5_000
+OPEN_MS_MAX: Final = 5_000
 """The minimum timeout of an attempt to open a session. If the attempt times out, a caller whose own deadline has not passed starts another
 attempt.
 """
-REFRESHES_PER_TTL = 3
+REFRESHES_PER_TTL: Final = 3
 """The number of times that an idle session is refreshed per TTL. Refreshing several times lets the session survive a failed refresh."""
 WINDOW = RESULTS_MAX - 256
 """The maximum number of writes above a session's low-water mark. The nodes store a result for each of them."""
-IDLE_RESULT_BYTES_MAX = 4_096
+IDLE_RESULT_BYTES_MAX: Final = 4_096
 """An idle session that has received more than this is closed instead of refreshed, which frees its last results on the nodes."""
-GAP_BITS = 32
+GAP_BITS: Final = 32
 """The size of the random gap before a batch."""
-SEQUENCE_MAX = 1 << 62
+SEQUENCE_MAX: Final = 1 << 62
 """The sequence number after which a session is replaced, long before it could overflow. It takes two billion batches to reach it."""
 
 
@@ -130,7 +131,8 @@ class NoSession:
 
     is_exactly_once = False
     is_full = False
-    in_flight = result_bytes = 0
+    in_flight = 0
+    result_bytes = 0
 
     def skip(self) -> None:
         pass

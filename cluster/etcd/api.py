@@ -5,6 +5,7 @@ import json
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from ipaddress import ip_address
+from typing import Final
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.access import Guard
@@ -40,24 +41,24 @@ from quorate.tasks import BackgroundTasks
 Handler = Callable[[Call, Message], Work | None]
 """A function that serves a call. It ends the call, raises an exception, or returns a coroutine that does one of the two."""
 
-CHECK_S = 0.25
+CHECK_S: Final = 0.25
 """The interval at which the port checks whether the group has a leader."""
-LEADERLESS_TIMEOUTS = 3
+LEADERLESS_TIMEOUTS: Final = 3
 """The number of election timeouts without a leader after which the streams that require a leader are ended, as in etcd."""
-START_S = 10.0
+START_S: Final = 10.0
 """How long a starting node may be unable to serve the port before it logs the reason."""
-ALPN = "http/1.1", "h2"
+ALPN: Final = "http/1.1", "h2"
 """gRPC clients offer only h2. Clients that offer both, such as curl, want the JSON gateway, which needs HTTP/1.1."""
-PLAINTEXT_RESPONSE = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nthis port requires TLS; use an https:// URL\n"
+PLAINTEXT_RESPONSE: Final = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nthis port requires TLS; use an https:// URL\n"
 GAUGES = {
     "quorate_etcd_connections": "number of connections to the etcd port",
     "quorate_etcd_watches": "number of open watches on the etcd port",
 }
 CALLS, CALLS_HELP = "quorate_etcd_calls", "number of calls that the etcd port has received, by method"
 
-_COMMANDS_VERSION = codes.VERSIONS[codes.EXTENDED_TXN]
-_WITHOUT_USER = frozenset({"Authenticate", "AuthStatus"})
-_WITHOUT_REVISION = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragment", "MoveLeader", "HashKV"}
+_COMMANDS_VERSION: Final = codes.VERSIONS[codes.EXTENDED_TXN]
+_WITHOUT_USER: Final = frozenset({"Authenticate", "AuthStatus"})
+_WITHOUT_REVISION: Final = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragment", "MoveLeader", "HashKV"}
 """The methods that must work without a quorum, and therefore do not wait for the store's first revision."""
 
 

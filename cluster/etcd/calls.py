@@ -4,10 +4,12 @@ A transport decodes requests, encodes responses and enforces the bounds of a con
 """
 
 import asyncio
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from mypy_extensions import mypyc_attr
 
 from quorate.cluster.etcd.messages import Message, Method
 from quorate.cluster.etcd.status import Code, RpcError
@@ -17,9 +19,9 @@ if TYPE_CHECKING:
     from quorate.cluster.wire.permissions import Permission
 
 _MS_PER_UNIT = {b"H": 3_600_000, b"M": 60_000, b"S": 1_000, b"m": 1, b"u": 1e-3, b"n": 1e-6}
-_TIMEOUT_DIGITS_MAX = 8
+_TIMEOUT_DIGITS_MAX: Final = 8
 JSON, TEXT = "Content-Type: application/json", "Content-Type: text/plain; charset=utf-8"
-WAITING_METHODS = frozenset({"Lock", "Campaign"})
+WAITING_METHODS: Final = frozenset({"Lock", "Campaign"})
 """The methods that have a single response, but can wait for it indefinitely."""
 
 
@@ -29,7 +31,8 @@ def timeout_ms(value: bytes) -> float | None:
     return int(digits) * ms_per_unit if ms_per_unit and digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS_MAX else None
 
 
-class Peer(ABC):
+@mypyc_attr(allow_interpreted_subclasses=True)
+class Peer:
     """One client connection."""
 
     transport: asyncio.Transport
@@ -42,7 +45,7 @@ class Peer(ABC):
     def close(self, reason: str) -> None:
         """Closes the connection, which cancels its calls."""
 
-    def announce_stop(self) -> None:  # noqa: B027
+    def announce_stop(self) -> None:
         """Asks the client to make further calls elsewhere. Calls that are already on their way are still served."""
 
     @property
@@ -65,7 +68,8 @@ class Caller(Protocol):
         """Returns True if the user may read the range, or the key `start` if `end` is None."""
 
 
-class Call(ABC):
+@mypyc_attr(allow_interpreted_subclasses=True)
+class Call:
     """One call of a method.
 
     The server ends every call with `finish` or `fail`, even a cancelled one. Until then, the call counts against the limit of its

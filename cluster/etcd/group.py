@@ -15,8 +15,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from heapq import heappop, heappush
 from itertools import count
-from types import GeneratorType
-from typing import Any
+from typing import Any, Final
 
 import xxhash
 from msgpack import unpackb
@@ -50,26 +49,26 @@ from quorate.errors import NotLeader, QuorateError, Superseded, Unavailable, Unc
 from quorate.logs import logger
 from quorate.protocols.core import HearsPrimary
 from quorate.protocols.shared.sessions import plain
-from quorate.steps import Steps, run_at_once
+from quorate.steps import Steps, is_steps, run_at_once
 from quorate.tasks import BackgroundTasks, timeout_after
 
-REQUEST_S = 7.0
+REQUEST_S: Final = 7.0
 """How long a request waits for a leader and for its result. etcd has the same limit by default."""
-REQUEST_MS = int(REQUEST_S * 1000)
-CANCELLED_S = 1.0
+REQUEST_MS: Final = int(REQUEST_S * 1000)
+CANCELLED_S: Final = 1.0
 """How long a cancelled write can count against its connection. Otherwise, a client could fill the leader's queue by cancelling calls."""
-WARNING_MS = 10_000
+WARNING_MS: Final = 10_000
 """The minimum interval between two warnings about calls that could not be forwarded."""
-REQUEST_BYTES_MAX = 3 << 19
+REQUEST_BYTES_MAX: Final = 3 << 19
 """The maximum size of a write, 1.5 MiB as in etcd."""
 
 Result = tuple[Any, ...]
 """The decoded result of a successful command (see kv_api/codes.py)."""
 Respond = Callable[[Message, Result], Message | Steps[Message]]
 """A function that builds a response, given the request and the result of its command."""
-SMALL_RESULT_BYTES = 2_048
+SMALL_RESULT_BYTES: Final = 2_048
 """The size up to which the result of a write is turned into a response at once. It has at most about 200 key-value pairs."""
-RESULT_COPIES = 3
+RESULT_COPIES: Final = 3
 """A larger result is held in encoded form, in decoded form and as a message."""
 Serve = Callable[[Call, Message], Work]
 
@@ -438,9 +437,9 @@ class _Write:
             respond_later(self._group.replica.scheduler, self._call, RESULT_COPIES * len(encoded), self._finish_in_steps(encoded))
         else:
             response = self._respond(self._request, _decoded(encoded))
-            self._call.finish(run_at_once(response) if type(response) is GeneratorType else response)
+            self._call.finish(run_at_once(response) if is_steps(response) else response)
 
     def _finish_in_steps(self, encoded: bytes) -> Steps[None]:
         response = self._respond(self._request, _decoded(encoded))
         yield
-        self._call.finish((yield from response) if type(response) is GeneratorType else response, is_large=len(encoded) > SMALL_BYTES)
+        self._call.finish((yield from response) if is_steps(response) else response, is_large=len(encoded) > SMALL_BYTES)

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from quorate.cluster.etcd import status, translation
 from quorate.cluster.etcd.calls import Call
@@ -26,7 +26,7 @@ from quorate.steps import Steps
 
 RESPONSE_BYTES_MAX = 256 << 20
 """The maximum size of the keys and values in one response. A larger range is refused and not cut, because some clients ignore `more`."""
-MEASURED_PER_STEP = 2_048
+MEASURED_PER_STEP: Final = 2_048
 """The number of key-value pairs whose sizes are added up in one step."""
 
 

@@ -1,6 +1,7 @@
 """Validates etcd's key-value requests in the order in which etcd does, and translates them to operations of the key-value service."""
 
 from collections.abc import Iterable
+from typing import Final
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.messages import ONEOF, Message
@@ -11,8 +12,8 @@ from quorate.cluster.kv_api.limits import INTEGER_MAX, KEY_BYTES_MAX, TXN_OPERAT
 
 Bounds = tuple[bytes, bytes]
 
-DESCEND = 2
-SORT_TARGET_MAX = 4
+DESCEND: Final = 2
+SORT_TARGET_MAX: Final = 4
 """etcd and SELECT number the sort targets alike."""
 
 _RELATIONS = {0: Relation.EQUAL, 1: Relation.GREATER, 2: Relation.LESS, 3: Relation.NOT_EQUAL}

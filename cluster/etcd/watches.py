@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import accumulate
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgpack import unpackb
 
@@ -32,15 +32,15 @@ from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.errors import Compacted, Forbidden, Overloaded, QuorateError
 from quorate.steps import Steps
 
-NO_WATCH = -1
+NO_WATCH: Final = -1
 """The watch ID of a response that concerns the whole stream, or a watch that could not be created."""
 DELETE = 1
 """The event type of a deletion, and the number of the filter that drops deletions. The number 0 stands for puts in the same way."""
-MESSAGE_COST = 50
+MESSAGE_COST: Final = 50
 """The cost of converting one event or of sending one response, in scanned changes."""
-TOO_LARGE = "the events of revision {revision} exceed {limit} bytes; watch with the option fragment, or read the current state"
-EMPTY_RANGE = "mvcc: watcher range is empty"
-DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
+TOO_LARGE: Final = "the events of revision {revision} exceed {limit} bytes; watch with the option fragment, or read the current state"
+EMPTY_RANGE: Final = "mvcc: watcher range is empty"
+DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 
 
 class Watches:

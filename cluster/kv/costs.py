@@ -1,6 +1,7 @@
 """What a command needs from the storage quota and from the event loop. Only the node that receives the command decides on that."""
 
 from itertools import islice
+from typing import Final
 
 from quorate.cluster.kv import lock_operations
 from quorate.cluster.kv import operations as op
@@ -10,8 +11,8 @@ from quorate.cluster.kv.work import BYTES_PER_EFFORT, OPERATION_EFFORT
 from quorate.cluster.kv_api import codes
 from quorate.cluster.replica.pacing import LONG_EFFORT
 
-EFFORT_MAX = LONG_EFFORT
-SAMPLED_KEYS_MAX = 100
+EFFORT_MAX: Final = LONG_EFFORT
+SAMPLED_KEYS_MAX: Final = 100
 """An estimate stops at EFFORT_MAX, and looks at the records of this many keys in each range, so that it is always cheap itself."""
 
 

@@ -7,7 +7,7 @@ import operator
 from collections.abc import Callable, Iterable, Sized
 from functools import lru_cache
 from itertools import repeat
-from typing import Any
+from typing import Any, Final
 
 from msgpack import unpackb
 
@@ -31,26 +31,26 @@ from quorate.cluster.kv_api.limits import (
 from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.errors import TooLarge
 
-SMALL_BYTES_MAX = 16_384
+SMALL_BYTES_MAX: Final = 16_384
 """The size of a request that cannot take long to decode, whatever it contains."""
-ELEMENTS_MAX = 8_192
+ELEMENTS_MAX: Final = 8_192
 """The number of array elements in a larger request. The largest valid transaction has about 6,000."""
-CACHED_COUNT = 128
+CACHED_COUNT: Final = 128
 """The number of small commands whose records are kept, because a leader authorizes, paces and applies each of them."""
 
 FIELDS: dict[int, int] = {Target.VALUE: 0, Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
 SORT_FIELDS: dict[int, int] = {SortTarget.VALUE: 0, SortTarget.CREATE_REVISION: 1, SortTarget.MOD_REVISION: 2, SortTarget.VERSION: 3}
 """The position of each comparison target and each sort target in an unpacked record."""
 _RELATIONS: dict[int, Callable[[Any, Any], bool]] = dict(enumerate((operator.eq, operator.ne, operator.lt, operator.gt)))
-_TRANSACTIONS = codes.EXTENDED_TXN, codes.TXN
+_TRANSACTIONS: Final = codes.EXTENDED_TXN, codes.TXN
 _SHORT_KEY_PUT, _SHORT_KEY_GET = encode((PUT, b"", b""))[:3], encode((codes.GET, b""))[:3]
-PLAIN_PUT = _SHORT_KEY_PUT[:2]
+PLAIN_PUT: Final = _SHORT_KEY_PUT[:2]
 """The first two bytes of a command that is either a put without options or invalid."""
 
-NOT_MSGPACK = Invalid(BAD_REQUEST, StoredMessage.NOT_MSGPACK.format())
-UNKNOWN_COMMAND = Invalid(BAD_REQUEST, StoredMessage.INVALID_COMMAND.format())
-UNKNOWN_STEP = Invalid(BAD_REQUEST, StoredMessage.INVALID_OPERATION.format())
-UNKNOWN_QUERY = Invalid(BAD_REQUEST, "invalid query: unknown operation, or the wrong number or types of arguments")
+NOT_MSGPACK: Final = Invalid(BAD_REQUEST, StoredMessage.NOT_MSGPACK.format())
+UNKNOWN_COMMAND: Final = Invalid(BAD_REQUEST, StoredMessage.INVALID_COMMAND.format())
+UNKNOWN_STEP: Final = Invalid(BAD_REQUEST, StoredMessage.INVALID_OPERATION.format())
+UNKNOWN_QUERY: Final = Invalid(BAD_REQUEST, "invalid query: unknown operation, or the wrong number or types of arguments")
 
 
 def decode_command(data: bytes, value_bytes_max: int) -> Request:

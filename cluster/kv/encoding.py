@@ -1,5 +1,7 @@
 """Encodes the results of key-value operations directly from the store's records, which are already encoded as msgpack."""
 
+from typing import Final
+
 from quorate.cluster.kv.operations import Selection
 from quorate.cluster.kv.selection import Selected
 from quorate.cluster.kv.store import pack, packer, without_value
@@ -12,11 +14,11 @@ PartialResult = tuple[int, bytes]
 the result array, and the encoded fields that follow the revision.
 """
 
-NIL = b"\xc0"
+NIL: Final = b"\xc0"
 """The msgpack nil, which represents a missing key-value pair."""
 
-_PAIR = b"\x92"
-_HEADERS = [bytes((0x90 + size, OK)) for size in range(16)]
+_PAIR: Final = b"\x92"
+_HEADERS: Final = [bytes((0x90 + size, OK)) for size in range(16)]
 """The encoded start of a successful result, for each array length: the msgpack array header, followed by the OK status."""
 
 

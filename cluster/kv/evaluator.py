@@ -7,7 +7,7 @@ ones. A refused request changes nothing, because the changes are staged in a dra
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from quorate.cluster.kv.drafts import Draft
 from quorate.cluster.kv.encoding import PartialResult, outcome_head, pack_pair, pack_pairs, range_result, result_of, selection_result
@@ -22,7 +22,7 @@ from quorate.cluster.wire.stored_messages import StoredMessage
 
 Leaf = Put | Delete | Selection | Invalid
 
-_DELETED = [range_result(count, False, []) for count in (0, 1)]
+_DELETED: Final = [range_result(count, False, []) for count in (0, 1)]
 
 
 @dataclass(slots=True)

@@ -12,7 +12,7 @@ records that were already in memory, and the storage quota still applies to them
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple, overload
+from typing import Final, NamedTuple, overload
 
 from quorate.cluster.kv_api.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
 
@@ -22,7 +22,7 @@ SEGMENT_EVENTS = 1_024
 SEGMENT_BYTES = 1_048_576
 """The size at which a segment is full."""
 
-EVENT_OVERHEAD = 160
+EVENT_OVERHEAD: Final = 160
 """The approximate memory that a change uses in addition to its key and records. Counting this overhead keeps the computed size of the
 history close to its actual memory use.
 """
@@ -92,7 +92,7 @@ class HistoryLimits(NamedTuple):
     bytes_max: int
 
 
-DEFAULT_LIMITS = HistoryLimits(HISTORY_EVENTS_MAX, HISTORY_BYTES_MAX)
+DEFAULT_LIMITS: Final = HistoryLimits(HISTORY_EVENTS_MAX, HISTORY_BYTES_MAX)
 
 
 def event_size(event: Event) -> int:

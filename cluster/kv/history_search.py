@@ -9,15 +9,16 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence
 from operator import attrgetter, itemgetter
+from typing import Final
 
 from quorate.cluster.kv.history import Bounds, BulkSegment, Event, History, Segment, deleted_range, event_size, last_revision, may_concern
 from quorate.cluster.kv_api.limits import WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCH_SCAN_MAX
 
-SCANS_PER_INDEX = 8
+SCANS_PER_INDEX: Final = 8
 """The cost of indexing a segment, in scans of that segment. A segment is indexed once this much work has been spent on scanning it."""
-LOOKUP_COST = 30
+LOOKUP_COST: Final = 30
 """The cost of one lookup in an index, in scanned changes."""
-GRACE_SEGMENTS = 16
+GRACE_SEGMENTS: Final = 16
 """The number of new segments after which compacted changes are dropped even if they are still being read. It bounds their memory."""
 
 Position = tuple[int, int, int]
@@ -142,7 +143,7 @@ class HistorySearch:
         """Returns the index of the segment that holds the next change, and the index of that change in the segment."""
         segments, (revision, skip, _) = self.segments, position
         at = bisect_right(segments, revision, key=_last_revision)
-        index = bisect_right(segments[at].events, revision, key=_revision) if at < len(segments) else 0
+        index = bisect_right(segments[at].as_list(), revision, key=_revision) if at < len(segments) else 0
         if not skip:
             return at, index
         offset = segments[at].offset + index + skip

@@ -10,6 +10,7 @@ plain puts, for the operations of locks and for a simple compare-and-swap.
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
 from operator import methodcaller
+from typing import ClassVar, Final
 
 from quorate.cluster.kv import costs, decoder, lock_operations
 from quorate.cluster.kv import operations as op
@@ -36,21 +37,21 @@ from quorate.protocols.core import Entry, MemoryUse
 from quorate.protocols.core.machine import ExtendedMachine, MachineHooks, public_hooks_of
 from quorate.steps import Steps, finished
 
-_BATCHED_CODES = codes.PUT, codes.DELETE, codes.DELETE_RANGE, codes.SWAP, codes.TXN, codes.LEASE_REVOKE, codes.PREPARE, codes.FINISH
-_BATCHED_HEADS = frozenset(bytes((header, code)) for header in range(0x91, 0xA0) for code in _BATCHED_CODES)
+_BATCHED_CODES: Final = codes.PUT, codes.DELETE, codes.DELETE_RANGE, codes.SWAP, codes.TXN, codes.LEASE_REVOKE, codes.PREPARE, codes.FINISH
+_BATCHED_HEADS: Final = frozenset(bytes((header, code)) for header in range(0x91, 0xA0) for code in _BATCHED_CODES)
 """The first two bytes of the commands that can share a log entry: an array header and an operation code. A lease grant is not among them,
 because the index of its entry identifies the lease.
 """
-_EXTENDED_BATCHED_HEADS = _BATCHED_HEADS | {bytes((0x94, codes.EXTENDED_TXN))}
+_EXTENDED_BATCHED_HEADS: Final = _BATCHED_HEADS | {bytes((0x94, codes.EXTENDED_TXN))}
 """These prefixes apply instead if the log's command version allows extended transactions."""
 
-LEASE_ID_STEP = 1 << 40
+LEASE_ID_STEP: Final = 1 << 40
 """The distance to the next candidate if an automatic lease ID is taken. The log never grows this far, so the ID is not assigned again."""
 
 KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
 """Memory overheads in bytes: per key (in addition to the key and its record), per lease, and per key that is attached to a lease."""
 
-LIMITS_RETRY_MS = 1_000
+LIMITS_RETRY_MS: Final = 1_000
 """The time after which the leader proposes its history limits again if they have not been applied."""
 
 
@@ -59,9 +60,9 @@ class KeyValueMachine(ExtendedMachine):
     expiry times, which only the leader tracks.
     """
 
-    state_hash_version = 1
-    newest_version = limits.NEWEST_VERSION
-    earlier_versions: Mapping[int, int] = {1: 1, 2: 2, 3: 3, 4: 4, 5: 4}
+    state_hash_version: ClassVar[int] = 1
+    newest_version: ClassVar[int] = limits.NEWEST_VERSION
+    earlier_versions: ClassVar[Mapping[int, int]] = {1: 1, 2: 2, 3: 3, 4: 4, 5: 4}
     """The version of this state machine at each earlier command version."""
 
     def __init__(self, rules: Rules | None = None) -> None:
@@ -78,8 +79,8 @@ class KeyValueMachine(ExtendedMachine):
         self._version: int | None = None
         self._adopt(Store(rules))
 
-    version_of = staticmethod(codes.version_of)
-    adds_data = staticmethod(costs.adds_data)
+    version_of: ClassVar = staticmethod(codes.version_of)
+    adds_data: ClassVar = staticmethod(costs.adds_data)
 
     @property
     def version(self) -> int | None:

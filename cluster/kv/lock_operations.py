@@ -7,7 +7,7 @@ have, or changes nothing and leaves the command to the evaluator. It never produ
 
 from functools import lru_cache
 from itertools import islice
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgpack import unpackb
 
@@ -24,7 +24,7 @@ LOCK_OPERATIONS_MAX, SAMPLED_KEYS_MAX, LOCK_BYTES_MAX = 128, 2, 65_536
 LOCK_BYTES_MAX applies to the command and to the sampled records, and is far below the evaluator's size limits.
 """
 
-_UNCONDITIONAL = pack((TXN, (), (), ()))[:3]
+_UNCONDITIONAL: Final = pack((TXN, (), (), ()))[:3]
 
 _Outcome = tuple[int, PartialResult]
 """The code and the result of one operation."""

@@ -3,14 +3,14 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, final
+from typing import Any, Final, final
 
 from quorate.cluster.kv.history import HistoryLimits
 from quorate.cluster.kv.locks import Branch
 from quorate.cluster.kv_api.codes import TOO_LARGE
 from quorate.cluster.kv_api.limits import Refusal
 
-_BAD_ARGUMENTS = "INVALID_KEY", "INVALID_BOUND", "INVALID_NUMBER", "INVALID_OPERAND", "INVALID_TTL", "INVALID_LEASE_ID"
+_BAD_ARGUMENTS: Final = "INVALID_KEY", "INVALID_BOUND", "INVALID_NUMBER", "INVALID_OPERAND", "INVALID_TTL", "INVALID_LEASE_ID"
 
 
 class EvaluationStage(Enum):
@@ -141,8 +141,8 @@ class EndLease:
 
 @dataclass(slots=True)
 class CheckpointLeases:
-    term: object
-    number: object
+    term: Any
+    number: Any
     clock_ms: int
     renewed: list[int]
     recorded: list[int]

@@ -6,7 +6,7 @@ and write permission on the whole group.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgpack import unpackb
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:  # See quorate.cluster.node.services.
     from quorate.cluster.replica.replica import Replica
 
 READ, WRITE = Verb.READ, Verb.WRITE
-TRANSACTION_PARTICIPANT = Permission(WRITE, "_transactions")
+TRANSACTION_PARTICIPANT: Final = Permission(WRITE, "_transactions")
 """The permission to participate in distributed transactions. It is defined as write access to the coordinator's log, because a user who can
 write that log already controls every branch.
 """

@@ -6,12 +6,13 @@ Each shard grows independently and takes only 0.5 ms to copy.
 
 from collections.abc import Container, Iterator
 from itertools import chain
+from typing import Final
 
-SHARD_COUNT = 256
+SHARD_COUNT: Final = 256
 """The number of shards, which must be a power of two."""
-SHARD_MASK = SHARD_COUNT - 1
+SHARD_MASK: Final = SHARD_COUNT - 1
 
-KEYS_FREED_PER_STEP = 2_000
+KEYS_FREED_PER_STEP: Final = 2_000
 """The number of keys that are freed in one step, which takes about 0.3 ms."""
 
 

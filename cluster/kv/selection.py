@@ -4,7 +4,7 @@ import heapq
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from quorate.cluster.kv.decoder import SORT_FIELDS
 from quorate.cluster.kv.drafts import Draft
@@ -21,7 +21,7 @@ from quorate.cluster.wire.stored_messages import StoredMessage
 
 BATCH_BYTES = 1_048_576
 """The size of the values in one piece of work that compares or sorts values."""
-CHANGES_PER_EFFORT = 8
+CHANGES_PER_EFFORT: Final = 8
 """The number of changes outside the ranges of a request that are skipped in a microsecond."""
 
 Pair = tuple[bytes, bytes]

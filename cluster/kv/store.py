@@ -9,7 +9,7 @@ that object, a get copies it into the response unchanged, and a snapshot can sha
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, Final
 
 from msgpack import Packer, unpackb
 
@@ -24,21 +24,21 @@ from quorate.cluster.kv_api import codes, limits
 from quorate.cluster.kv_api.limits import Refusal
 from quorate.cluster.wire.stored_messages import StoredMessage
 
-HAS_LEASE = 0x95
+HAS_LEASE: Final = 0x95
 """The first byte of a record that has a lease. This byte is the msgpack header of a five-element array."""
 
 Fields = tuple[bytes, int, int, int, int]
 """An unpacked record: (value, create revision, mod revision, version, lease ID)."""
 
-COPIED_BYTES_MAX = 4_096
+COPIED_BYTES_MAX: Final = 4_096
 """The size of a record above which skipping its value is faster than copying it."""
 
 DELETIONS_MAX = 16
 """The number of bulk deletions that can be freed in the background at a time. Beyond it, the log waits for the smallest one."""
 
-_BIN_8 = 0xC4
+_BIN_8: Final = 0xC4
 """The msgpack header of a byte string whose length takes one byte. The next two headers are for lengths of two and four bytes."""
-_EMPTY_VALUE = bytes((_BIN_8, 0))
+_EMPTY_VALUE: Final = bytes((_BIN_8, 0))
 
 packer = Packer(autoreset=True, use_bin_type=True)
 pack: Callable[[object], bytes] = packer.pack
@@ -46,8 +46,8 @@ pack: Callable[[object], bytes] = packer.pack
 
 def fields(record: bytes) -> Fields:
     """Unpacks a record."""
-    unpacked: Fields = unpackb(record, use_list=False)
-    return unpacked if record[0] == HAS_LEASE else (*unpacked[:4], 0)
+    row = unpackb(record)
+    return row[0], row[1], row[2], row[3], row[4] if record[0] == HAS_LEASE else 0
 
 
 def value_span(record: bytes) -> tuple[int, int]:

@@ -11,6 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
+from typing import Final
 
 from quorate.cluster.kv.history import Event, Segment, last_revision
 from quorate.cluster.kv.index import KeyIndex
@@ -18,8 +19,8 @@ from quorate.cluster.kv.records import SHARD_MASK, Records
 from quorate.cluster.kv.store import SavedRecords, Store
 from quorate.cluster.kv.work import OPERATION_EFFORT, Work, batches
 
-SLICED_KEYS_PER_EFFORT = 10_000
-FILTER_MASK = 0xFFFF
+SLICED_KEYS_PER_EFFORT: Final = 10_000
+FILTER_MASK: Final = 0xFFFF
 
 _revision = itemgetter(0)
 

@@ -10,11 +10,13 @@ A client resumes from the revision of its last batch. If the watched keys do not
 prevent this, `report_progress` sends an empty batch to every watcher that has not been sent the current revision.
 """
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain, islice, takewhile
-from typing import Any
+from typing import Any, Final
+
+from mypy_extensions import mypyc_attr
 
 from quorate.cluster.kv.encoding import NIL, pack_pairs
 from quorate.cluster.kv.history import Event, event_size
@@ -28,9 +30,9 @@ from quorate.errors import Compacted, Overloaded, QuorateError, Unavailable
 
 WATCHES_PER_USER_MAX = WATCHERS_MAX // 2
 """The maximum number of watches per user, so that one user cannot exhaust the node's limit."""
-WATCHER_BYTES = 1_024
+WATCHER_BYTES: Final = 1_024
 """The memory of an ordinary watcher. A watcher counts once more against the limits for each time that its bounds take this much."""
-PROGRESS_PER_HISTORY = 4
+PROGRESS_PER_HISTORY: Final = 4
 """The number of progress reports while new events replace the history once. A client can resume until three quarters are overwritten."""
 VISITS_MAX = 100
 """The number of watchers that one step wakes, cancels or notifies of progress."""
@@ -38,7 +40,7 @@ DELIVERY_COST, BYTES_PER_SCANNED_CHANGE = 8, 50
 """The cost of serving one watcher, in scanned changes, and the size of the events that can be sent in the time of one scanned change."""
 STEM_BYTES_MAX = 256
 """The length to which stems are cut. Each distinct length costs the hub one lookup for each change."""
-_ADVICE = "read the current state and start a new watch"
+_ADVICE: Final = "read the current state and start a new watch"
 
 
 class Batch:
@@ -90,7 +92,8 @@ class _Audience:
         """The position from which all watchers read in their next round."""
 
 
-class Sink(ABC):
+@mypyc_attr(allow_interpreted_subclasses=True)
+class Sink:
     """The watchers of one connection or stream, whose work is charged to `owner`. A subclass sends their events."""
 
     def __init__(self, hub: "WatchHub", owner: Hashable = None) -> None:
@@ -113,7 +116,7 @@ class Sink(ABC):
     def end(self, watcher: Watcher, error: QuorateError) -> None:
         """Reports that a watch has ended with an error."""
 
-    def flush(self) -> None:  # noqa: B027
+    def flush(self) -> None:
         """Is called after each step."""
 
     def watch(self, watcher: Watcher, from_revision: int, known_count: int = 0) -> None:

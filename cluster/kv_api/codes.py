@@ -13,38 +13,40 @@ A newer node may append fields to any of these arrays or return an unknown statu
 status to Refused.
 """
 
+from typing import Final
+
 from msgpack import packb, unpackb
 
 from quorate.cluster.wire.stored_messages import StoredMessage
 
-_NIL = 0xC0
+_NIL: Final = 0xC0
 
-PUT = 1
+PUT: Final = 1
 DELETE = 2
-DELETE_RANGE = 3
-SWAP = 4
-TXN = 5
-LEASE_GRANT = 6
-LEASE_REVOKE = 7
-LEASE_EXPIRE = 8
-COMPACT = 9
-PREPARE = 10
-FINISH = 11
-LEASE_GRANT_TO = 12
-EXTENDED_TXN = 13
-LEASE_GRANT_WITH_ID = 14
-EMPTY_REVISION = 15
+DELETE_RANGE: Final = 3
+SWAP: Final = 4
+TXN: Final = 5
+LEASE_GRANT: Final = 6
+LEASE_REVOKE: Final = 7
+LEASE_EXPIRE: Final = 8
+COMPACT: Final = 9
+PREPARE: Final = 10
+FINISH: Final = 11
+LEASE_GRANT_TO: Final = 12
+EXTENDED_TXN: Final = 13
+LEASE_GRANT_WITH_ID: Final = 14
+EMPTY_REVISION: Final = 15
 
-GET = 16
-RANGE = 17
-LEASE = 18
-LEASES = 19
-STATS = 20
-PREPARED = 21
-SELECT = 22
+GET: Final = 16
+RANGE: Final = 17
+LEASE: Final = 18
+LEASES: Final = 19
+STATS: Final = 20
+PREPARED: Final = 21
+SELECT: Final = 22
 
-LIMIT_HISTORY = 23
-LEASE_CHECKPOINT = 24
+LIMIT_HISTORY: Final = 23
+LEASE_CHECKPOINT: Final = 24
 
 VERSIONS = {PUT: 0, DELETE: 0, DELETE_RANGE: 0, SWAP: 0, TXN: 0, LEASE_GRANT: 0, LEASE_REVOKE: 0, LEASE_EXPIRE: 0, COMPACT: 0}
 VERSIONS |= {PREPARE: 1, FINISH: 1, LEASE_GRANT_TO: 2}
@@ -54,42 +56,42 @@ VERSIONS |= {LEASE_CHECKPOINT: 4}
 executes a command only if the log has been upgraded to at least that version.
 """
 
-OK = 0
-BAD_REQUEST = 1
-TOO_LARGE = 2
-COMPACTED = 3
-FUTURE_REVISION = 4
-LEASE_NOT_FOUND = 5
-LEASE_EXISTS = 6
-LIMIT_REACHED = 7
-LOCKED = 8
-CHANGED = 9
-ROLLED_BACK = 10
-KEY_NOT_FOUND = 11
+OK: Final = 0
+BAD_REQUEST: Final = 1
+TOO_LARGE: Final = 2
+COMPACTED: Final = 3
+FUTURE_REVISION: Final = 4
+LEASE_NOT_FOUND: Final = 5
+LEASE_EXISTS: Final = 6
+LIMIT_REACHED: Final = 7
+LOCKED: Final = 8
+CHANGED: Final = 9
+ROLLED_BACK: Final = 10
+KEY_NOT_FOUND: Final = 11
 
-PREVIOUS = 1
+PREVIOUS: Final = 1
 """Put and delete flag: include the previous key-value pairs in the result."""
-KEEP_LEASE = 2
+KEEP_LEASE: Final = 2
 """Put flag: keep the key's current lease."""
-KEEP_VALUE = 4
+KEEP_VALUE: Final = 4
 """Put flag in an EXTENDED_TXN: keep the key's current value. The value of the put is used only if the key does not exist."""
-MUST_EXIST = 8
+MUST_EXIST: Final = 8
 """Put flag in an EXTENDED_TXN: refuse the whole transaction with KEY_NOT_FOUND if the key does not exist."""
 
-KEYS_ONLY = 1
+KEYS_ONLY: Final = 1
 """Range flag: return empty values."""
-COUNT_ONLY = 2
+COUNT_ONLY: Final = 2
 """Range flag: return only the number of keys."""
-DESCENDING = 4
+DESCENDING: Final = 4
 """Range flag: return the keys in descending order."""
-QUEUE_ENDS = 8
+QUEUE_ENDS: Final = 8
 """A range flag that requests only the two ends of a lock's wait queue. Clients of older releases set this flag on a range read that
 precedes all writes in a transaction.
 
 Only the keys that have a lease and a value are considered. The result contains the oldest and the newest of those keys, and `total` is the
 number of such keys. The node is allowed to return a plain range result instead, and always does so before command version 2.
 """
-AFTER_COMPACTED = 16
+AFTER_COMPACTED: Final = 16
 """SELECT flag: also refuse the oldest readable revision. A compaction at revision R through etcd's API is a compaction at R - 1 here,
 because a watch from R must still work.
 """
@@ -119,5 +121,5 @@ def with_error_text(result: bytes) -> bytes:
     return refusal(status, StoredMessage[code].format(**fields), number, code, fields)
 
 
-RENEWAL_PROTOCOL_VERSION = 10
+RENEWAL_PROTOCOL_VERSION: Final = 10
 """The protocol version from which a node forwards renewals."""

@@ -8,13 +8,15 @@ Every check depends only on the command and the state, so all replicas reject th
 these results in snapshots (see wire/stored_messages.py).
 """
 
+from typing import Final
+
 from msgpack import unpackb
 from msgpack.exceptions import UnpackException
 
 from quorate.cluster.kv_api.codes import BAD_REQUEST, COMPACTED, FUTURE_REVISION, TOO_LARGE, refusal
 from quorate.cluster.wire.stored_messages import StoredMessage
 
-KEY_BYTES_MAX = 4_096
+KEY_BYTES_MAX: Final = 4_096
 """The maximum size of a key. It is limited because every index entry, event and comparison copies or scans a key."""
 
 VALUE_BYTES_MAX = 1_572_864
@@ -25,8 +27,8 @@ is low because the store is meant for coordination data, and because sending one
 OLDER_VALUE_BYTES_MAX = 1_048_576
 """The maximum size of a value in a log whose command version is below LARGE_VALUES_VERSION, which older releases may replay."""
 
-QUEUE_ENDS_VERSION = 2
-LARGE_VALUES_VERSION = 3
+QUEUE_ENDS_VERSION: Final = 2
+LARGE_VALUES_VERSION: Final = 3
 NEWEST_VERSION = BULK_VERSION = CODED_ERRORS_VERSION = COMPACT_ONCE_VERSION = 4
 
 TXN_OPERATIONS_MAX = 512
@@ -55,7 +57,7 @@ EXTENDED_RESULT_BYTES_MAX = 7 * 524_288
 fits in a client's frame of 4 MiB.
 """
 
-PAIR_OVERHEAD_BYTES = 48
+PAIR_OVERHEAD_BYTES: Final = 48
 """The size that each selected key counts in addition to its key and record. It covers the encoding, and the metadata without a value."""
 
 KEPT_BYTES_MAX = 16 * 1_048_576
@@ -88,7 +90,7 @@ PREPARED_BYTES_MAX = 64 * 1_048_576
 prepared for milliseconds, so the limit is reached only while no coordinator is committing or rolling back transactions.
 """
 
-BRANCH_ID_LENGTH_MAX = 200
+BRANCH_ID_LENGTH_MAX: Final = 200
 """The maximum length of a branch ID, which identifies the coordinator, the transaction and the branch."""
 
 LEASE_KEYS_MAX = DELETED_KEYS_MAX
@@ -99,16 +101,16 @@ LEASES_MAX = 100_000
 lease per process, not one per key.
 """
 
-LEASE_TTL_MS_MIN = 100
+LEASE_TTL_MS_MIN: Final = 100
 """The minimum TTL. The leader checks for expired leases every 100 ms, so a shorter TTL could not be enforced."""
 
-LEASE_TTL_MS_MAX = 365 * 24 * 3_600_000
+LEASE_TTL_MS_MAX: Final = 365 * 24 * 3_600_000
 """The maximum TTL, which is one year. Deadlines computed from it fit easily in 64 bits."""
 
-CHOSEN_LEASE_ID_MIN = 1 << 53
+CHOSEN_LEASE_ID_MIN: Final = 1 << 53
 """The smallest lease ID that a caller can choose. Smaller IDs are assigned automatically, from the log index of the grant."""
 
-CHOSEN_LEASE_ID_MAX = (1 << 63) - 1
+CHOSEN_LEASE_ID_MAX: Final = (1 << 63) - 1
 """The largest lease ID. It fits in a signed 64-bit integer, for clients in other languages."""
 
 RANGE_ITEMS_MAX = 5_000
@@ -121,12 +123,12 @@ RANGE_BYTES_MAX = 1_048_576
 this size is still returned.
 """
 
-HISTORY_EVENTS_MAX = 100_000
+HISTORY_EVENTS_MAX: Final = 100_000
 """The maximum number of events that are kept for historical reads and for resuming watches, until a LIMIT_HISTORY command changes it. This
 number corresponds to a few seconds of writes at full load, and to hours of writes in normal use.
 """
 
-HISTORY_BYTES_MAX = 64 * 1_048_576
+HISTORY_BYTES_MAX: Final = 64 * 1_048_576
 """The maximum size of the history, which is kept in memory and in every snapshot, until a LIMIT_HISTORY command changes it."""
 
 WATCHERS_MAX = 100_000
@@ -135,16 +137,16 @@ WATCHERS_MAX = 100_000
 WATCH_EVENTS_MAX = 1_000
 """The maximum number of events in a watch batch. A revision is split across batches only if it has more events than this."""
 
-WATCH_BYTES_MAX = 1_048_576
+WATCH_BYTES_MAX: Final = 1_048_576
 """The maximum size of a watch batch. A single larger event is still delivered."""
 
 WATCH_SCAN_MAX = 4_000
 """The maximum number of history events that are scanned for watchers in one step. Scanning this many takes about 0.3 ms."""
 
-INTEGER_MAX = (1 << 63) - 1
+INTEGER_MAX: Final = (1 << 63) - 1
 """The largest revision, limit or ID. These are signed 64-bit integers, for clients in other languages."""
 
-MALFORMED = (ValueError, TypeError, UnpackException)
+MALFORMED: Final = (ValueError, TypeError, UnpackException)
 """The exceptions that the decoder raises for invalid msgpack."""
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate
+from typing import Final
 
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import Welcome, from_row, to_row
@@ -19,14 +20,14 @@ from quorate.errors import ProtocolError, from_wire
 from quorate.protocols.core import NodeId
 from quorate.tasks import timeout_after
 
-HELLO_S_MAX = 2.0
+HELLO_S_MAX: Final = 2.0
 """The timeout for connecting to a peer and receiving its response to the `Hello` message."""
-PEER_TIMEOUT_S = 5
+PEER_TIMEOUT_S: Final = 5
 """How long sent data can remain unacknowledged at the TCP level before the connection is replaced.
 
 On a healthy connection, heartbeats are acknowledged several times per second.
 """
-WRITE_BYTES_MAX = 1 << 20
+WRITE_BYTES_MAX: Final = 1 << 20
 """The size of the frames after which the others wait for the next iteration of the event loop."""
 
 

@@ -4,7 +4,7 @@ import asyncio
 import zlib
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import NoReturn, Protocol
+from typing import Final, NoReturn, Protocol
 
 from quorate.cluster.peers.clone_detection import CloneDetector
 from quorate.cluster.peers.delivery import REPORT_S
@@ -22,9 +22,9 @@ from quorate.errors import BadRequest, ProtocolError, to_wire
 from quorate.logs import logger
 from quorate.protocols.core import Message, NodeId
 
-FRAME_TIMEOUT_S = 4.0
+FRAME_TIMEOUT_S: Final = 4.0
 """The interval over which an incomplete frame must arrive at the minimum rate."""
-READ_BYTES_MAX = 512 << 10
+READ_BYTES_MAX: Final = 512 << 10
 """The amount of data after which a connection waits for the next iteration of the event loop. libuv would read 8 MB at once."""
 
 
@@ -179,9 +179,9 @@ class PeerInbound(Stream):
 
     def _on_hello(self, frame: object) -> None:
         match frame:
-            case [0, int(request_id), "hello" | "tunnel" as method, [int(version), *_] as row] if self._contest is None and self.is_open:
+            case [0, int(request_id), "hello" | "tunnel", [int(version), *rest]] if self._contest is None and self.is_open:
                 try:
-                    (self._admit if method == "hello" else self._admit_tunnel)(request_id, self._read_hello(version, list(row)))
+                    (self._admit if frame[2] == "hello" else self._admit_tunnel)(request_id, self._read_hello(version, [version, *rest]))
                 except BadRequest as refusal:
                     self._refuse(request_id, refusal)
             case [0, int(request_id), "rebuild", list(row)] if self._contest is None and self.is_open:

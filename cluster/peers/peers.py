@@ -19,6 +19,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from random import Random
+from typing import Final
 
 from quorate.backoff import Backoff
 from quorate.cluster.peers.clone_detection import CloneDetector
@@ -39,24 +40,24 @@ from quorate.logs import logger
 from quorate.protocols.core import Configuration, Message, NodeId
 from quorate.tasks import timeout_after
 
-LINK_QUEUE_MAX = 32 << 20
+LINK_QUEUE_MAX: Final = 32 << 20
 """The maximum number of unsent bytes on a link. Further messages are dropped.
 
 The limit is twice the amount of unacknowledged data that a leader can have in flight to one follower.
 """
-REDIAL_BACKOFF_S = Backoff(0.02, 0.5, jitter=0.5)
+REDIAL_BACKOFF_S: Final = Backoff(0.02, 0.5, jitter=0.5)
 """The backoff between connection attempts. The backoff is skipped when the peer connects to this node."""
-REFUSED_BACKOFF_S = 2.0
+REFUSED_BACKOFF_S: Final = 2.0
 """The delay before reconnecting after a rejected handshake. Rejections usually persist until an operator intervenes."""
-STUCK_BACKOFF_S = 1.0
+STUCK_BACKOFF_S: Final = 1.0
 """The delay before reconnecting a link that was stuck, in addition to the leader lease. If this node leads, its followers elect another
 leader meanwhile. On a new connection, its heartbeats would pass again until the next large packet.
 """
-SLOW_DISK_PROTOCOL = 8
+SLOW_DISK_PROTOCOL: Final = 8
 """The first peer protocol with the notification "slow_disk". An older peer would close the connection."""
-UNANSWERED_MAX = 2
+UNANSWERED_MAX: Final = 2
 """The number of unanswered probes above which an open link counts as broken. Unlike a time, a count ignores pauses of this process."""
-NONMEMBERS_MAX = 64
+NONMEMBERS_MAX: Final = 64
 """The maximum number of links to non-members. A non-member is a node that has connected but is not listed in any known configuration."""
 _LOOPBACK_HOSTS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 

@@ -7,7 +7,10 @@ disk reserve and the storage quota. Invariant: a write that is refused here has 
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
-from typing import Protocol
+from math import inf
+from typing import Final, Protocol
+
+from mypy_extensions import mypyc_attr
 
 from quorate.cluster.replica.applying import ENTRY_BYTES, Applier
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -21,9 +24,9 @@ from quorate.protocols.core import NodeId
 from quorate.protocols.core.machine import MachineHooks
 from quorate.protocols.shared import sessions
 
-WAITING_MAX = 16_384
+WAITING_MAX: Final = 16_384
 """The maximum number of pending proposals, and of pending reads. Further requests fail immediately with Overloaded."""
-BACKLOG_MAX = 50_000
+BACKLOG_MAX: Final = 50_000
 """The number of unapplied committed entries above which proposals are refused. It is about one second of work."""
 
 
@@ -40,6 +43,7 @@ Pacing = ServerConnection | Unpaced
 """The connection for whose turn an expensive write waits, or the reason why it does not wait."""
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class AdmissionControl:
     """Decides whether there is enough memory for a proposal.
 
@@ -50,7 +54,7 @@ class AdmissionControl:
     """The memory size of the node's unapplied proposals. The size is measured periodically. Between measurements, replicas add the size of
     each new proposal.
     """
-    in_flight_bytes_max = float("inf")
+    in_flight_bytes_max: float = inf
     """The threshold for admission checks. While `in_flight_bytes` is below this value, replicas accept proposals without
     calling `admit`.
     """

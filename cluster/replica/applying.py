@@ -6,12 +6,10 @@ replica's state diverge from that of the other replicas.
 """
 
 import asyncio
-import contextlib
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import takewhile
-from types import GeneratorType
-from typing import TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from quorate.clock import perf_counter
 from quorate.cluster.replica.reading import Read, ReadQueue, Waiter, fail_in_steps
@@ -19,12 +17,12 @@ from quorate.cluster.scheduler import Scheduler
 from quorate.errors import QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapshot, StateMachine, Token
 from quorate.protocols.core.machine import hooks_of
-from quorate.steps import Steps
+from quorate.steps import Steps, is_steps
 
 T = TypeVar("T")
 
 SLICE_S = 0.002
-ENTRY_BYTES = 230
+ENTRY_BYTES: Final = 230
 """The memory overhead of a log entry, in addition to its data."""
 
 
@@ -131,8 +129,8 @@ class Applier:
         while queue:
             entry = queue[0]
             if entry.kind == 0:  # Kind.COMMAND, inlined because this line runs for every write.
-                result: bytes | Steps[bytes] | None = self._steps or start(entry)
-                if type(result) is GeneratorType and (result := self._continue(result, until)) is None:
+                result: Any = self._steps or start(entry)
+                if type(result) is not bytes and is_steps(result) and (result := self._continue(result, until)) is None:
                     return
                 if waiting and (waiter := waiting.pop(entry.origin, None)) is not None:
                     responder, request_id, _ = waiter
@@ -297,9 +295,11 @@ class Applier:
             self._released.set()
             self._wake()
 
-    @contextlib.asynccontextmanager
-    async def paused(self) -> AsyncIterator[None]:
+    def paused(self) -> "_Pause":
         """Stops applying entries for the duration of the `async with` block. Committed entries and reads are queued in the meantime."""
+        return _Pause(self)
+
+    async def _pause(self) -> None:
         while (self._holds or self._steps) and not self._stopped:
             if self._holds:
                 await self._released.wait()
@@ -312,10 +312,6 @@ class Applier:
         if self._stopped or self._suspension:
             raise Unavailable(self._suspension or "the request failed, because this replica has stopped")
         self._hold()
-        try:
-            yield
-        finally:
-            self._release()
 
     def fail_proposal(self, token: Token, error: QuorateError) -> None:
         waiter = self.waiting.pop(token, None)
@@ -343,3 +339,16 @@ class Applier:
         abandoned = list(self.waiting.values())
         self.waiting.clear()
         self.fail_each(abandoned, error)
+
+
+class _Pause:
+    """The context manager of `Applier.paused`. mypyc cannot compile the asynchronous generator that `asynccontextmanager` needs."""
+
+    def __init__(self, applier: Applier) -> None:
+        self._applier = applier
+
+    async def __aenter__(self) -> None:
+        await self._applier._pause()
+
+    async def __aexit__(self, *exception: object) -> None:
+        self._applier._release()

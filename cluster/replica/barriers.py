@@ -7,7 +7,7 @@ import asyncio
 from itertools import count
 from math import inf
 from operator import attrgetter
-from typing import Protocol
+from typing import Final, Protocol
 
 from quorate.clock import Clock
 from quorate.cluster.replica.admission import WAITING_MAX
@@ -18,10 +18,10 @@ from quorate.cluster.scheduler import Scheduler
 from quorate.errors import NotLeader, Overloaded, QuorateError
 from quorate.protocols.core import Core, NodeId, Token
 
-IDLE_BARRIER_MS = 100
+IDLE_BARRIER_MS: Final = 100
 """The shortest interval between two read barriers for background renewals. It is small beside any TTL that permits the delay."""
 
-_LEADER_TERM = attrgetter("leader_term")
+_LEADER_TERM: Final = attrgetter("leader_term")
 
 
 class ReadingReplica(Protocol):
@@ -77,7 +77,7 @@ class ReadBarriers:
 
     def _release_idle(self) -> None:
         self._reads += self._idle_reads
-        self._idle_reads, self._idle_barrier_ms = [], self._clock.now_ms()
+        self._idle_reads, self._idle_barrier_ms = [], float(self._clock.now_ms())
         self._replica.driver.wake()
 
     def request(self) -> None:

@@ -18,8 +18,10 @@ versioning, a snapshot started with the session count instead.
 """
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
+from functools import partial
 from itertools import chain
 from struct import Struct
+from typing import ClassVar, Final
 
 from quorate.cluster.replicated_log import COMMANDS_VERSION, version_of_group
 from quorate.cluster.wire.batches import (
@@ -41,33 +43,33 @@ from quorate.protocols.shared.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION
 from quorate.steps import Steps
 
 VERSION = 6
-CREATE_GROUP = 7
+CREATE_GROUP: Final = 7
 """The type codes of control commands, which continue the numbering in sessions.py. Only a leader proposes these commands."""
 
-EVICTION_COMMANDS_VERSION = 4
+EVICTION_COMMANDS_VERSION: Final = 4
 """The command version from which stored results are evicted (sessions.py)."""
 
-RETRY_MS = 5_000
+RETRY_MS: Final = 5_000
 """The time after which the leader proposes a control command again if the command has not been applied."""
 
-MARKED = 0xFFFFFFFF
+MARKED: Final = 0xFFFFFFFF
 """The first field of a versioned snapshot. Older snapshots store the session count there, and no session count can be this large."""
 
-HEAD_BYTES = 32
+HEAD_BYTES: Final = 32
 """The number of leading bytes of a command that `GroupMachine.check` reads.
 
 This is enough to include the operation code without copying a large value.
 """
 
-UPGRADE_ADVICE = "install the newer release on this node"
-UNFINISHED_UPGRADE = "the upgrade of this cluster is not finished: once all members run this release, run `quorate upgrade finish`"
+UPGRADE_ADVICE: Final = "install the newer release on this node"
+UNFINISHED_UPGRADE: Final = "the upgrade of this cluster is not finished: once all members run this release, run `quorate upgrade finish`"
 
-_DONE = bytes((Status.DONE,))
-_VERSION = Struct("<BII")
-_CREATE_GROUP = Struct("<BB")
-_MARK = Struct("<I")
-_HEADER = Struct("<III")
-_ROW = Struct("<BI")
+_DONE: Final = bytes((Status.DONE,))
+_VERSION: Final = Struct("<BII")
+_CREATE_GROUP: Final = Struct("<BB")
+_MARK: Final = Struct("<I")
+_HEADER: Final = Struct("<III")
+_ROW: Final = Struct("<BI")
 
 
 class UnknownCommands(QuorateError):
@@ -80,7 +82,7 @@ class GroupMachine(Sessions):
     If the state machine does not declare versions, all of its commands are accepted.
     """
 
-    state_hash_version = 1
+    state_hash_version: ClassVar[int] = 1
 
     def __init__(
         self,
@@ -263,14 +265,7 @@ class GroupMachine(Sessions):
 
     def _freeze(self, convert: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
         header = _MARK.pack(MARKED) + _HEADER.pack(self.version, self._machine_version, len(self.created_groups))
-        created_groups, encode = self.created_groups, super()._freeze(convert)
-
-        def encode_all() -> Iterator[bytes]:
-            rows = [(group.encode(), members.encode()) for group, members in created_groups.items()]
-            yield header + b"".join(_ROW.pack(len(group), len(members)) + group + members for group, members in rows)
-            yield from encode()
-
-        return encode_all
+        return partial(_encode, header, self.created_groups, super()._freeze(convert))
 
     def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, Iterator[None]]:
         reader = ChunkReader(chunks)
@@ -327,3 +322,9 @@ def create_group_envelope(group: str, members: Configuration) -> bytes:
     """Returns the encoded control command that creates a group with the given initial members."""
     name = group.encode()
     return _CREATE_GROUP.pack(CREATE_GROUP, len(name)) + name + members.encode()
+
+
+def _encode(header: bytes, created_groups: Mapping[str, Configuration], encode_rest: Callable[[], Iterator[bytes]]) -> Iterator[bytes]:
+    rows = [(group.encode(), members.encode()) for group, members in created_groups.items()]
+    yield header + b"".join([_ROW.pack(len(group), len(members)) + group + members for group, members in rows])
+    yield from encode_rest()

@@ -6,15 +6,15 @@ can therefore represent a request and all earlier requests, so deadlines do not 
 
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import Final, Protocol
 
 from quorate.protocols.core import COUNTER_MAX, Token, origin
 
-PROPOSAL_MS_MAX = 30_000
+PROPOSAL_MS_MAX: Final = 30_000
 """The time after which a proposal that was neither committed nor refused is reported as uncertain. Clients time out long before this."""
-TRANSFER_MS_MAX = 600_000
+TRANSFER_MS_MAX: Final = 600_000
 """The timeout of a proposal while entries are on their way over a slow link. A client's retry would add the same data to that link."""
-DEPOSED_MS = 200
+DEPOSED_MS: Final = 200
 """How long a deposed leader keeps waiting for its pending proposals.
 
 These proposals often commit under the next leader, especially after a leadership transfer. If a proposal is still pending after this time,

@@ -10,14 +10,14 @@ import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable
 from itertools import filterfalse
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from quorate.cluster.replica.applying import Applier
 from quorate.cluster.wire.budgets import Account
 from quorate.errors import Overloaded, QuorateError
 from quorate.protocols.core.machine import MachineHooks
 
-CHEAP_EFFORT_MAX = 150
+CHEAP_EFFORT_MAX: Final = 150
 """The estimated microseconds up to which applying a command costs about as much as receiving it, which the scheduler shares fairly."""
 ROUND_EFFORT = 2_000
 """The work that is released at once."""
@@ -27,9 +27,9 @@ distant followers would otherwise limit the rate.
 """
 PENDING_BYTES_MAX = 2 << 20
 """The size of the unapplied proposals above which a round counts as long. Large values are expensive to replicate."""
-FORWARDED_EFFORT_MAX = LONG_EFFORT
+FORWARDED_EFFORT_MAX: Final = LONG_EFFORT
 """The unanswered work that a follower forwards for one connection: one long command, 5 MB, or a few hundred small writes."""
-FORWARDING_EFFORT = 5
+FORWARDING_EFFORT: Final = 5
 RELEASE_EFFORT, BYTES_PER_EFFORT = 20, 1_024
 POLL_S = 0.001
 HELD_BYTES_MAX, HELD_OVERHEAD_BYTES = 16 << 20, 1_000

@@ -6,18 +6,17 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
-from types import GeneratorType
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from quorate.cluster.scheduler import TURN_S_MAX, Scheduler
 from quorate.cluster.wire.budgets import SMALL_BYTES
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
-from quorate.steps import Steps
+from quorate.steps import Steps, is_steps
 
-RESPONSES_PER_STEP = 64
+RESPONSES_PER_STEP: Final = 64
 """The number of waiting requests that are released or failed in one step."""
-_RESPONDER = itemgetter(0)
+_RESPONDER: Final = itemgetter(0)
 
 
 class WriteResponder(Protocol):
@@ -121,7 +120,7 @@ class ReadQueue:
             return
         try:
             result = self._start_query(read)
-            if type(result) is GeneratorType:
+            if type(result) is not bytes and is_steps(result):
                 owner = responder if isinstance(responder, ServerConnection) else None
                 self._scheduler.read(partial(self._answer_in_steps, read, [result], is_large), owner)
             elif type(result) is bytes and len(result) > SMALL_BYTES and not responder.takes_more:
@@ -143,7 +142,7 @@ class ReadQueue:
         try:
             if not is_large or responder.takes_more:
                 result = unstarted.pop() if unstarted else self._start_query(read)
-                if type(result) is GeneratorType:
+                if type(result) is not bytes and is_steps(result):
                     result = yield from _while_connected(read, result)
                 if is_large or type(result) is not bytes or len(result) <= SMALL_BYTES or responder.takes_more:
                     responder.reply(read.request_id, result)

@@ -7,7 +7,9 @@ error), or the proposal times out (an uncertain outcome). Reads wait in `ReadBar
 
 from collections.abc import Callable, Collection, Iterable
 from math import inf
-from typing import Protocol
+from typing import Final, Protocol
+
+from mypy_extensions import mypyc_attr
 
 from quorate.clock import Clock, perf_counter
 from quorate.cluster.replica.admission import AdmissionControl, Pacing, Unpaced, WriteAdmission
@@ -46,10 +48,10 @@ from quorate.protocols.core import (
 from quorate.protocols.core.machine import hooks_of
 from quorate.protocols.shared import sessions
 
-WARNING_NOTES = frozenset({"errant_truncated", "follower_lost_log", "promoted_by_hand", "semisync_off", "started_over"})
+WARNING_NOTES: Final = frozenset({"errant_truncated", "follower_lost_log", "promoted_by_hand", "semisync_off", "started_over"})
 """The kinds of protocol events (`Note`) that are logged as warnings, because they indicate that acknowledged writes are at risk or lost."""
 
-CHANGE_RETRY_S = 0.05
+CHANGE_RETRY_S: Final = 0.05
 """The retry delay suggested to a caller whose membership change was refused because another change is in flight.
 
 A change must wait until the previous change, or a new leader's first entry, has committed. That usually happens within this time.
@@ -99,6 +101,7 @@ class Snapshots(Protocol):
     async def compact_to(self, index: int) -> None: ...
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class RequestHandler:
     """Handles the requests of one replica.
 

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
-from typing import Protocol
+from typing import Final, Protocol
 
 from quorate.clock import Clock
 from quorate.cluster.config.settings import TICK_MS
@@ -20,20 +20,20 @@ from quorate.cluster.replica.applying import SLICE_S
 from quorate.cluster.scheduler import Scheduler
 
 # Larger clock jumps, such as a pause of several hours, are capped at this value. It is longer than any timeout.
-ELAPSED_TICKS_MAX = 1 << 20
+ELAPSED_TICKS_MAX: Final = 1 << 20
 TURN_BYTES_MAX = 1 << 20
 """The size of the messages to peers after which a turn leaves its remaining drivers to the next turn."""
-GAPS_PER_ELECTION_TIMEOUT = 5
+GAPS_PER_ELECTION_TIMEOUT: Final = 5
 """A pause counts as at most a fifth of the election timeout. Heartbeats are at most a third apart, so a pause alone starts no election."""
-CHECK_INTERVAL = 10
+CHECK_INTERVAL: Final = 10
 """The number of timer ticks between a driver's deadline checks."""
-RESTING_DRIVERS_MAX = 20
+RESTING_DRIVERS_MAX: Final = 20
 """The number of awake groups up to which the timer rests. After a rest, all of them check their deadlines in one step."""
-SLEEPING_CHECK_INTERVAL = 100
+SLEEPING_CHECK_INTERVAL: Final = 100
 """The longest interval between the deadline checks of a sleeping group, in ticks. Client sessions are scanned no more often."""
-SLEEPING_CHECKS_MAX = 250
+SLEEPING_CHECKS_MAX: Final = 250
 """The number of sleeping groups that check their deadlines in one step."""
-REST_TICKS_MAX = 25
+REST_TICKS_MAX: Final = 25
 """The longest rest of the timer. The deadline checks of sleeping groups are aligned to it, so that they share wake-ups."""
 
 

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from queue import SimpleQueue
+from typing import Final
 
 from quorate.clock import perf_counter_ns
 from quorate.cluster.storage.errors import LogFailed
@@ -25,16 +26,16 @@ from quorate.cluster.storage.verification import TailGuard
 from quorate.cluster.storage.wal import Wal
 
 # The approximate maximum size of one disk write. Larger writes would delay everything queued behind them.
-MERGE_BYTES_MAX = 4 << 20
+MERGE_BYTES_MAX: Final = 4 << 20
 # The maximum number of live entries for which an active group's records are rewritten. Fast Paxos keeps its last few hundred slots even
 # after a snapshot. A group that has so few entries spread over many segments writes rarely, so a rewrite is likely to succeed.
-FEW_ENTRIES = 1_000
+FEW_ENTRIES: Final = 1_000
 # The entries that are copied when a segment starts may fill this fraction of it. Larger groups take a snapshot instead, because a snapshot
 # is written once, whereas a copy has to be copied again whenever its segment becomes the oldest.
-COPIED_SHARE = 1 / 8
+COPIED_SHARE: Final = 1 / 8
 
-SYNC_MS_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 10_000)
-SYNC_NS_BOUNDS = tuple(round(ms * 1_000_000) for ms in SYNC_MS_BOUNDS)
+SYNC_MS_BOUNDS: Final = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 10_000)
+SYNC_NS_BOUNDS: Final = tuple(round(ms * 1_000_000) for ms in SYNC_MS_BOUNDS)
 """The upper bounds of the sync duration buckets. The bounds range from the latency of a good SSD to that of a disk that is
 about to fail.
 """
@@ -64,7 +65,7 @@ class QueuedRecord:
     """
 
 
-ABANDON = QueuedRecord("", 0, None, b"", b"", None, 0, None, None, None)
+ABANDON: Final = QueuedRecord("", 0, None, b"", b"", None, 0, None, None, None)
 """Makes the log thread act on `GroupCommit.damaged`. It is queued like a record, but never written."""
 
 

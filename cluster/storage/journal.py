@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from queue import SimpleQueue
 from random import Random, SystemRandom
 from threading import Thread
-from typing import Protocol
+from typing import Final, Protocol
 
 from quorate.cluster.storage.commit import ABANDON, Counters, DurableSerials, GroupCommit, QueuedRecord, rewritten
 from quorate.cluster.storage.errors import DamagedLog, LogFailed
@@ -31,7 +31,7 @@ from quorate.protocols.core import Effects, Entry, Recovered, Snapshot
 from quorate.protocols.shared.log import pack
 
 # When there are more segments than this, the records of small, idle groups in the oldest segments are copied into the newest.
-SEGMENTS_MAX = 4
+SEGMENTS_MAX: Final = 4
 
 
 class Loop(Protocol):

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from operator import lt
 from struct import Struct, error
+from typing import Final
 
 from quorate.cluster.wire.codec import decode, unpack_value
 from quorate.protocols.core import Entry, Recovered, Snapshot
@@ -17,9 +18,9 @@ from quorate.protocols.shared.log import unpack
 
 # The record header: total length, flags, name length, reserved, serial number, truncation index, first index, last index, length of the
 # snapshot reference, and length of the voting state.
-HEADER = Struct("<IBBHQQQQII")
+HEADER: Final = Struct("<IBBHQQQQII")
 HAS_MARK, HAS_TRUNCATE, HAS_PROMISE, HAS_ENTRIES, IS_CONTROL = 1, 2, 4, 8, 16
-NAME_BYTES_MAX = 255
+NAME_BYTES_MAX: Final = 255
 
 
 @dataclass(slots=True)

@@ -10,25 +10,25 @@ batch n+1 is not written until batch n is durable.
 
 from collections.abc import Sequence
 from struct import Struct
-from typing import NamedTuple
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from quorate.cluster.storage.files import Buffer
 from quorate.cluster.storage.segments import HEADER_BYTES, SegmentHeader, Segments
 
-MARKER = b"QBAT"
+MARKER: Final = b"QBAT"
 # The batch header without its CRC: marker, body length, sequence number and CRC of the previous batch. The CRC covers these fields and the
 # body.
-HEAD = Struct("<4sIQI")
-BATCH_HEADER = Struct("<4sIQII")
+HEAD: Final = Struct("<4sIQI")
+BATCH_HEADER: Final = Struct("<4sIQII")
 # Checksums are computed in slices of this size, because zlib releases the GIL for inputs above 5 KiB. Reacquiring the GIL can cost the log
 # thread milliseconds.
-CHECKSUM_SLICE = 5000
+CHECKSUM_SLICE: Final = 5000
 # A buffer above this size is not sliced. Its checksum takes so long that other threads should get the GIL in the meantime.
-CHECKSUM_LOCKED_MAX = 64 << 10
-ALIGNMENT = 8
+CHECKSUM_LOCKED_MAX: Final = 64 << 10
+ALIGNMENT: Final = 8
 # A batch's length field has 32 bits, and no batch should ever come close to that limit.
-BATCH_BYTES_MAX = 1 << 30
+BATCH_BYTES_MAX: Final = 1 << 30
 
 
 class LogPosition(NamedTuple):

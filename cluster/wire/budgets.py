@@ -9,19 +9,20 @@ from collections import deque
 from collections.abc import Callable, Hashable
 from functools import partial
 from operator import attrgetter
+from typing import Final
 
 from quorate.cluster.scheduler import Job, Scheduler
 from quorate.logs import logger
 from quorate.steps import Steps
 
-MIB = 1 << 20
+MIB: Final = 1 << 20
 MEMORY_BYTES_MIN, MEMORY_BYTES_MAX = 256 * MIB, 4_096 * MIB
 """The range of a node's memory within which the budgets grow with it. The smallest budgets still hold the largest request."""
-SMALL_BYTES = 32 << 10
+SMALL_BYTES: Final = 32 << 10
 """The size up to which a response does not wait for room."""
 PROGRESS_S, PROGRESS_BYTES = 1.0, 128 << 10
 """While others wait for memory, a client that holds some must transfer this many bytes in each such interval."""
-DROPPED = "the response was dropped because too many responses are unread; the request may have taken effect"
+DROPPED: Final = "the response was dropped because too many responses are unread; the request may have taken effect"
 
 
 class Budget:

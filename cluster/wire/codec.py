@@ -16,17 +16,17 @@ from functools import cache
 from itertools import product
 from operator import attrgetter
 from types import NoneType, UnionType
-from typing import Generic, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import Final, Generic, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from msgpack import Packer, unpackb
 
 from quorate.protocols.core import TAGS, Message
 
-ACCEPTED_ROWS_MAX = 64
+ACCEPTED_ROWS_MAX: Final = 64
 """The maximum number of combinations of field types that are precomputed as valid for a message class. A class with n optional fields has
 2**n combinations. A class that exceeds this limit is validated field by field.
 """
-QUOTE_CHARACTERS_MAX = 40
+QUOTE_CHARACTERS_MAX: Final = 40
 """The maximum length of an invalid value that is quoted in an error message. The limit leaves enough text to recognize the value, but
 prevents a whole batch of log entries from being quoted.
 """

@@ -7,19 +7,19 @@ load.
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-LATENCY_NS_BOUNDS = (*(step * 10**power for power in range(4, 9) for step in (10, 15, 20, 30, 50, 70)), 10**10)
+LATENCY_NS_BOUNDS: Final = (*(step * 10**power for power in range(4, 9) for step in (10, 15, 20, 30, 50, 70)), 10**10)
 """The upper bounds of the histogram's buckets, from 0.1 ms to 10 s."""
-TIMED_COUNT = 500
+TIMED_COUNT: Final = 500
 """The target number of timed requests between two calls of `Meter.adapt`. A sample of this size is enough to estimate the 99th
 percentile.
 """
-NEVER = 1 << 62
+NEVER: Final = 1 << 62
 
-WRITE_METHODS = ("propose", "transactions_write", "topics_write")
-READ_METHODS = ("query",)
-MONITORING_METHODS = (
+WRITE_METHODS: Final = ("propose", "transactions_write", "topics_write")
+READ_METHODS: Final = ("query",)
+MONITORING_METHODS: Final = (
     "ping",
     "identity",
     "status",
@@ -32,7 +32,7 @@ MONITORING_METHODS = (
     "dashboard_activity",
 )
 """The methods that are not counted, so that an idle cluster still appears idle while it is being monitored."""
-UNCOUNTED_METHODS = (*MONITORING_METHODS, "propose_batch")
+UNCOUNTED_METHODS: Final = (*MONITORING_METHODS, "propose_batch")
 """A batch is not counted either, because each of its writes is."""
 
 

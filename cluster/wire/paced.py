@@ -8,9 +8,10 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sized
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgpack
+from mypy_extensions import mypyc_attr
 
 from quorate.cluster.scheduler import URGENT
 from quorate.cluster.wire.budgets import Account, Budgets
@@ -20,37 +21,37 @@ from quorate.errors import Overloaded, QuorateError, TooLarge
 
 T = TypeVar("T")
 
-CLIENT_ELEMENTS_MAX = 256
+CLIENT_ELEMENTS_MAX: Final = 256
 """The maximum number of elements in an array or map in a client frame. Methods have few parameters, and commands are bytes.
 
 The decoder allocates as many elements as a header declares, and arrays can nest a thousand levels deep. Without this limit, 5 KB of headers
 could allocate 80 MB.
 """
-CLIENT_VALUES_MAX = 16_384
+CLIENT_VALUES_MAX: Final = 16_384
 """The maximum number of elements in all arrays and maps of a frame above DECODER_BYTES together. It bounds the time to decode it."""
 CHUNK_BYTES = 64 << 10
 """The most that is passed to the transport at once. A TLS transport does not report all that it holds, and its buffers never shrink."""
-UNCOUNTED_BYTES = 4 << 10
+UNCOUNTED_BYTES: Final = 4 << 10
 """The amount of unsent data up to which a connection is not charged."""
-TLS_READ_AHEAD_BYTES = 512 << 10
+TLS_READ_AHEAD_BYTES: Final = 512 << 10
 """The amount of data that a TLS transport continues to read after it has been paused."""
-FLUSHES_MAX = 256
+FLUSHES_MAX: Final = 256
 """The number of sockets that are written together. Further connections write in jobs."""
 WAITING_MAX, WAITING_BYTES = 256, 512
 """The number of postponed responses at which a connection stops decoding requests, and the memory that is charged for each."""
-PARTS_S = 0.002
+PARTS_S: Final = 0.002
 """The time for the writes of a split batch in one turn. It is enough for a whole batch of ordinary writes."""
 BUSY_S, BUSY_FRAME = 0.4, msgpack.packb((1, BUSY_ID, None, None))
 """The time after which a client whose requests have not been decoded gets a sign of life, and that sign."""
-READ_AHEAD_BYTES = 1 << 10
+READ_AHEAD_BYTES: Final = 1 << 10
 """The amount of waiting requests up to which a connection is still read. Its pings then show when it needs a sign of life. Sending one to
 each of thousands of waiting clients at every interval would leave no time for their requests.
 """
-RENEWAL_MARK = msgpack.packb("keep_alive")
+RENEWAL_MARK: Final = msgpack.packb("keep_alive")
 """The bytes that reveal a lease renewal before it is decoded. It is served early, with the few requests before it, because a turn can be
 seconds away after a failover. Other data with these bytes gains only a part of the time of one class.
 """
-LINGER_S = 0.25
+LINGER_S: Final = 0.25
 """The delay between refusing a frame and closing its connection."""
 
 _LIMITS: dict[str, Any] = {"max_array_len": CLIENT_ELEMENTS_MAX, "max_map_len": CLIENT_ELEMENTS_MAX}
@@ -58,6 +59,7 @@ _spare_decoders: list[msgpack.Unpacker] = []
 """Empty decoders, at most one for each thread that runs a node. A decoder takes ten times as much memory as a connection."""
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class PacedStream(Stream):
     """A stream that is subject to the scheduler and the memory budgets of a node."""
 

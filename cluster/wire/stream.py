@@ -8,35 +8,36 @@ import asyncio
 import os
 import socket
 from contextlib import suppress
-from typing import Protocol, cast
+from typing import Final, Protocol, cast
 
 import msgpack
+from mypy_extensions import mypyc_attr
 
 from quorate.cluster.wire.tcp import descriptor, peer_name
 from quorate.errors import QuorateError
 
-WRITE_HIGH_WATER = 1 << 20
+WRITE_HIGH_WATER: Final = 1 << 20
 """The amount of unsent data at which a connection stops reading requests until the peer reads its responses."""
-WRITE_BUFFER_MAX = 256 << 20
+WRITE_BUFFER_MAX: Final = 256 << 20
 """The amount of unsent data at which a connection is aborted. Backpressure only stops the connection from reading new requests. Responses
 to earlier requests can still accumulate, and this limit bounds their size.
 """
-DECODER_BYTES = 64 << 10
+DECODER_BYTES: Final = 64 << 10
 """The initial size of a decoder's buffer, which grows as needed. With msgpack's default buffer size, every connection that had received a
 total of 1 MiB would keep 1 MiB of memory resident.
 """
-FEED_BYTES_MAX = 1 << 20
+FEED_BYTES_MAX: Final = 1 << 20
 """The maximum amount of data that is fed to the decoder at once. The decoder's size limit applies to all of its buffered data, so with more
 data it would mistake many small frames for one oversized frame.
 """
-BYTES_PER_S_MIN = 8 << 10
+BYTES_PER_S_MIN: Final = 8 << 10
 """The rate below which a transfer counts as stalled, 64 kbit/s. Above it, no timeout of a connection ends a transfer."""
-BUSY_ID = -3
+BUSY_ID: Final = -3
 """The ID of a response to no request, with which a node reports that the client's requests wait for their turn. Older clients ignore it."""
-TLS_RECORD = b"\x16\x03"
+TLS_RECORD: Final = b"\x16\x03"
 """The first bytes of a TLS handshake (RFC 8446, section 5.1). No valid frame starts with them."""
-UNEXPECTED_TLS = 'the remote end is using TLS, but this node has tls.mode = "off"'
-INVALID_DATA = (QuorateError, ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError)
+UNEXPECTED_TLS: Final = 'the remote end is using TLS, but this node has tls.mode = "off"'
+INVALID_DATA: Final = (QuorateError, ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError)
 """What an invalid frame raises. msgpack's own format errors are ValueErrors; UnicodeDecodeError is one too."""
 
 
@@ -65,6 +66,7 @@ class StreamFlusher:
                 stream.flush()
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Stream(asyncio.Protocol):
     """Either side of a framed connection. A subclass handles frames in `_on_frame` and the disconnect in `_on_closed`.
 

@@ -3,7 +3,6 @@
 Invariant: the runtime learns the optional abilities of a state machine only from `hooks_of`.
 """
 
-from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
@@ -206,11 +205,17 @@ class MachineHooks:
     """Describes what an operator must do after this state has been restored from a backup, if anything."""
 
 
-class ExtendedMachine(StateMachine):
-    """The base class of the built-in state machines. They declare their hooks, so the method names of other machines mean nothing."""
+class ExtendedMachine:
+    """The base class of the built-in state machines. They declare their hooks, so the method names of other machines mean nothing.
 
-    @abstractmethod
-    def hooks(self) -> MachineHooks: ...
+    It does not derive from `StateMachine`, because a compiled class cannot have the metaclass of a protocol.
+    """
+
+    def hooks(self) -> MachineHooks:
+        raise NotImplementedError
+
+    def due(self, now_ms: int, term: int) -> Iterable[bytes]:
+        return ()
 
 
 def hooks_of(machine: StateMachine) -> MachineHooks:
@@ -219,7 +224,7 @@ def hooks_of(machine: StateMachine) -> MachineHooks:
 
 def public_hooks_of(machine: StateMachine) -> MachineHooks:
     """Returns the hooks of the documented interfaces that a state machine implements."""
-    has_deadlines = getattr(type(machine), "due", None) is not StateMachine.due
+    has_deadlines = getattr(type(machine), "due", None) not in (StateMachine.due, ExtendedMachine.due)
     return MachineHooks(
         start_command=machine.apply,
         start_query=machine.query,

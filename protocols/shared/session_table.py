@@ -3,19 +3,20 @@
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
 from struct import Struct
+from typing import Final
 
-NONCE_BYTES = 16
+NONCE_BYTES: Final = 16
 """The size of the random nonce in a request to open a session. The nonce lets a retry find the session that the first attempt opened."""
-RESULT_OVERHEAD = 100
+RESULT_OVERHEAD: Final = 100
 """The approximate memory overhead of a stored result, in bytes."""
-SMALL_BYTES_MAX = 128
+SMALL_BYTES_MAX: Final = 128
 """The size up to which the content of a stored result is never evicted."""
 STEP_BYTES = 65_536
 """The number of bytes to encode or restore in one step, which takes well under 2 ms."""
 
-_ROW = Struct(f"<Q{NONCE_BYTES}sIQQI")
-_RESULT = Struct("<QI")
-_COUNT = Struct("<I")
+_ROW: Final = Struct(f"<Q{NONCE_BYTES}sIQQI")
+_RESULT: Final = Struct("<QI")
+_COUNT: Final = Struct("<I")
 
 
 @dataclass(slots=True)

@@ -22,8 +22,9 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
 from enum import IntEnum
 from struct import Struct
-from types import GeneratorType
-from typing import Any, cast
+from typing import Any, Final, cast
+
+from mypy_extensions import mypyc_attr
 
 from quorate.protocols.core import Entry, StateMachine
 from quorate.protocols.core.machine import ExtendedMachine, MachineHooks, hooks_of
@@ -39,14 +40,15 @@ from quorate.protocols.shared.session_table import (
     encode_table,
     with_batches,
 )
-from quorate.steps import Steps, finished
+from quorate.steps import Steps, finished, is_steps
 
-SESSIONS_MAX = 10_000
+SESSIONS_MAX: Final = 10_000
 """The maximum number of sessions. A limit is needed because snapshots contain all sessions and the leader scans them all. A client process
 needs only one session.
 """
 
-CROWDED_COUNT, CROWDED_TTL_MS = SESSIONS_MAX * 9 // 10, 5_000
+CROWDED_COUNT: Final = SESSIONS_MAX * 9 // 10
+CROWDED_TTL_MS: Final = 5000
 """Above this number of sessions, or half of it for one user, idle ones expire after this time, which is a client's default timeout.
 Processes that exit without closing their sessions would otherwise keep all new clients from writing.
 """
@@ -64,7 +66,8 @@ STORED_BATCHES_MAX = 128
 RESULT_BYTES_MAX = 64 * 1_048_576
 """The maximum total size of all stored results, including `RESULT_OVERHEAD` for each."""
 
-SHARE_COUNT, SHARE_BYTES = 16, 2_048
+SHARE_COUNT: Final = 16
+SHARE_BYTES: Final = 2048
 """A session can always keep `SHARE_COUNT` results, and `SHARE_BYTES` of results that are larger than `SMALL_BYTES_MAX`. The shares of all
 sessions fit in `RESULT_BYTES_MAX`.
 """
@@ -72,46 +75,46 @@ sessions fit in `RESULT_BYTES_MAX`.
 RESULT_COUNT_MAX = SESSIONS_MAX * SHARE_COUNT
 """The number of results in all sessions above which some are evicted. It also bounds the time that freezing takes."""
 
-EVICTED_PART = 64
+EVICTED_PART: Final = 64
 """An eviction aims to free this fraction (1/64) of a limit, so that the sessions are not scanned for every command."""
 
 EVICTED_SESSIONS_MAX = 256
 """The number of sessions whose payloads one command can evict, which bounds its cost. Its own session makes up for the rest."""
 
-EXPIRIES_PER_CALL = 256
+EXPIRIES_PER_CALL: Final = 256
 """The maximum number of session expiries that the leader proposes at once. The others follow 100 ms later."""
 
-TTL_MS_MIN = 1_000
+TTL_MS_MIN: Final = 1_000
 """The minimum TTL of a session. A shorter TTL could not be enforced, because the leader checks for expired sessions only periodically."""
 
-TTL_MS_MAX = 24 * 3_600_000
+TTL_MS_MAX: Final = 24 * 3_600_000
 """The maximum TTL of a session, which is one day. A client that has been inactive for longer must open a new session."""
 
-SCAN_INTERVAL_MS = 1_000
+SCAN_INTERVAL_MS: Final = 1_000
 """The interval at which the leader checks all sessions for expiry. A session may therefore outlive its TTL slightly."""
 
-RETRY_MS = 5_000
+RETRY_MS: Final = 5_000
 """How long the leader waits for a session to end after proposing its expiry. After this time, the proposal is presumed lost or outdated,
 and the session is checked again.
 """
 
-PLAIN = 0
-IN_SESSION = 1
-OPEN = 2
-TOUCH = 3
-CLOSE = 4
-EXPIRE = 5
+PLAIN: Final = 0
+IN_SESSION: Final = 1
+OPEN: Final = 2
+TOUCH: Final = 3
+CLOSE: Final = 4
+EXPIRE: Final = 5
 
-PREFIX_BYTES = 8
+PREFIX_BYTES: Final = 8
 """The size of the start of a nonce by which sessions are counted. With access control, it identifies the user."""
 
-_COMMAND = Struct("<BQQQ")
-COMMAND_OFFSET = _COMMAND.size
+_COMMAND: Final = Struct("<BQQQ")
+COMMAND_OFFSET: Final = _COMMAND.size
 """The byte offset of the command within an encoded `IN_SESSION` request."""
-_OPEN = Struct(f"<B{NONCE_BYTES}sI")
-_NAMED = Struct("<BQ")
-_EXPIRE = Struct("<BQQ")
-_OPENED = Struct("<BQI")
+_OPEN: Final = Struct(f"<B{NONCE_BYTES}sI")
+_NAMED: Final = Struct("<BQ")
+_EXPIRE: Final = Struct("<BQQ")
+_OPENED: Final = Struct("<BQI")
 
 
 ApplyAtOnce = Callable[[list[bytes]], list[bytes] | None]
@@ -192,6 +195,7 @@ def opened(result: bytes) -> tuple[int, int]:
     return session, ttl_ms
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Sessions(ExtendedMachine):
     """A `StateMachine` that deduplicates the commands of client sessions and passes them to an inner machine. Queries pass through."""
 
@@ -252,7 +256,11 @@ class Sessions(ExtendedMachine):
             session, sequence, started = None, 0, self._apply(Entry(entry.index, entry.term, entry.origin, entry.kind, data[1:]))
         else:
             return self._apply_control(kind, entry)
-        return self._finish(session, sequence, started) if type(started) is GeneratorType else self._reply(session, sequence, started)
+        return (
+            self._finish(session, sequence, started)
+            if type(started) is not bytes and is_steps(started)
+            else self._reply(session, sequence, started)
+        )
 
     def _finish(self, session: Session | None, sequence: int, steps: Steps[bytes]) -> Steps[bytes]:
         return self._reply(session, sequence, (yield from steps))

@@ -9,7 +9,9 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol, cast
+from typing import Final, Protocol, cast
+
+from mypy_extensions import mypyc_attr
 
 from quorate.clock import Cancellable
 from quorate.cluster.etcd.calls import Peer
@@ -26,11 +28,11 @@ from quorate.cluster.etcd.transport.resources import (
 
 LARGE_REQUEST_BYTES_MAX = 16 * MIB
 """The total size of the large requests of a connection. Further ones wait by flow control."""
-OUTPUT_BYTES_MAX = 256 * 1024
+OUTPUT_BYTES_MAX: Final = 256 * 1024
 """A connection writes about this much to its socket in one turn at most."""
 LARGE_RESPONSE_ROOM_BYTES = 128 * MIB
 """While a connection has this many unsent bytes, its unary calls have no room, because the largest response might not fit."""
-SWEEP_MS_MIN = 25
+SWEEP_MS_MIN: Final = 25
 """The shortest interval at which a connection checks its deadlines and timeouts."""
 
 
@@ -53,6 +55,7 @@ class _Call(Protocol):
     def cancel(self) -> None: ...
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Connection(asyncio.Protocol, Peer):
     """One client connection. A subclass parses `_input` into calls, which use the members that have no underscore."""
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Generator, Iterable, Iterator
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -10,10 +10,10 @@ from quorate.cluster.etcd.messages import Message
 from quorate.cluster.etcd.status import TOO_MANY_OPERATIONS, RpcError
 from quorate.cluster.kv_api.limits import TXN_OPERATIONS_MAX
 
-SLICE_BYTES = 128 * 1024
-SLICE_ITEMS_MAX = 128
+SLICE_BYTES: Final = 128 * 1024
+SLICE_ITEMS_MAX: Final = 128
 """A slice ends after `SLICE_BYTES` or after this many items of a list. Either takes well under a millisecond."""
-TXN_FIELDS_MAX = 4 * TXN_OPERATIONS_MAX
+TXN_FIELDS_MAX: Final = 4 * TXN_OPERATIONS_MAX
 """The maximum number of fields in the TxnRequest and RequestOp messages of a request. The largest transaction has half as many."""
 
 _VARINT, _LENGTH_DELIMITED = 0, 2

@@ -5,7 +5,7 @@ bound its work nor continue after a GOAWAY, and costs several times as much as t
 """
 
 import struct
-from typing import Protocol
+from typing import Final, Protocol
 
 from h2.errors import ErrorCodes
 from h2.exceptions import FlowControlError, FrameTooLargeError, ProtocolError
@@ -14,23 +14,23 @@ from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, Priori
 
 from quorate.cluster.etcd.transport.headers import DECODED_BYTES_MAX, HEADER_BYTES_MAX, NO_DYNAMIC_TABLE, HeaderDecoder, RequestHeaders
 
-FRAME_BYTES_MAX = 16_384
+FRAME_BYTES_MAX: Final = 16_384
 """The maximum payload of a frame in either direction. It is HTTP/2's default, which every client accepts."""
-STREAM_WINDOW_BYTES = 65_535
+STREAM_WINDOW_BYTES: Final = 65_535
 """The initial flow-control window of a stream, which is HTTP/2's default."""
-CONNECTION_WINDOW_BYTES = 16 * 1024 * 1024
+CONNECTION_WINDOW_BYTES: Final = 16 * 1024 * 1024
 """The flow-control window of a connection. It is always replenished, because the windows of the streams bound the memory."""
-BLOCK_FRAMES_MAX = 64
+BLOCK_FRAMES_MAX: Final = 64
 """The maximum number of frames of one header block, which is enough for 1 MiB."""
-SETTINGS_WASTE = 100
+SETTINGS_WASTE: Final = 100
 """The weight of a SETTINGS frame among the frames that do no useful work. It can affect every stream."""
-NUMBER_MAX = 2**31 - 1
+NUMBER_MAX: Final = 2**31 - 1
 """The highest stream ID, and the largest window."""
 
-_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-_FRAME_HEADER = struct.Struct(">IBI")
+_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+_FRAME_HEADER: Final = struct.Struct(">IBI")
 """The length and type of a frame in one word, its flags and its stream."""
-_FRAME_HEADER_BYTES = _FRAME_HEADER.size
+_FRAME_HEADER_BYTES: Final = _FRAME_HEADER.size
 _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 4, 6, 8, 9
 _ACK, _END_STREAM, _END_HEADERS, _PADDED = 1, 1, 4, 8
 
@@ -50,6 +50,7 @@ class Stream:
     """A stream that the server has not ended. The windows are the bytes that each side may still send."""
 
     __slots__ = ("has_client_ended", "id", "missing_bytes", "receive_window", "receiver", "send_window")
+    __deletable__ = ("receiver",)
     receiver: Receiver
 
     def __init__(self, id: int, send_window: int, missing_bytes: int | None, has_client_ended: bool) -> None:

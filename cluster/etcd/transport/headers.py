@@ -7,7 +7,7 @@ that keeps its table is served without the cache.
 
 import re
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from h2.exceptions import DenialOfServiceError, ProtocolError
 from h2.utilities import HeaderValidationFlags, validate_headers
@@ -15,22 +15,22 @@ from hpack import Decoder, HPACKError, OversizedHeaderListError
 from hpack.hpack import encode_integer
 from hpack.huffman_table import decode_huffman
 
-HEADER_BYTES_MAX = 8_192
+HEADER_BYTES_MAX: Final = 8_192
 """The maximum size of a request's headers. It is gRPC's default limit on metadata."""
-DECODED_BYTES_MAX = 4 * HEADER_BYTES_MAX
+DECODED_BYTES_MAX: Final = 4 * HEADER_BYTES_MAX
 """The size up to which oversized headers are still decoded, which keeps the dynamic table in step with the client's."""
-CACHED_BLOCKS_MAX = 32
+CACHED_BLOCKS_MAX: Final = 32
 """The number of header blocks that a connection remembers. A client needs about one for each method that it uses."""
 
-NO_DYNAMIC_TABLE = b"\x20"
+NO_DYNAMIC_TABLE: Final = b"\x20"
 """The HPACK instruction that sets the size of the dynamic table to 0, which satisfies any limit that a client may set."""
-_TIMEOUT_FIELD = re.compile(rb"[\x00\x10\x40](?:\x0cgrpc-timeout|\x89\x9a\xca\xc8\xb2\x4d\x49\x4f\x6a\x7f)([\x01-\x10\x81-\x90])")
+_TIMEOUT_FIELD: Final = re.compile(rb"[\x00\x10\x40](?:\x0cgrpc-timeout|\x89\x9a\xca\xc8\xb2\x4d\x49\x4f\x6a\x7f)([\x01-\x10\x81-\x90])")
 """Matches a literal HPACK field named grpc-timeout, with a plain or Huffman-coded name, up to the length of its value."""
-_HUFFMAN = 0x80
-_FIELD_OVERHEAD_BYTES = 32
-_MANY_TABLE_SIZES = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){8}")
+_HUFFMAN: Final = 0x80
+_FIELD_OVERHEAD_BYTES: Final = 32
+_MANY_TABLE_SIZES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){8}")
 """Matches a run of instructions that resize the table. A block needs two at most, and hpack has no bound."""
-_REQUEST = HeaderValidationFlags(is_client=False, is_trailer=False, is_response_header=False, is_push_promise=False)
+_REQUEST: Final = HeaderValidationFlags(is_client=False, is_trailer=False, is_response_header=False, is_push_promise=False)
 
 
 def literal_field(name: bytes, value: bytes) -> bytes:
@@ -48,7 +48,7 @@ class RequestHeaders(NamedTuple):
     """The value of content-length."""
 
 
-OVERSIZED = RequestHeaders({}, HEADER_BYTES_MAX + 1)
+OVERSIZED: Final = RequestHeaders({}, HEADER_BYTES_MAX + 1)
 
 
 class HeaderDecoder:

@@ -3,6 +3,7 @@
 import struct
 import zlib
 from functools import lru_cache
+from typing import ClassVar, Final
 from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
@@ -28,20 +29,20 @@ WASTE_MAX, WASTE_PER_S = 3 * CALLS_MAX, 1_000
 """The burst and the sustained rate of frames that do no useful work, such as resets and empty frames. A client that exceeds them is
 disconnected. The burst lets a client cancel all of its calls at once. Each call that gets a response pays for one such frame.
 """
-STATUS_MESSAGE_LENGTH_MAX = 1_000
+STATUS_MESSAGE_LENGTH_MAX: Final = 1_000
 """The number of characters at which an error message is truncated, so that the trailers fit into one frame."""
 
-_PREFIX = struct.Struct(">BI")
+_PREFIX: Final = struct.Struct(">BI")
 """The start of a gRPC message: whether it is compressed, and its length."""
-_PREFIX_BYTES = _PREFIX.size
+_PREFIX_BYTES: Final = _PREFIX.size
 _METHODS = {method.path: method for method in (METHODS | HEALTH_METHODS).values()}
-_UNESCAPED = bytes(range(0x20, 0x7F)).replace(b"%", b"")
-_RESPONSE_HEADERS = b"\x88\x0f\x10\x10application/grpc"
+_UNESCAPED: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
+_RESPONSE_HEADERS: Final = b"\x88\x0f\x10\x10application/grpc"
 """The HPACK encoding of `:status: 200` and `content-type: application/grpc`."""
-_OK_TRAILERS = literal_field(b"grpc-status", b"0")
+_OK_TRAILERS: Final = literal_field(b"grpc-status", b"0")
 _RESETS = {Code.DEADLINE_EXCEEDED: ErrorCodes.CANCEL, Code.RESOURCE_EXHAUSTED: ErrorCodes.ENHANCE_YOUR_CALM}
 """The reset that clients translate into each status. Any other status becomes Internal, after which etcd's clients resume a stream."""
-_GZIP_WINDOW_BITS = zlib.MAX_WBITS | 16
+_GZIP_WINDOW_BITS: Final = zlib.MAX_WBITS | 16
 
 
 @lru_cache(maxsize=1)  # A connection that closes gives thousands of calls the same status.
@@ -141,12 +142,11 @@ class Http2Connection(Connection):
 class _GrpcCall(TransportCall):
     """One call on one stream."""
 
-    MALFORMED = Code.INTERNAL
-    _connection: Http2Connection
+    MALFORMED: ClassVar[Code] = Code.INTERNAL
 
     def __init__(self, connection: Http2Connection, method: Method, headers: dict[bytes, bytes], stream: Stream) -> None:
         TransportCall.__init__(self, connection, method, headers)
-        self._framer, self._stream = connection.framer, stream
+        self._http2, self._framer, self._stream = connection, connection.framer, stream
 
     def _on_unary_data(self) -> None:
         if not self._has_client_ended and len(self._buffer) <= self._next_request_bytes():
@@ -215,7 +215,7 @@ class _GrpcCall(TransportCall):
 
     def _write_head(self, size_bytes: int) -> None:
         self._framer.write_headers(self._stream, _RESPONSE_HEADERS)
-        self._connection.waste_count -= 1
+        self._http2.waste_count -= 1
 
     def _write_data(self, data: bytes) -> None:
         self._framer.write_data(self._stream, data)

@@ -10,6 +10,9 @@ from collections import deque
 from collections.abc import Callable, Generator, Mapping
 from enum import IntEnum, auto
 from functools import partial
+from typing import ClassVar, Final
+
+from mypy_extensions import mypyc_attr
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import WAITING_METHODS, Call
@@ -28,17 +31,17 @@ from quorate.cluster.etcd.transport.resources import (
 from quorate.cluster.wire.budgets import SMALL_BYTES
 from quorate.cluster.wire.stream import BYTES_PER_S_MIN
 
-CALL_BYTES = 1_536
+CALL_BYTES: Final = 1_536
 """The memory that is charged for a call in addition to its headers and requests."""
-UNENCODED_BYTES = 3 * MIB
+UNENCODED_BYTES: Final = 3 * MIB
 """The memory that is reserved for a large response of a stream, whose size is unknown until it has been encoded."""
 CONNECTION_ROOM_BYTES = 16 * MIB
 """While a connection has this many unsent bytes, only its calls that have none have room."""
 RECEIVE_S, LARGE_RECEIVE_S = 0.0002, 0.005
 """The time that is charged for serving the requests of one `receive`, and the same if one can be large."""
-KEEP_ALIVE_BYTES = 16
+KEEP_ALIVE_BYTES: Final = 16
 """The size of a single keep-alive in gRPC, which is charged only for waking its task."""
-KEEP_ALIVE_SHARES_MAX = 8
+KEEP_ALIVE_SHARES_MAX: Final = 8
 """A backlog of keep-alives is received and charged up to this many times over, because each `receive` can wait for the leader's disk."""
 
 Encoder = Generator[int, None, list[bytes]]
@@ -60,13 +63,14 @@ RECEIVING, SERVING, FLUSHING, CANCELLED, ENDED = State
 _AFTER_WORK = {SERVING: FLUSHING, CANCELLED: ENDED}
 _AFTER_STREAM = {RECEIVING: ENDED, SERVING: CANCELLED, FLUSHING: ENDED}
 """The transitions at the end of the work and of the stream. The only other one is from RECEIVING to SERVING."""
-_OK = Code.OK
+_OK: Final = Code.OK
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class TransportCall(Call):
     """A call on a connection. A subclass supplies the format of the messages and the flow control."""
 
-    MALFORMED: Code
+    MALFORMED: ClassVar[Code]
     """The protocol's status for a request that cannot be decoded."""
 
     def __init__(self, connection: Connection, method: Method, headers: Mapping[bytes, bytes]) -> None:
@@ -152,7 +156,7 @@ class TransportCall(Call):
         if self.method.streams_requests:
             self._serve(None)
         else:
-            self.stalled_at_ms = connection.now_ms + REQUEST_TIMEOUT_MS
+            self.stalled_at_ms = float(connection.now_ms + REQUEST_TIMEOUT_MS)
             connection.sweep_by(self.stalled_at_ms)
 
     def _serve(self, request: Message) -> None:
@@ -197,7 +201,7 @@ class TransportCall(Call):
         self._allow_input()
 
     def _stall_after(self, delay_ms: int) -> None:
-        self.stalled_at_ms = self._connection.resources.timing.now_ms() + delay_ms
+        self.stalled_at_ms = float(self._connection.resources.timing.now_ms() + delay_ms)
         self._connection.sweep_by(self.stalled_at_ms)
 
     def await_admission(self, size_bytes: int) -> None:

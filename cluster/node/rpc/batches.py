@@ -7,6 +7,7 @@ storage quota and command versions are enforced in one place.
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.services import HostingNode
@@ -15,7 +16,7 @@ from quorate.cluster.wire.permissions import ANYBODY
 from quorate.cluster.wire.rpc import IN_FLIGHT_MAX, Method, ServerConnection
 from quorate.errors import QuorateError
 
-RESULTS_BYTES_MAX = 1 << 20
+RESULTS_BYTES_MAX: Final = 1 << 20
 """The size above which the results of a batch are sent in separate frames, because together they could exceed the frame size limit."""
 
 
