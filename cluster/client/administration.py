@@ -10,8 +10,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 from quorate.clock import sleep
+from quorate.cluster.client.attempts import ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.change_checks import VoterChange, objection_to, subject_of
-from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
+from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Endpoint, parse
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo, decode, decode_status

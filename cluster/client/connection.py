@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
+from quorate.cluster.client.attempts import ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.batches import PLAIN_PUT, OpenBatch, WritingSession
 from quorate.cluster.security.tls.names import is_encrypted
 from quorate.cluster.wire.batches import LONG_COUNT_MAX, LONG_PUT_BYTES_MAX, WRITE_COUNT_MAX, decode_results
@@ -29,7 +30,7 @@ from quorate.cluster.wire.rpc import (
 )
 from quorate.cluster.wire.stream import BUSY_ID
 from quorate.cluster.wire.tcp import set_keepalive
-from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
+from quorate.errors import Overloaded, QuorateError, from_wire
 
 IN_FLIGHT_MAX = 2048
 """The maximum number of requests in flight on one connection. It is lower than two limits that the node enforces: the number of requests
@@ -65,20 +66,6 @@ that the node is alive. Other request IDs start at 1.
 """
 
 T = TypeVar("T")
-
-
-class ConnectionLost(Uncertain):
-    """The connection was closed before the response arrived."""
-
-
-class NotSent(Unavailable):
-    """The request was not sent because the connection was already closed, or a stopping node did not accept it."""
-
-
-class DeadlinePassed(Uncertain):
-    """The request timed out before a response arrived."""
-
-    request_id = IGNORED_ID
 
 
 class Connection(Stream):

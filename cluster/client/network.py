@@ -12,7 +12,8 @@ from random import Random
 
 from quorate import isolation
 from quorate.clock import Cancellable, Timing, sleep
-from quorate.cluster.client.connection import Connection, ConnectionLost, ExtraConnection
+from quorate.cluster.client.attempts import ConnectionLost
+from quorate.cluster.client.connection import Connection, ExtraConnection
 from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.security.tls.connecting import CLOSED_AFTER_HANDSHAKE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to

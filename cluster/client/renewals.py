@@ -9,7 +9,8 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
-from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
+from quorate.cluster.client.attempts import ConnectionLost, DeadlinePassed, NotSent
+from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import SWEEP_MS
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.kv_api.codes import RENEWAL_PROTOCOL_VERSION

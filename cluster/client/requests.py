@@ -7,7 +7,8 @@ from contextlib import suppress
 from typing import Final, cast
 
 from quorate.clock import sleep
-from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed, NotSent
+from quorate.cluster.client.attempts import ConnectionLost, DeadlinePassed, NotSent
+from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.leader import Leader
 from quorate.cluster.client.network import Network
 from quorate.cluster.client.scheduling import backoff_ms

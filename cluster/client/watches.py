@@ -18,7 +18,8 @@ from types import TracebackType
 from weakref import WeakValueDictionary
 
 from quorate.clock import sleep
-from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed
+from quorate.cluster.client.attempts import ConnectionLost, DeadlinePassed
+from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Endpoint
 from quorate.cluster.client.requests import ATTEMPT_MS_MAX, RETRYABLE, Requests
 from quorate.cluster.client.scheduling import backoff_ms, wake

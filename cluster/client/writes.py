@@ -4,11 +4,15 @@ Every attempt of a write carries the same session ID and sequence number, so the
 error is definite only if no earlier attempt had an unknown outcome. First attempts are sent in batches, and each retry is sent on its own.
 """
 
+from mypy_extensions import mypyc_attr
+
 from quorate.backoff import Backoff
 from quorate.clock import sleep
-from quorate.cluster.client.connection import Connection, DeadlinePassed
+from quorate.cluster.client.attempts import DeadlinePassed
+from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.requests import Requests
-from quorate.cluster.client.sessions import NoSession, Session, SessionKeeper
+from quorate.cluster.client.sequences import NoSession, Session
+from quorate.cluster.client.sessions import SessionKeeper
 from quorate.cluster.kv_api.codes import LOCKED
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.batches import BATCHED_BYTES_MAX
@@ -23,6 +27,7 @@ do not retry at the same time.
 """
 
 
+@mypyc_attr(native_class=False)
 class _ResultEvicted(Uncertain):
     """The write was applied, but no retry can return its result."""
 

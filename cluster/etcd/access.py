@@ -12,7 +12,6 @@ import asyncio
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
 
 from msgpack import packb
 
@@ -39,15 +38,15 @@ LOGIN_S_MAX = 60.0
 """How long a connection can remain without a user before it is closed. It is longer than on the client port, because a gRPC client presents
 its token only with its first call, and reconnects immediately after a close.
 """
-TOKENS_MAX: Final = 16
+TOKENS_MAX = 16
 """The number of verified tokens that a connection remembers. Go's client fetches a new token for every stream."""
-NEW_KEY_S: Final = 3.0
+NEW_KEY_S = 3.0
 """The timeout for storing a new signing key."""
-CONFIRM_S: Final = 1.0
+CONFIRM_S = 1.0
 """How long a change of users or roles waits for each node. A node that is down must not make the call miss its deadline."""
-ANONYMOUS_TOKEN: Final = "anonymous"
+ANONYMOUS_TOKEN = "anonymous"
 """The token that `observe` mode issues after a failed login. It is invalid, so the client logs in again once access control is required."""
-KEEP_ALIVE: Final = "LeaseKeepAlive"
+KEEP_ALIVE = "LeaseKeepAlive"
 
 
 class Guard:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.messages import Message
@@ -14,7 +14,7 @@ from quorate.steps import Steps
 
 T = TypeVar("T")
 
-ITEM_BYTES: Final = 128
+ITEM_BYTES = 128
 """The memory of one item of a list in a message, in addition to its data."""
 
 

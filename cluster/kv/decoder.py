@@ -140,13 +140,13 @@ def check_element_count(data: bytes) -> None:
         return
     count = 0
 
-    def add(container: Sized) -> None:
+    def add(container: Sized | int, _extension: bytes = b"") -> None:
         nonlocal count
-        if (count := count + len(container) + 1) > ELEMENTS_MAX:
+        if (count := count + (0 if isinstance(container, int) else len(container)) + 1) > ELEMENTS_MAX:
             raise ValueError
 
     try:
-        unpackb(data, max_array_len=ELEMENTS_MAX, max_map_len=0, max_ext_len=1, list_hook=add, object_hook=add, ext_hook=lambda *_: add(""))
+        unpackb(data, max_array_len=ELEMENTS_MAX, max_map_len=0, max_ext_len=1, list_hook=add, object_hook=add, ext_hook=add)
     except limits.MALFORMED:
         raise TooLarge(f"a transaction can have at most {limits.TXN_OPERATIONS_MAX} operations; got more, or a malformed request") from None
 
@@ -197,24 +197,24 @@ class _Decoder:
                 if type(commit) is not bool:
                     raise bad_request(StoredMessage.INVALID_DECISION.format())
                 return op.Finish(id, began, commit)
-            case [codes.LEASE_GRANT, _, _]:
-                return _grant(*command)
-            case [codes.LEASE_GRANT_TO, _, _, bytes()] if is_versioned:
-                return _grant(*command)
-            case [codes.LEASE_GRANT_WITH_ID, _, int(id), bytes()] if is_versioned and id > 0:
-                return _grant(*command)
+            case [codes.LEASE_GRANT, ttl_ms, id]:
+                return _grant(codes.LEASE_GRANT, ttl_ms, id)
+            case [codes.LEASE_GRANT_TO, ttl_ms, id, bytes() as owner] if is_versioned:
+                return _grant(codes.LEASE_GRANT_TO, ttl_ms, id, owner)
+            case [codes.LEASE_GRANT_WITH_ID, ttl_ms, id, bytes() as owner] if is_versioned and isinstance(id, int) and id > 0:
+                return _grant(codes.LEASE_GRANT_WITH_ID, ttl_ms, command[2], owner)
             case [codes.LEASE_REVOKE, _]:
                 return op.EndLease(self._lease(command, 1))
             case [codes.LEASE_EXPIRE, _, granted, term]:
                 return op.EndLease(self._lease(command, 1), (granted, term))
-            case [codes.LEASE_CHECKPOINT, term, number, int(clock_ms), list(renewed), list(recorded)] if is_versioned:
+            case [codes.LEASE_CHECKPOINT, term, number, clock_ms, list(renewed), list(recorded)] if is_versioned:
                 if all(type(each) is int and abs(each) <= limits.INTEGER_MAX for each in (clock_ms, *renewed, *recorded)):
                     return op.CheckpointLeases(term, number, clock_ms, renewed, recorded)
             case [codes.EMPTY_REVISION] if is_versioned:
                 return op.Simple.EMPTY_REVISION
             case [codes.COMPACT, revision]:
                 return op.Compact(checked_number(revision, "a revision"))
-            case [codes.COMPACT, int(revision), True] if type(revision) is int and revision >= 0:
+            case [codes.COMPACT, revision, True] if type(revision) is int and revision >= 0:
                 return op.Compact(revision, is_once=True)
             case [codes.LIMIT_HISTORY, changes_max, bytes_max] if is_versioned:
                 return HistoryLimits(checked_number(changes_max, "a limit"), checked_number(bytes_max, "a limit"))
@@ -263,11 +263,11 @@ class _Decoder:
         is_checked_early = False
         try:
             match array:  # In Python 3.11, the pattern `int(flags)` takes several times as long as `int() as flags`.
-                case [codes.PUT as code, key, value]:
-                    return Put(code, checked_key(key), checked_value(value, self._value_bytes_max))
-                case [codes.PUT as code, key, value, _, int() as flags]:
+                case [codes.PUT, key, value]:
+                    return Put(codes.PUT, checked_key(key), checked_value(value, self._value_bytes_max))
+                case [codes.PUT, key, value, _, int() as flags]:
                     is_checked_early, flags = is_extended, flags if is_extended else flags & (codes.PREVIOUS | codes.KEEP_LEASE)
-                    return Put(code, checked_key(key), checked_value(value, self._value_bytes_max), self._lease(array, 3), flags)
+                    return Put(codes.PUT, checked_key(key), checked_value(value, self._value_bytes_max), self._lease(array, 3), flags)
                 case [codes.DELETE, key]:
                     return Delete(codes.DELETE, checked_key(key), key + b"\0")
                 case [codes.DELETE, key, int() as flags]:
@@ -341,16 +341,16 @@ def _condition(comparison: Any, allows_range: bool) -> Condition:
     The second form follows etcd, where the value of a missing key fails every relation. In the first, it is unequal to every operand.
     """
     match comparison:
-        case [target, start, *ends, relation, operand] if (
-            len(ends) <= allows_range
+        case [target, start, *_, relation, operand] if (
+            (is_range := len(comparison) - 4) <= allows_range
             and (isinstance(target, int) and isinstance(relation, int) and isinstance(operand, (int, bytes)))
             and (target in FIELDS and relation in _RELATIONS)
         ):
-            start, end = (checked_bound(start), checked_bound(ends[0])) if ends else (checked_key(start), start + b"\0")
+            start, end = (checked_bound(start), checked_bound(comparison[2])) if is_range else (checked_key(start), start + b"\0")
             field, holds = FIELDS[target], _RELATIONS[relation]
             if bool(field) == isinstance(operand, bytes):
                 raise bad_request(StoredMessage.INVALID_OPERAND.format())
-            return Condition(start, end, field, holds, operand, holds(0, operand) if field else not ends and holds is operator.ne)
+            return Condition(start, end, field, holds, operand, holds(0, operand) if field else not is_range and holds is operator.ne)
     raise bad_request(StoredMessage.INVALID_COMPARISON.format())
 
 

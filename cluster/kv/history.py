@@ -69,6 +69,10 @@ class BulkSegment:
 Segment = list[Event] | BulkSegment
 
 
+def events_of(segment: Segment) -> list[Event]:
+    return segment.events() if isinstance(segment, BulkSegment) else segment
+
+
 def last_revision(segment: Segment) -> int:
     """Returns the revision of a segment's last change, without building any events."""
     return segment.revision if isinstance(segment, BulkSegment) else segment[-1][0]

@@ -11,7 +11,17 @@ from collections.abc import Sequence
 from operator import attrgetter, itemgetter
 from typing import Final
 
-from quorate.cluster.kv.history import Bounds, BulkSegment, Event, History, Segment, deleted_range, event_size, last_revision, may_concern
+from quorate.cluster.kv.history import (
+    Bounds,
+    Event,
+    History,
+    Segment,
+    deleted_range,
+    event_size,
+    events_of,
+    last_revision,
+    may_concern,
+)
 from quorate.cluster.kv_api.limits import WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCH_SCAN_MAX
 
 SCANS_PER_INDEX: Final = 8
@@ -44,7 +54,7 @@ class SegmentSearch:
         self._scanned_count = 0
 
     def as_list(self) -> list[Event]:
-        return self.events.events() if isinstance(self.events, BulkSegment) else self.events
+        return events_of(self.events)
 
     def find(self, start: bytes, end: bytes, first: int) -> tuple[Sequence[int], int]:
         """Returns the ascending indexes from `first` on of the changes to [start, end), and the cost of the search in scanned changes."""

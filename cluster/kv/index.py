@@ -6,7 +6,7 @@ copy-on-write: it shares the chunks without copying them, and each chunk is copi
 
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import Any
 
 from quorate.cluster.node.process import garbage
@@ -135,7 +135,7 @@ class KeyIndex:
     def drain(self) -> Iterator[bytes]:
         """Yields the keys in order, and frees each chunk after its keys. The index cannot be used afterwards."""
         self._lasts = []  # A single live key can pin a megabyte of allocator memory.
-        return chain.from_iterable(self._chunks.pop(0) for _ in range(len(self._chunks)))
+        return chain.from_iterable(map(self._chunks.pop, repeat(0, len(self._chunks))))
 
     def _bounds(self, start: bytes, end: bytes) -> tuple[int, int, int, int]:
         """Returns the (chunk, offset) positions of the start and the end of a range. They are equal if the range is empty or inverted."""

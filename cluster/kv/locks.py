@@ -15,7 +15,7 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
-from typing import Final, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.work import OPERATION_EFFORT, Work, batches
@@ -36,15 +36,15 @@ Such rollbacks are rare. They occur when a caller crashes or gives up during a r
 A PREPARE that arrives even later succeeds, but its branch cannot commit: the nodes roll back a prepared branch whose transaction is rolled
 back or unknown (transactions/coordinator/groups.py).
 """
-NO_ROLLBACK_HORIZON_VERSION: Final = 4
+NO_ROLLBACK_HORIZON_VERSION = 4
 """The version of the state machine from which PREPARE ignores `Outcomes.forgotten_rolled_back`.
 
 Earlier versions refuse every branch that did not start later. One wrong ID or clock can move that horizon far into the future.
 """
 
-ITEM_BYTES: Final = 400
+ITEM_BYTES = 400
 """The approximate memory overhead of one locked key or range."""
-LOCKS_PER_EFFORT: Final = 10
+LOCKS_PER_EFFORT = 10
 """The number of locks that are compared with a key or a range in a microsecond."""
 
 
@@ -213,7 +213,7 @@ class Locks:
 class Outcomes:
     """The outcomes of finished branches."""
 
-    ROLLED_BACK: Final = -1
+    ROLLED_BACK = -1
 
     def __init__(self) -> None:
         self.ended: OrderedDict[str, tuple[int, int]] = OrderedDict()

@@ -130,9 +130,9 @@ def _operation_permissions(replica: "Replica", request: op.Request) -> Iterator[
                 yield TRANSACTION_PARTICIPANT
             case op.Prepare(branch=Branch() as branch):
                 yield TRANSACTION_PARTICIPANT
-                yield from (Permission.of_key(READ, group, key) for key, _ in branch.reads)
-                yield from (Permission(READ, group, start, end) for start, end, _, _ in branch.ranges)
-                yield from (Permission.of_key(WRITE, group, key) for key, _, _ in branch.writes)
+                yield from [Permission.of_key(READ, group, key) for key, _ in branch.reads]
+                yield from [Permission(READ, group, start, end) for start, end, _, _ in branch.ranges]
+                yield from [Permission.of_key(WRITE, group, key) for key, _, _ in branch.writes]
                 leases.update(lease for _, _, lease in branch.writes)
             case op.GrantLease(codes.LEASE_GRANT):
                 yield Permission(WRITE, group, None)

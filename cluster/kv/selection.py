@@ -206,7 +206,8 @@ def _pairs(state: _State, keys: Iterable[bytes], *, reads_values: bool = False) 
     for batch in batches(keys):
         pairs = list(zip(batch, records := state.records(batch), strict=True))
         if reads_values and sum(map(len, records)) > BATCH_BYTES:
-            yield from (([pair], 1 + len(_pair(pair)) // BYTES_PER_EFFORT) for pair in pairs)
+            for pair in pairs:
+                yield [pair], 1 + len(_pair(pair)) // BYTES_PER_EFFORT
         else:
             yield pairs, len(pairs)
 

@@ -7,7 +7,7 @@ An end marker holds the number of keys. Equal stores produce identical bytes, be
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from msgpack import Unpacker
 from msgpack.exceptions import UnpackException
@@ -26,33 +26,33 @@ Row = TypeVar("Row", bound=tuple[object, ...])
 VERSION = 1
 """The version of the snapshot format. A reader rejects unknown versions."""
 
-LEASES: Final = 1
-HISTORY: Final = 2
-HISTORY_END: Final = 3
-KEYS: Final = 4
-END: Final = 5
-PREPARED: Final = 6
-OUTCOMES: Final = 7
-OWNED_LEASES: Final = 8
+LEASES = 1
+HISTORY = 2
+HISTORY_END = 3
+KEYS = 4
+END = 5
+PREPARED = 6
+OUTCOMES = 7
+OWNED_LEASES = 8
 """The type tag of a snapshot array that holds leases with owners. Such an array is written only if a lease has an owner. Leases get owners
 only from command version 2.
 """
-HISTORY_LIMITS: Final = 9
+HISTORY_LIMITS = 9
 """The type tag of the array that holds the history's limits. It is written only if they are not the defaults, which is possible only from
 command version 3. It precedes the segments, which would otherwise be evicted while they are restored.
 """
-LEASE_CHECKPOINT: Final = 10
+LEASE_CHECKPOINT = 10
 """The type tag of the arrays that hold the leases' clock and recorded expiries. They are possible only from command version 4."""
-BULK_END: Final = 11
+BULK_END = 11
 """The type tag that ends a history segment of a bulk deletion, which is possible only from command version 4."""
 
-SLICE_BYTES: Final = 262_144
+SLICE_BYTES = 262_144
 """The target size of each array in a snapshot. This size and SLICE_ITEMS keep the time to encode or restore one array well below 2 ms."""
 
-SLICE_ITEMS: Final = 1_000
-ITEM_WEIGHT: Final = SLICE_BYTES // SLICE_ITEMS
+SLICE_ITEMS = 1_000
+ITEM_WEIGHT = SLICE_BYTES // SLICE_ITEMS
 
-SLICE_BYTES_MAX: Final = SLICE_BYTES + 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX)
+SLICE_BYTES_MAX = SLICE_BYTES + 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX)
 """The size of the largest array that a snapshot reader accepts. It is larger than SLICE_BYTES, because the last item that is added to an
 array can take the array over that target size.
 """

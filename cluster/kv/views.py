@@ -13,7 +13,9 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Final
 
-from quorate.cluster.kv.history import Event, Segment, last_revision
+from mypy_extensions import mypyc_attr
+
+from quorate.cluster.kv.history import Event, Segment, events_of, last_revision
 from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.records import SHARD_MASK, Records
 from quorate.cluster.kv.store import SavedRecords, Store
@@ -25,6 +27,7 @@ FILTER_MASK: Final = 0xFFFF
 _revision = itemgetter(0)
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class View:
     """The state of a store at the revision at which the view was created."""
 
@@ -79,10 +82,8 @@ class View:
         for segment in self.store.history.segments_after(revision) if self._saved is None else self.segments:
             if not segment or last_revision(segment) <= revision:
                 continue
-            # The last segment can grow during a pause.
-            yield from batches(
-                segment[bisect_right(segment, revision, key=_revision) : bisect_right(segment, self.revision, key=_revision)]
-            )
+            events = events_of(segment)  # The last segment can grow during a pause.
+            yield from batches(events[bisect_right(events, revision, key=_revision) : bisect_right(events, self.revision, key=_revision)])
 
 
 class Past:

@@ -228,7 +228,7 @@ class Sink:
         while watchers:
             watcher = watchers.pop()
             if since is None or watcher.is_synced:
-                if watcher.position is not position or watcher.start != start or watcher.end != end:
+                if watcher.position != position or watcher.start != start or watcher.end != end:
                     start, end, position = watcher.start, watcher.end, watcher.position
                     first = since if since and since > position else position
                     if (hub.rollbacks or first[0] < hub.search.compacted) and (error := hub.problem(watcher, first)):
@@ -472,7 +472,13 @@ class _Index:
 
     def take_all(self) -> Iterator[_Audience]:
         tables, self._tables = self._tables, [{}, {}]
-        return chain.from_iterable(table.popitem()[1] for table in tables for _ in range(len(table)))
+        return _drained(tables)
+
+
+def _drained(tables: list[dict[bytes, dict[_Audience, None]]]) -> Iterator[_Audience]:
+    for table in tables:
+        while table:
+            yield from table.popitem()[1]
 
 
 def _compacted(wanted: int, compacted: int) -> Compacted:

@@ -220,10 +220,11 @@ class PeerLink:
             if network.clone_detector and (verdict := network.clone_detector.verdict_in(self.peer, refusal)):
                 network.on_disqualified(verdict)
             raise
+        was_up = False
         try:
             self._network.identity.check_welcome(self.peer, welcome)
             self.refusal, self.unanswered_count = "", 0
-            self._stream, self.protocol, self.announced_mark = stream, welcome.protocol, b""
+            self._stream, self.protocol, self.announced_mark, was_up = stream, welcome.protocol, b"", True
             if welcome.protocol >= DELIVERY_PROTOCOL_VERSION:
                 self.delivery = Delivery(self, stream.send, network.patience_s)
                 stream.on_reverse_frame = partial(self._on_reverse_frame, welcome.storage)
@@ -231,7 +232,7 @@ class PeerLink:
             self._network.on_reported_addresses(welcome.connected)
             await stream.ended
         finally:
-            was_up, self._stream = self._stream is not None, None
+            self._stream = None
             if self.delivery is not None:
                 self.delivery.close()
                 self.delivery = None

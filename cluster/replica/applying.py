@@ -8,6 +8,7 @@ replica's state diverge from that of the other replicas.
 import asyncio
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import partial
 from itertools import takewhile
 from typing import Any, Final, TypeVar, cast
 
@@ -179,16 +180,16 @@ class Applier:
                 except Exception as error:
                     result.set_exception(error)
 
-        def forget(_: object) -> None:
-            self._captures[index].remove(capture)
-            if not self._captures[index]:
-                del self._captures[index]
-
         self._captures.setdefault(index, []).append(capture)
-        result.add_done_callback(forget)
+        result.add_done_callback(partial(self._forget_capture, index, capture))
         if self.index == index:
             capture()
         return result
+
+    def _forget_capture(self, index: int, capture: Callable[[], None], _: object) -> None:
+        self._captures[index].remove(capture)
+        if not self._captures[index]:
+            del self._captures[index]
 
     def _apply_internal(self, entry: Entry) -> None:
         """Applies an entry that is not a command, meaning a configuration or an empty entry."""

@@ -1,6 +1,5 @@
 """Serves the reads of one replica once its state is recent enough, within each connection's share of time and memory."""
 
-import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -179,14 +178,14 @@ def _while_connected(read: Read, steps: Steps[object]) -> Steps[object]:
     connection = read.responder
     if not isinstance(connection, ServerConnection):
         return (yield from steps)
-    with contextlib.closing(steps):
-        while connection.is_open:
-            try:
-                next(steps)
-            except StopIteration as end:
-                return end.value
-            connection.hold(read.request_id)
-            yield
+    while connection.is_open:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value
+        connection.hold(read.request_id)
+        yield
+    steps.close()
     raise Unavailable("the connection is closed")
 
 

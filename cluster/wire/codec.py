@@ -19,6 +19,7 @@ from types import NoneType, UnionType
 from typing import Final, Generic, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from msgpack import Packer, unpackb
+from mypy_extensions import mypyc_attr
 
 from quorate.protocols.core import TAGS, Message
 
@@ -204,6 +205,7 @@ class NestedDataclass(FieldType):
         return schema_of(self.kind).row(value)
 
 
+@mypyc_attr(native_class=False)
 class _Mismatch(ValueError):
     """A value has the wrong type. `expected` describes the correct type."""
 

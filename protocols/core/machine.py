@@ -231,7 +231,7 @@ def public_hooks_of(machine: StateMachine) -> MachineHooks:
         next_due_ms=lambda: 0 if has_deadlines else inf,
         versioned=machine if isinstance(machine, VersionedMachine) else None,
         begin_anew=machine.begin_anew if isinstance(machine, RenumberedMachine) else None,
-        adds_data=machine.adds_data if isinstance(machine, ShrinkingMachine) else None,
+        adds_data=(lambda command: bool(machine.adds_data(command))) if isinstance(machine, ShrinkingMachine) else None,
         memory_use=machine.memory_use if isinstance(machine, MeasuredMachine) else None,
         state_hash_version=getattr(machine, "state_hash_version", 0),
     )

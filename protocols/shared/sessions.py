@@ -338,8 +338,7 @@ class Sessions(ExtendedMachine):
 
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
         yield from self._idleness.overdue(self._sessions, self.prefix_counts, now_ms, term)
-        for command in self.inner.due(now_ms, term):
-            yield plain(command)
+        yield from map(plain, map(bytes, self.inner.due(now_ms, term)))
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
         return self._freeze(lambda results: results)

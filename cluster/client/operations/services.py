@@ -8,7 +8,7 @@ from quorate.cluster.client.subscription import Subscription
 from quorate.cluster.replicated_log import Consistency, Leadership
 from quorate.cluster.wire.request_limits import check_size
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
-from quorate.errors import Uncertain
+from quorate.errors import BadRequest, Uncertain
 
 
 class ServiceOperations(Operations):
@@ -113,7 +113,7 @@ class ServiceOperations(Operations):
             The result that the state machine returned.
         """
         self._reopen_if_loop_closed()
-        return await self._propose(command, self._deadline_ms(timeout))
+        return await self._propose(_encoded(command, "command"), self._deadline_ms(timeout))
 
     async def query(self, query: bytes, *, timeout: float, consistency: Consistency = LINEARIZABLE) -> bytes:
         """Runs a read-only query on the group's state machine.
@@ -126,7 +126,7 @@ class ServiceOperations(Operations):
         Returns:
             The result that the state machine returned.
         """
-        check_size(query, "the query", CLIENT_FRAME_MAX)
+        check_size(query := _encoded(query, "query"), "the query", CLIENT_FRAME_MAX)
         self._reopen_if_loop_closed()
         return await self._requests.query(consistency, query, self._deadline_ms(timeout), spread=self._shared.spread_reads)
 
@@ -139,3 +139,9 @@ class ServiceOperations(Operations):
         self._reopen_if_loop_closed()
         async for term in self._leader.terms():
             yield Leadership(term, False)
+
+
+def _encoded(data: object, argument: str) -> bytes:
+    if not isinstance(data, bytes | bytearray | memoryview):
+        raise BadRequest(f"{argument} must be bytes, got {data!r:.40}")
+    return bytes(data)

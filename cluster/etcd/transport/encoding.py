@@ -60,14 +60,19 @@ def protobuf_slices(message: Message) -> Generator[int, None, list[bytes]]:
                 pieces += (prefix, *inner)
                 yield len(prefix)
             continue
-        if field.message_type:
-            parts = (tag + _varint(len(encoded)) + encoded for encoded in (item.SerializeToString() for item in items))
-        else:
-            parts = (type(message)(**{field.name: [item] if is_repeated(field) else item}).SerializeToString() for item in items)
-        for piece in in_slices(parts):
+        for piece in in_slices(_encoded_items(message, field, tag, items)):
             pieces.append(piece)
             yield len(piece)
     return pieces
+
+
+def _encoded_items(message: Message, field: Any, tag: bytes, items: Iterable[Any]) -> Iterator[bytes]:
+    for item in items:
+        if field.message_type:
+            encoded = item.SerializeToString()
+            yield tag + _varint(len(encoded)) + encoded
+        else:
+            yield type(message)(**{field.name: [item] if is_repeated(field) else item}).SerializeToString()
 
 
 def _varint(number: int) -> bytes:

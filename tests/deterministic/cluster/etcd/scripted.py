@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 from quorate.cluster.etcd.api import EtcdApi
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import Call, Peer
 from quorate.cluster.etcd.messages import HEALTH_METHODS, METHODS, pb
 from quorate.cluster.etcd.transport.encoding import protobuf_slices
 from quorate.cluster.kv_api import commands
@@ -23,7 +23,7 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-class RecordedPeer:
+class RecordedPeer(Peer):
     def __init__(self, budgets: Budgets) -> None:
         self.unsent = Account(budgets.unsent, self, print)
 

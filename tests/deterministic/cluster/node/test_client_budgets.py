@@ -72,7 +72,7 @@ class Node(ExtendedMachine):
     """A client port and its state machine. A query names the size of its result, and each unit of work takes 0.1 ms."""
 
     def hooks(self) -> MachineHooks:
-        return MachineHooks(start_command=self.apply, start_query=self.start_query)
+        return MachineHooks(start_command=lambda entry: b"", start_query=self.start_query)
 
     def __init__(self, step_count: int = 0) -> None:
         self.work_count = self.view_count = 0

@@ -194,7 +194,7 @@ def test_a_batch_cannot_be_proposed_as_a_single_command():
         encode_batch(SESSION, 1, 0, [PUT])[:-1],
         encode_batch(SESSION, 1, 0, [PUT]) + b"\0",
         encode_batch(SESSION, 1, 0, []),
-        encode_batch(SESSION, 1, 0, PUT),
+        encode_batch(SESSION, 1, 0, [])[:-1] + packb(PUT),
         encode_batch(SESSION, 1, 0, [PUT, "text"]),
         encode_batch(SESSION, 1, 0, [[PUT]]),
         encode_batch(SESSION, 1, 0, [PUT] * (LONG_COUNT_MAX + 1)),

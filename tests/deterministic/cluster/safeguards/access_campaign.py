@@ -3,7 +3,7 @@
 import asyncio
 from functools import partial
 
-from quorate.cluster.client.connection import NotSent
+from quorate.cluster.client.attempts import NotSent
 from quorate.cluster.peers.dialing import say_hello
 from quorate.errors import BadRequest, Forbidden, Unavailable
 from quorate.testkit.node_simulator.cluster import SimulatedCluster

@@ -8,7 +8,8 @@ import pytest
 
 from quorate import Client, Lock, Queue
 from quorate.cluster.client.lease import Lease
-from quorate.cluster.client.sessions import SEQUENCE_MAX, Session
+from quorate.cluster.client.sequences import Session
+from quorate.cluster.client.sessions import SEQUENCE_MAX
 from quorate.cluster.kv.leases import Deadlines
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.testkit.node_simulator.cluster import quiet_cluster

@@ -7,7 +7,7 @@ import pytest
 from msgpack import packb
 
 from quorate import BadRequest, Forbidden, QuorateError
-from quorate.cluster.client.connection import ConnectionLost, NotSent
+from quorate.cluster.client.attempts import ConnectionLost, NotSent
 from quorate.cluster.kv_api import commands as c
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.grants import Grant
