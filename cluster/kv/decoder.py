@@ -201,7 +201,7 @@ class _Decoder:
                 return _grant(codes.LEASE_GRANT, ttl_ms, id)
             case [codes.LEASE_GRANT_TO, ttl_ms, id, bytes() as owner] if is_versioned:
                 return _grant(codes.LEASE_GRANT_TO, ttl_ms, id, owner)
-            case [codes.LEASE_GRANT_WITH_ID, ttl_ms, id, bytes() as owner] if is_versioned and isinstance(id, int) and id > 0:
+            case [codes.LEASE_GRANT_WITH_ID, ttl_ms, int(), bytes() as owner] if is_versioned and command[2] > 0:
                 return _grant(codes.LEASE_GRANT_WITH_ID, ttl_ms, command[2], owner)
             case [codes.LEASE_REVOKE, _]:
                 return op.EndLease(self._lease(command, 1))

@@ -332,7 +332,7 @@ async def test_a_deletion_is_not_undone_by_an_abandoned_write_that_followed_a_sl
 
 
 async def test_writes_beyond_the_session_window_wait_in_order_without_timers(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.cluster.client.sessions.WINDOW", 4)
+    monkeypatch.setattr("quorate.cluster.client.sequences.WINDOW", 4)
     client = await cluster.connected()
     await client.put("x", "0")
     cluster["n1"].holds.add("propose")
