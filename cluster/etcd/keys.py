@@ -75,20 +75,11 @@ class Keys:
     async def _delete_and_recall(self, call: Call, request: Message) -> None:
         """Serves a deletion whose previous pairs are too large for the result of a command, by reading them from the history."""
         group, (start, end) = self._group, translation.bounds(request.key, request.range_end)
-
-        def check_size() -> Steps[None]:
-            yield from read_in_slices(group.machine.store, (codes.SELECT, start, end, 0, 0, 0, 0, 0, 0, 0, 0), self._response_bytes_max)
-
-        def find() -> Steps[Draft]:
-            response = pb.DeleteRangeResponse(header=group.header(revision), deleted=count)
-            filling = each_in_steps(pairs, lambda pair: set_pair(response.prev_kvs.add(), pair[0], fields(pair[1])))
-            return Draft(response, (yield from _measure(pb.RangeRequest(), Selected(count, False, pairs))), filling)
-
         stop_with(call)
         async with self._large_deletion:
             await group.barrier()
             try:
-                await group.replica.scheduler.run(check_size(), call.peer)
+                await group.replica.scheduler.run(self._check_size(start, end), call.peer)
             except Refusal:
                 advice = "nothing was deleted; omit prev_kv, or delete smaller ranges"
                 raise RpcError(Code.INVALID_ARGUMENT, f"the previous pairs exceed {self._response_bytes_max} bytes; {advice}") from None
@@ -97,7 +88,15 @@ class Keys:
             pairs = await group.replica.scheduler.run(_deleted_pairs(segments, revision), call.peer) if count else []
         if len(pairs) != count:  # This node has skipped the deletion by installing a snapshot.
             raise RpcError(Code.DATA_LOSS, f"{count} keys were deleted, but their previous values are no longer available")
-        respond_to_read(group.replica.scheduler, call, find)
+        respond_to_read(group.replica.scheduler, call, partial(self._recalled, revision, pairs))
+
+    def _check_size(self, start: bytes, end: bytes) -> Steps[None]:
+        yield from read_in_slices(self._group.machine.store, (codes.SELECT, start, end, 0, 0, 0, 0, 0, 0, 0, 0), self._response_bytes_max)
+
+    def _recalled(self, revision: int, pairs: list[tuple[bytes, bytes]]) -> Steps[Draft]:
+        response = pb.DeleteRangeResponse(header=self._group.header(revision), deleted=len(pairs))
+        filling = each_in_steps(pairs, lambda pair: set_pair(response.prev_kvs.add(), pair[0], fields(pair[1])))
+        return Draft(response, (yield from _measure(pb.RangeRequest(), Selected(len(pairs), False, pairs))), filling)
 
     def txn(self, call: Call, request: Message) -> None:
         transaction = translation.Transaction(request)

@@ -353,12 +353,7 @@ class Sessions(ExtendedMachine):
     def _freeze(self, convert: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
         rows, results = list(map(encode_row, self)), [session.results.copy() for session in self]
         batches, encode_inner = [session.batches for session in self], self.inner.freeze()
-
-        def encode() -> Iterator[bytes]:
-            yield from encode_table(rows, map(convert, map(with_batches, results, batches)))
-            yield from encode_inner()
-
-        return encode
+        return lambda: _followed_by(encode_table(rows, map(convert, map(with_batches, results, batches))), encode_inner)
 
     def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, Iterator[None]]:
         stream = ChunkReader(chunks)
@@ -494,6 +489,11 @@ class Sessions(ExtendedMachine):
             prefix = session.nonce[:PREFIX_BYTES]
             if count := self.prefix_counts.pop(prefix) - 1:
                 self.prefix_counts[prefix] = count
+
+
+def _followed_by(chunks: Iterable[bytes], encode_rest: Callable[[], Iterator[bytes]]) -> Iterator[bytes]:
+    yield from chunks
+    yield from encode_rest()
 
 
 class _IdleTracker:
