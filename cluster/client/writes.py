@@ -60,7 +60,7 @@ class Writes:
             session.skip()
         sequence = session.begin()
         try:
-            if connection.accepts_batches and type(session) is Session and type(command) is bytes and len(command) <= BATCHED_BYTES_MAX:
+            if connection.accepts_batches and type(session) is Session and len(command) <= BATCHED_BYTES_MAX:
                 reply = await connection.write(self._group, session, sequence, command, deadline_ms)
             else:
                 reply = await connection.call("propose", (self._group, session.envelope(sequence, command)), deadline_ms)
@@ -79,12 +79,12 @@ class Writes:
         write.session, write.sequence = session, sequence
         return await write.resume(write.refusal(reply), connection)
 
-    async def retry_while_locked(self, command: bytes, result: bytes, deadline_ms: int) -> bytes:
-        """Retries a key-value command for as long as it is rejected because a distributed transaction has locked the key.
+    async def write_keys(self, command: bytes, deadline_ms: int) -> bytes:
+        """Proposes a key-value command, and retries it for as long as a distributed transaction has locked one of its keys.
 
         Such a lock usually lasts milliseconds. If the key is still locked at the deadline, the last result is returned.
         """
-        pause_ms = LOCKED_BACKOFF_MS.first
+        result, pause_ms = await self.propose(command, deadline_ms), LOCKED_BACKOFF_MS.first
         while result[1] == LOCKED and self._now_ms() + pause_ms < deadline_ms:
             await sleep(self._requests.timing, self._network.rng.randint(1, pause_ms))
             pause_ms = LOCKED_BACKOFF_MS.after(pause_ms)

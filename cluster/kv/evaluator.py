@@ -5,7 +5,6 @@ ones. A refused request changes nothing, because the changes are staged in a dra
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -25,12 +24,14 @@ Leaf = Put | Delete | Selection | Invalid
 _DELETED: Final = [range_result(count, False, []) for count in (0, 1)]
 
 
-@dataclass(slots=True)
 class _Path:
     """The branch of a transaction that its conditions have chosen."""
 
-    succeeded: bool
-    steps: list["_Path | Leaf"]
+    __slots__ = ("steps", "succeeded")
+
+    def __init__(self, succeeded: bool, steps: list["_Path | Leaf"]) -> None:
+        self.succeeded = succeeded
+        self.steps = steps
 
 
 class Branch(NamedTuple):

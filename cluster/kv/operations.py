@@ -1,4 +1,7 @@
-"""The typed records of the key-value service's commands and queries. Only decoder.py creates them, and nothing modifies them."""
+"""The typed records of the key-value service's commands and queries. Only decoder.py creates them, and nothing modifies them.
+
+The frequent ones are not dataclasses, because mypyc leaves the constructor of a dataclass interpreted.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -40,74 +43,99 @@ class Invalid:
 
 
 @final
-@dataclass(slots=True)
 class Put:
-    code: int
-    key: bytes
-    value: bytes
-    lease: int = 0
-    flags: int = 0
+    __slots__ = ("code", "flags", "key", "lease", "value")
+
+    def __init__(self, code: int, key: bytes, value: bytes, lease: int = 0, flags: int = 0) -> None:
+        self.code = code
+        self.key = key
+        self.value = value
+        self.lease = lease
+        self.flags = flags
 
 
 @final
-@dataclass(slots=True)
 class Delete:
     """A DELETE or a DELETE_RANGE."""
 
-    code: int
-    start: bytes
-    end: bytes
-    flags: int = 0
-    limit: int = 0
+    __slots__ = ("code", "end", "flags", "limit", "start")
+
+    def __init__(self, code: int, start: bytes, end: bytes, flags: int = 0, limit: int = 0) -> None:
+        self.code = code
+        self.start = start
+        self.end = end
+        self.flags = flags
+        self.limit = limit
 
 
 @final
-@dataclass(slots=True)
 class Selection:
     """A GET, a RANGE or a SELECT."""
 
-    code: int
-    start: bytes
-    end: bytes
-    limit: int = 0
-    revision: int = 0
-    flags: int = 0
-    is_page: bool = True
-    """True if a result that is too large is truncated instead of refused."""
-    sort_target: int = 0
-    filters: tuple[int, ...] = ()
-    """The lowest and highest mod revision, and the lowest and highest create revision. It is empty if there is no filter."""
+    __slots__ = ("code", "end", "filters", "flags", "is_page", "limit", "revision", "sort_target", "start")
+
+    def __init__(
+        self,
+        code: int,
+        start: bytes,
+        end: bytes,
+        limit: int = 0,
+        revision: int = 0,
+        flags: int = 0,
+        is_page: bool = True,
+        sort_target: int = 0,
+        filters: tuple[int, ...] = (),
+    ) -> None:
+        self.code = code
+        self.start = start
+        self.end = end
+        self.limit = limit
+        self.revision = revision
+        self.flags = flags
+        self.is_page = is_page
+        """True if a result that is too large is truncated instead of refused."""
+        self.sort_target = sort_target
+        self.filters = filters
+        """The lowest and highest mod revision, and the lowest and highest create revision. It is empty if there is no filter."""
 
 
 @final
-@dataclass(slots=True)
 class Condition:
     """A comparison that must hold for every key of a range. An empty range counts as one missing key."""
 
-    start: bytes
-    end: bytes
-    field: int
-    """The position of the compared attribute in an unpacked record."""
-    relation: Callable[[Any, Any], bool]
-    operand: bytes | int
-    holds_if_missing: bool
+    __slots__ = ("end", "field", "holds_if_missing", "operand", "relation", "start")
+
+    def __init__(
+        self, start: bytes, end: bytes, field: int, relation: Callable[[Any, Any], bool], operand: bytes | int, holds_if_missing: bool
+    ) -> None:
+        self.start = start
+        self.end = end
+        self.field = field
+        """The position of the compared attribute in an unpacked record."""
+        self.relation = relation
+        self.operand = operand
+        self.holds_if_missing = holds_if_missing
 
 
 @final
-@dataclass(slots=True)
 class Transaction:
     """A TXN, or an EXTENDED_TXN, which has the semantics of etcd's Txn."""
 
-    is_extended: bool
-    conditions: list[Condition]
-    then: list["Step"]
-    otherwise: list["Step"]
+    __slots__ = ("conditions", "is_extended", "otherwise", "then")
+
+    def __init__(self, is_extended: bool, conditions: list[Condition], then: list["Step"], otherwise: list["Step"]) -> None:
+        self.is_extended = is_extended
+        self.conditions = conditions
+        self.then = then
+        self.otherwise = otherwise
 
 
-@dataclass(slots=True)
 class Swap:
-    condition: Condition
-    write: Put | Delete
+    __slots__ = ("condition", "write")
+
+    def __init__(self, condition: Condition, write: Put | Delete) -> None:
+        self.condition = condition
+        self.write = write
 
 
 @dataclass(slots=True)

@@ -28,7 +28,7 @@ def error_of(data: bytes) -> QuorateError | None:
     return _error(*result) if result[0] else None
 
 
-def _error(status: int, message: str = "", number: int | None = None, *_: object) -> QuorateError:
+def _error(status: Any, message: Any = "", number: Any = None, *_: object) -> QuorateError:
     if number is None:
         return BadRequest("the response is not a key-value result: the group runs a different state machine")
     message = reword(message)
@@ -39,8 +39,8 @@ def _error(status: int, message: str = "", number: int | None = None, *_: object
     return _ERRORS.get(status, own_refusal)(message)
 
 
-Record = tuple[bytes, int, int, int] | tuple[bytes, int, int, int, int]
-Pair = tuple[bytes, Record]
+Record = tuple[Any, ...]
+Pair = tuple[Any, ...]
 """A key and its record in a decoded result. The structure is not validated, because the client trusts any node that has completed the
 handshake.
 """

@@ -15,7 +15,7 @@ A group that stays idle falls asleep (protocols/shared/sleeping.py). Its driver 
 
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.protocols.core import Core, Effects, Idling, InvalidMessage, Message, NodeId, Resting, Send, Storage, Transport
@@ -65,15 +65,18 @@ class EffectHandler(Protocol):
         """Returns True if the replica is running, has applied its log and has no pending requests other than reads."""
 
 
-class _HeldSends(NamedTuple):
+class _HeldSends:
     """The outgoing messages from one batch of effects, held back until a log write is durable.
 
     `serial` is the serial number of the batch. The `after` field is the serial number of the log write that the messages are waiting for.
     """
 
-    after: int
-    serial: int
-    sends: list[Send]
+    __slots__ = ("after", "sends", "serial")
+
+    def __init__(self, after: int, serial: int, sends: list[Send]) -> None:
+        self.after = after
+        self.serial = serial
+        self.sends = sends
 
 
 class Driver:

@@ -7,7 +7,7 @@ error), or the proposal times out (an uncertain outcome). Reads wait in `ReadBar
 
 from collections.abc import Callable, Collection, Iterable
 from math import inf
-from typing import Final, Protocol
+from typing import Final, Protocol, final
 
 from mypy_extensions import mypyc_attr
 
@@ -302,6 +302,7 @@ class RequestHandler:
             self._propose(responder, request_id, command, size)
         self.driver.wake()
 
+    @final
     def _propose(self, responder: WriteResponder, request_id: int, data: bytes, size: int) -> None:
         if self._life.refusal:  # The core has just failed on the collected writes.
             responder.fail(request_id, Unavailable(self.refusal))

@@ -44,25 +44,40 @@ DurableSerials = dict[str, tuple[int, Callable[[int], None]]]
 """Maps each group to a pair: the serial number of the group's last durable record, and the callback that receives this number."""
 
 
-@dataclass(slots=True)
 class QueuedRecord:
     """A group's record that is waiting to be written. The `synced` callback is None if no caller is waiting for the record."""
 
-    group: str
-    serial: int
-    synced: Callable[[int], None] | None
-    head: bytes
-    blob: bytes
-    mark: bytes | None
-    mark_index: int
-    truncate: int | None
-    promise: bytes | None
-    last: int | None
-    version: int | None = None
-    """The value of `GroupRetention.version` when this record was copied from an old segment. It is used only for such copies.
+    __slots__ = ("blob", "group", "head", "last", "mark", "mark_index", "promise", "serial", "synced", "truncate", "version")
 
-    A copy is valid only if the group has not written anything since the copy was made.
-    """
+    def __init__(
+        self,
+        group: str,
+        serial: int,
+        synced: Callable[[int], None] | None,
+        head: bytes,
+        blob: bytes,
+        mark: bytes | None,
+        mark_index: int,
+        truncate: int | None,
+        promise: bytes | None,
+        last: int | None,
+        version: int | None = None,
+    ) -> None:
+        self.group = group
+        self.serial = serial
+        self.synced = synced
+        self.head = head
+        self.blob = blob
+        self.mark = mark
+        self.mark_index = mark_index
+        self.truncate = truncate
+        self.promise = promise
+        self.last = last
+        self.version = version
+        """The value of `GroupRetention.version` when this record was copied from an old segment. It is used only for such copies.
+
+        A copy is valid only if the group has not written anything since the copy was made.
+        """
 
 
 ABANDON: Final = QueuedRecord("", 0, None, b"", b"", None, 0, None, None, None)

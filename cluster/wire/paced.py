@@ -8,7 +8,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sized
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, final
 
 import msgpack
 from mypy_extensions import mypyc_attr
@@ -341,6 +341,7 @@ class PacedStream(Stream):
             if self._scheduler.work_s() >= end_s:
                 return
 
+    @final
     def _serve_small(self, data: bytes | bytearray, end_s: float) -> int:
         """Serves whole frames until the time slice ends, and returns their size."""
         try:

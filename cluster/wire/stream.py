@@ -8,7 +8,7 @@ import asyncio
 import os
 import socket
 from contextlib import suppress
-from typing import Final, Protocol, cast
+from typing import Final, Protocol, cast, final
 
 import msgpack
 from mypy_extensions import mypyc_attr
@@ -194,6 +194,7 @@ class Stream(asyncio.Protocol):
         if self._transport is not None and self._transport.get_write_buffer_size() > WRITE_BUFFER_MAX:
             self.abort("the peer is not reading its responses")
 
+    @final
     def _write(self, data: bytes) -> None:
         if self._transport is not None and not self._transport.is_closing():
             try:

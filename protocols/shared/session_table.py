@@ -1,7 +1,6 @@
 """The table of client sessions as it is stored in a snapshot, where it precedes the state of the wrapped state machine."""
 
 from collections.abc import Generator, Iterable, Iterator
-from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
@@ -19,14 +18,16 @@ _RESULT: Final = Struct("<QI")
 _COUNT: Final = Struct("<I")
 
 
-@dataclass(slots=True)
 class StoredBatch:
     """The small results of consecutive commands, which are stored and dropped together. Snapshots share it, so it never changes."""
 
-    sequences: range
-    results: list[bytes]
-    size_bytes: int
-    """The total size of the results, including `RESULT_OVERHEAD` for each."""
+    __slots__ = ("results", "sequences", "size_bytes")
+
+    def __init__(self, sequences: range, results: list[bytes], size_bytes: int) -> None:
+        self.sequences = sequences
+        self.results = results
+        self.size_bytes = size_bytes
+        """The total size of the results, including `RESULT_OVERHEAD` for each."""
 
 
 class Session:

@@ -1,7 +1,7 @@
 """The state and the request paths that all operations of a client share."""
 
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from quorate.clock import to_ms
@@ -14,7 +14,6 @@ from quorate.cluster.client.sessions import SessionKeeper
 from quorate.cluster.client.watches import Watches
 from quorate.cluster.client.writes import Writes
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.codes import LOCKED
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.replicated_log import Consistency
 
@@ -56,7 +55,6 @@ class Operations:
             requests, exactly_once=shared.exactly_once, ttl_ms=shared.session_ttl_ms, make_nonce=shared.make_nonce
         )
         self._writes = Writes(requests, self._sessions)
-        self._propose = self._writes.propose
         self._now_ms = network.timing.now_ms
         self._watches = Watches(requests)
 
@@ -68,12 +66,10 @@ class Operations:
     def _deadline_ms(self, timeout: float | None) -> int:
         return self._now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout, "timeout"))
 
-    async def _write(self, command: Operation, timeout: float | None) -> bytes:
+    def _write(self, command: Operation, timeout: float | None) -> Awaitable[bytes]:
         self._reopen_if_loop_closed()
-        deadline_ms, encoded = self._deadline_ms(timeout), commands.encode(command)
-        result = await self._propose(encoded, deadline_ms)
-        return await self._writes.retry_while_locked(encoded, result, deadline_ms) if result[1] == LOCKED else result
+        return self._writes.write_keys(commands.encode(command), self._deadline_ms(timeout))
 
-    async def _read(self, query: Operation, consistency: Consistency, timeout: float | None) -> bytes:
+    def _read(self, query: Operation, consistency: Consistency, timeout: float | None) -> Awaitable[bytes]:
         self._reopen_if_loop_closed()
-        return await self._requests.query(consistency, commands.encode(query), self._deadline_ms(timeout), spread=self._shared.spread_reads)
+        return self._requests.query(consistency, commands.encode(query), self._deadline_ms(timeout), spread=self._shared.spread_reads)

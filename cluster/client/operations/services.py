@@ -113,7 +113,7 @@ class ServiceOperations(Operations):
             The result that the state machine returned.
         """
         self._reopen_if_loop_closed()
-        return await self._propose(_encoded(command, "command"), self._deadline_ms(timeout))
+        return await self._writes.propose(_encoded(command, "command"), self._deadline_ms(timeout))
 
     async def query(self, query: bytes, *, timeout: float, consistency: Consistency = LINEARIZABLE) -> bytes:
         """Runs a read-only query on the group's state machine.

@@ -6,11 +6,12 @@ blobs that it receives to its log unchanged, without packing the entries again.
 
 from collections.abc import Sequence
 from struct import Struct, error
+from typing import Final
 
 from quorate.protocols.core import Entry
 
-HEADER = Struct("<QQQBI")
-HEADER_SIZE = HEADER.size
+HEADER: Final = Struct("<QQQBI")
+HEADER_SIZE: Final = HEADER.size
 
 
 def packed_size(entry: Entry) -> int:

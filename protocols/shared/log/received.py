@@ -1,9 +1,11 @@
 """Validates the entries that peers send before they are used. Any defect raises InvalidMessage."""
 
+from typing import Final
+
 from quorate.protocols.core import FAST, FAST_ROUND, PROPOSED_AGAIN, Configuration, Entry, InvalidMessage, Kind, original
 from quorate.protocols.shared.log.packing import unpack
 
-KINDS = frozenset(Kind)
+KINDS: Final = frozenset(Kind)
 FLAG_PREFIX_BYTES = {0: 0, PROPOSED_AGAIN: 8, FAST: FAST_ROUND.size}
 """The number of bytes that each flag in `Entry.kind` adds to the start of the entry's data."""
 
