@@ -126,8 +126,7 @@ class Lease:
         self._stop()
         try:
             command, deadline_ms = commands.encode(commands.lease_revoke(self.id)), self._requests.timing.now_ms() + self._timeout_ms
-            result = await self._writes.propose(command, deadline_ms)
-            return decode_lease_revoke(await self._writes.retry_while_locked(command, result, deadline_ms)).deleted
+            return decode_lease_revoke(await self._writes.write_keys(command, deadline_ms)).deleted
         except LeaseNotFound:
             return 0
 

@@ -66,6 +66,7 @@ def test_the_protocols_and_the_engine_simulator_import_only_each_other_and_pure_
         if str(path).startswith(PURE_FOLDERS) or ".".join(path.with_suffix("").parts) in PURE_BASE
         for module, _ in imported
         if not module.startswith(("quorate.protocols", "quorate.testkit.engine_simulator", "quorate.testkit.fault_names", *PURE_BASE))
+        and module != "mypy_extensions"  # Its declarations for the compiler do nothing at run time.
         and ((top := module.partition(".")[0]) not in sys.stdlib_module_names or top in IMPURE)
     ]
 
