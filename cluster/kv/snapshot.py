@@ -7,21 +7,15 @@ An end marker holds the number of keys. Equal stores produce identical bytes, be
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
-
-from msgpack import Unpacker
-from msgpack.exceptions import UnpackException
 
 from quorate.cluster.kv.history import DEFAULT_LIMITS, Event, History, HistoryLimits, event_size
 from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.locks import Branch
 from quorate.cluster.kv.records import SHARD_MASK
+from quorate.cluster.kv.slices import SLICE_ITEMS, slices_in, slices_of
 from quorate.cluster.kv.store import HAS_LEASE, Store, lease_of, pack
 from quorate.cluster.kv.views import View
 from quorate.cluster.kv.work import batches
-from quorate.cluster.kv_api.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-
-Row = TypeVar("Row", bound=tuple[object, ...])
 
 VERSION = 1
 """The version of the snapshot format. A reader rejects unknown versions."""
@@ -45,17 +39,6 @@ LEASE_CHECKPOINT = 10
 """The type tag of the arrays that hold the leases' clock and recorded expiries. They are possible only from command version 4."""
 BULK_END = 11
 """The type tag that ends a history segment of a bulk deletion, which is possible only from command version 4."""
-
-SLICE_BYTES = 262_144
-"""The target size of each array in a snapshot. This size and SLICE_ITEMS keep the time to encode or restore one array well below 2 ms."""
-
-SLICE_ITEMS = 1_000
-ITEM_WEIGHT = SLICE_BYTES // SLICE_ITEMS
-
-SLICE_BYTES_MAX = SLICE_BYTES + 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX)
-"""The size of the largest array that a snapshot reader accepts. It is larger than SLICE_BYTES, because the last item that is added to an
-array can take the array over that target size.
-"""
 
 
 class FrozenView(View):
@@ -104,11 +87,9 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
             for _ in range(0, len(view.lease_expiries) + 1 if any(view.lease_clock) else 0, SLICE_ITEMS):
                 yield pack((LEASE_CHECKPOINT, *view.lease_clock, list(islice(expiries, SLICE_ITEMS))))
             for end in (*view.segment_ends, (HISTORY_END, True)):
-                yield from _arrays(
-                    HISTORY, view.segments.pop(0), event_size
-                )  # Segments that were compacted meanwhile are freed one at a time.
+                yield from slices_of(HISTORY, view.segments.pop(0), event_size)  # This frees each segment that was compacted meanwhile.
                 yield pack(end)
-            yield from _arrays(KEYS, view.pairs(), lambda pair: len(pair[1]))
+            yield from slices_of(KEYS, view.pairs(), lambda pair: len(pair[1]))
             yield from (pack((PREPARED, id, branch)) for id, branch in view.branches.items())
             yield from (pack((OUTCOMES, rows)) for rows in view.outcomes.rows(SLICE_ITEMS))
             yield pack((END, len(view.index)))
@@ -122,7 +103,7 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
     """Restores a snapshot into an empty store, yielding after each step. Raises ValueError if the snapshot is truncated or corrupt, or has
     an unsupported version.
     """
-    slices = _slices(chunks)
+    slices = slices_in(chunks)
     store.revision, compacted = _revisions(next(slices, None))
     store.history = History(compacted)
     segment: list[Event] = []
@@ -169,7 +150,7 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
 
 def renumbered(chunks: Iterable[bytes], revision: int) -> Iterator[bytes]:
     """Rewrites a snapshot to have no history, no lease checkpoints and at least the given revision, without building the store."""
-    slices = _slices(chunks)
+    slices = slices_in(chunks)
     revision = max(revision, _revisions(next(slices, None))[0])
     yield pack((VERSION, revision, revision))
     for array in slices:
@@ -182,7 +163,7 @@ def renumbered(chunks: Iterable[bytes], revision: int) -> Iterator[bytes]:
 
 def revision_in(chunks: Iterable[bytes]) -> int:
     """Returns the revision of a snapshot."""
-    return _revisions(next(_slices(chunks), None))[0]
+    return _revisions(next(slices_in(chunks), None))[0]
 
 
 def _revisions(head: object) -> tuple[int, int]:
@@ -194,32 +175,6 @@ def _revisions(head: object) -> tuple[int, int]:
             raise ValueError(
                 f"the snapshot header is invalid or has an unsupported version: expected version {VERSION}, got the header {head!r:.100}"
             )
-
-
-def _arrays(kind: int, rows: Iterable[Row], size_of: Callable[[Row], int]) -> Iterator[bytes]:
-    """Encodes rows as flat arrays. They are split by size and not by index chunk, so that every node produces the same bytes."""
-    items: list[object] = []
-    size = 0
-    for row in rows:
-        items += row
-        size += size_of(row) + ITEM_WEIGHT
-        if size >= SLICE_BYTES:
-            yield pack((kind, items))
-            items, size = [], 0
-    if items:
-        yield pack((kind, items))
-
-
-def _slices(chunks: Iterable[bytes]) -> Iterator[object]:
-    """Yields the msgpack arrays in a stream of byte chunks. An array can span several chunks."""
-    unpacker = Unpacker(max_buffer_size=SLICE_BYTES_MAX + 2 * SLICE_BYTES)
-    try:
-        for chunk in chunks:
-            for start in range(0, len(chunk), SLICE_BYTES):
-                unpacker.feed(chunk[start : start + SLICE_BYTES])
-                yield from unpacker
-    except (UnpackException, TypeError) as problem:
-        raise ValueError(f"the snapshot is corrupt: {problem}") from problem
 
 
 def _load(store: Store, items: list[bytes]) -> None:

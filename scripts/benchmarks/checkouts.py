@@ -2,6 +2,8 @@
 
 import argparse
 import os
+import shutil
+import subprocess
 import sys
 import tempfile
 import tomllib
@@ -36,3 +38,11 @@ def checkout_path(text: str) -> Path:
     if not all((path / name).is_file() for name in ("pyproject.toml", "quorate/__init__.py")):
         raise argparse.ArgumentTypeError(f"must be the path of a Quorate checkout, got {path}")
     return path
+
+
+def compiled_checkout() -> Path:
+    """Returns a directory that serves as a checkout of the compiled build. It shares the cache of `scripts/test --compiled`."""
+    built = subprocess.run([sys.executable, "-m", "tests.support.builds"], cwd=ROOT, stdout=subprocess.PIPE, text=True)
+    if built.returncode:
+        raise OSError("the compiled build failed")
+    return Path(shutil.copy(ROOT / "pyproject.toml", built.stdout.strip())).parent

@@ -90,6 +90,7 @@ def _parser(workload: str) -> argparse.ArgumentParser:
     add("--tls", "run Quorate with TLS and users, except in idle-watch")
     add("--logs", "keep the logs of each trial in this directory", Path, "DIR")
     add("--baseline", "another checkout to compare with", checkout_path, "DIR")
+    add("--compiled", "measure the compiled build; add --baseline . to compare it with the interpreted one")
     add("--etcd-api", "also measure Quorate's etcd port, with the Go client that measures etcd")
     add("--only-peers", "measure only the systems given with --against and --etcd-api")
     add("--locks", "measure writes and all lock operations; skips clients that do not support locks")

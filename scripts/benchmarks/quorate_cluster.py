@@ -80,6 +80,9 @@ class Quorate(Cluster):
     def all_up(self) -> bool:
         return all(self.ready(number) for number in range(MEMBERS))
 
+    def build(self) -> str:
+        return "compiled" if samples(self.metrics(0), ("quorate_build_info",), 'build="compiled"') else "interpreted"
+
     def terms(self) -> list[float]:
         """Returns each member's term, which increases with every election."""
         return [samples(self.metrics(number), ("quorate_term",)) for number in range(MEMBERS)]

@@ -84,7 +84,8 @@ class Report:
                 self._engines(results, op, title)
                 self._baseline(results, op, title)
                 self._etcd_api(results, op, title)
-                self._ratios(results, op, title)
+                self._ratios(results, op, title, "quorate")
+                self._ratios(results, op, title, BASELINE)
                 self._costs(results, op, title)
         if results.systems("failover"):
             self._failovers(results)
@@ -161,15 +162,15 @@ class Report:
             table.add_section()
         self._console.print(table)
 
-    def _ratios(self, results: Results, op: str, title: str) -> None:
+    def _ratios(self, results: Results, op: str, title: str, ours: str) -> None:
         others = [system for system in results.systems(op) if not system.startswith(("quorate", BASELINE))]
-        if not others or "quorate" not in results.systems(op):
+        if not others or ours not in results.systems(op):
             return
         counts = results.in_flight(op)
         columns = [f"{what} at {count}" for what in ("rate", "p99 time") for count in counts]
-        table = self._table(f"{title}: quorate / peer", "peer", *columns)
+        table = self._table(f"{title}: {ours} / peer", "peer", *columns)
         for peer in others:
-            ratios = [results.ratios(field, op, peer, count) for field in ("ops_per_s", "p99_ms") for count in counts]
+            ratios = [results.quotients(field, op, (ours, peer), count) for field in ("ops_per_s", "p99_ms") for count in counts]
             table.add_row(peer, *(f"{median(each):.2f}" if each else NOTHING for each in ratios))
         self._console.print(table)
 

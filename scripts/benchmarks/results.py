@@ -28,12 +28,6 @@ class Results:
         """Returns one field of each row. The field must be a mapping from roles, such as leader or client, to numbers."""
         return [figures for row in rows if isinstance(figures := row.get(field), dict)]
 
-    def ratios(self, field: str, op: str, peer: str, in_flight: int) -> list[float]:
-        """Returns the ratio of Quorate's result to another system's result, for each repetition of the measurement. `peer` names the other
-        system, and `field` names the result.
-        """
-        return self.quotients(field, op, ("quorate", peer), in_flight)
-
     def quotients(self, field: str, op: str, systems: tuple[str, str], in_flight: int | None = None) -> list[float]:
         """Returns the ratio of the first system's result to the second system's, for each repetition in which both were measured. `field`
         names the result.

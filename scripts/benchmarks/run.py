@@ -10,7 +10,7 @@ from importlib import import_module
 from pathlib import Path
 
 from benchmarks import machine, peers
-from benchmarks.checkouts import ROOT
+from benchmarks.checkouts import ROOT, compiled_checkout
 from benchmarks.cluster import Row
 from benchmarks.processes import BenchError, Children
 from benchmarks.quorate_cluster import BASELINE
@@ -30,7 +30,8 @@ class Run:
         self.data = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-bench.", dir=options.data))).resolve()
         self.data.chmod(0o755)  # PostgreSQL runs as another user, who must be able to reach its directory inside this one.
         stack.callback(self.children.end_all)
-        self.checkouts = {"quorate": ROOT} | ({BASELINE: options.baseline} if options.baseline else {})
+        self.root = compiled_checkout() if options.compiled else ROOT
+        self.checkouts = {"quorate": self.root} | ({BASELINE: options.baseline} if options.baseline else {})
         self.rows: list[Row] = []
         if options.json:
             options.json.parent.mkdir(parents=True, exist_ok=True)

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from benchmarks.cluster import Cluster
@@ -126,8 +127,8 @@ def etcd_client() -> Command:
     return command
 
 
-def etcd_api() -> Peer:
-    return Peer(QuorateAsEtcd, [(ETCD_API, etcd_client(), True)])
+def etcd_api(root: Path) -> Peer:
+    return Peer(partial(QuorateAsEtcd, root=root), [(ETCD_API, etcd_client(), True)])
 
 
 def check_server(name: str) -> None:

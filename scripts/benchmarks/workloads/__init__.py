@@ -11,13 +11,13 @@ _ROUNDS = {"json": None, "quick": False, "rounds": 5}
 _LOOPS = _ROUNDS | {"secs": 10.0, "in_flight": [1, 16, 64, 256], "ops": OPS, "trials": None}
 _OTHERS = {"against": [], "baseline": None}
 _REQUESTS = {"engines": [], "clients": ["native", "python"], "watches": [1_000, 10_000], "state_keys": 1_000_000}
-_REQUESTS |= dict.fromkeys(("etcd_api", "only_peers", "spread_reads", "locks", "state", "sustained"))
+_REQUESTS |= dict.fromkeys(("compiled", "etcd_api", "only_peers", "spread_reads", "locks", "state", "sustained"))
 _NETWORK = {"json": None, "rounds": 1, "situations": SITUATIONS, "engines": [], "tls": None, "logs": None}
 
 WORKLOADS: dict[str, tuple[str, dict[str, object]]] = {
     "page": ("all commands of docs/reference/benchmarks.md", {"sections": [], "baseline": None}),
     "requests": ("writes, reads, watches, locks and failover (the default)", _LOOPS | _OTHERS | _REQUESTS),
-    "production": ("the etcd port and etcd under Kubernetes' load", _ROUNDS | {"secs": 10.0, "baseline": None}),
+    "production": ("the etcd port and etcd under Kubernetes' load", _ROUNDS | {"secs": 10.0, "baseline": None, "compiled": None}),
     "expensive": ("a light client beside expensive requests", _OTHERS | {"json": None, "quick": False, "secs": 2.0, "loads": []}),
     "network": ("thin links, packet loss and firewalls between separate hosts", _OTHERS | _NETWORK),
     "idle": ("the CPU time of idle clusters", _ROUNDS | _OTHERS | {"rounds": 3, "secs": 10.0, "counts": [1, 1_000]}),

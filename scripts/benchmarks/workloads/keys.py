@@ -29,7 +29,7 @@ from benchmarks.processes import BenchError, resident_bytes
 from benchmarks.run import Run
 from quorate import Client, connect
 from quorate.clock import unix_ms
-from quorate.cluster.kv import snapshot
+from quorate.cluster.kv import slices, snapshot
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.store import make_record, pack
 from quorate.cluster.local import LocalCluster
@@ -72,9 +72,9 @@ class GeneratedKeys(KeyValueMachine):
 
     def _encode(self) -> Iterator[bytes]:
         yield pack((snapshot.VERSION, self._count, self._count))
-        for first in range(0, self._count, snapshot.SLICE_ITEMS):
+        for first in range(0, self._count, slices.SLICE_ITEMS):
             items: list[bytes] = []
-            for position in range(first, min(first + snapshot.SLICE_ITEMS, self._count)):
+            for position in range(first, min(first + slices.SLICE_ITEMS, self._count)):
                 items += key(2 * position), make_record(value(2 * position), position + 1, None, 0)
             yield pack((snapshot.KEYS, items))
         yield pack((snapshot.END, self._count))

@@ -14,7 +14,6 @@ from statistics import median
 from typing import Any
 
 from benchmarks import peers
-from benchmarks.checkouts import ROOT
 from benchmarks.cluster import FILL_TIMEOUT_S, MEMBERS, READY_TIMEOUT_S, Cluster, System, cell
 from benchmarks.peers.etcd import Etcd
 from benchmarks.processes import BenchError, Children, LoadGenerator, cores_used
@@ -83,7 +82,7 @@ class SecuredEtcd(Secured, Etcd):
 
 
 class SecuredQuorate(Secured, QuorateAsEtcd):
-    def __init__(self, children: Children, data: Path, etcd_settings: str = "", root: Path = ROOT) -> None:
+    def __init__(self, children: Children, data: Path, root: Path, etcd_settings: str = "") -> None:
         super().__init__(children, data, root)
         self.name = data.name
         for number in range(MEMBERS):
@@ -103,9 +102,9 @@ def measure(run: Run) -> None:
     systems = []
     for cluster in (
         SecuredEtcd(children, data / "etcd"),
-        SecuredQuorate(children, data / ETCD_API),
-        SecuredQuorate(children, data / LEASE_READS, "leader_lease_reads = true"),
-        *([SecuredQuorate(children, data / BASELINE, root=options.baseline)] if options.baseline else []),
+        SecuredQuorate(children, data / ETCD_API, run.root),
+        SecuredQuorate(children, data / LEASE_READS, run.root, "leader_lease_reads = true"),
+        *([SecuredQuorate(children, data / BASELINE, options.baseline)] if options.baseline else []),
     ):
         progress(f"starting {cluster.name}")
         cluster.start()

@@ -26,7 +26,6 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import peers
-from benchmarks.checkouts import ROOT
 from benchmarks.cluster import Cluster, Row, System, cell, failover, fill
 from benchmarks.endurance import measure_state, sustain
 from benchmarks.options import LOCK_OPS
@@ -66,11 +65,11 @@ class Contest:
         options = self._options
         there, notes = peers.prepare(options.against, options.clients)
         if options.etcd_api:
-            there.append(peers.etcd_api())
+            there.append(peers.etcd_api(self._run.root))
         for engine in options.engines:
-            self._start_quorate(system_name(engine), engine)
+            self._start_quorate(system_name(engine), self._run.root, engine)
         if options.baseline:
-            self._start_quorate(BASELINE, root=options.baseline)
+            self._start_quorate(BASELINE, options.baseline)
         for peer in there:
             cluster = self._begin(peer.make(self._children, self._data / peer.clients[0][0]))
             for name, command, fails_over in peer.clients:
@@ -90,7 +89,7 @@ class Contest:
         cluster.start()
         return cluster
 
-    def _start_quorate(self, name: str = "quorate", engine: str = REFERENCE, root: Path = ROOT) -> System:
+    def _start_quorate(self, name: str, root: Path, engine: str = REFERENCE) -> System:
         cluster = Quorate(self._children, self._data / name, engine, root=root)
         return self._attach(self._begin(cluster), name, list(CLIENT), cluster.checkout.environment, fails_over_automatically(engine))
 
@@ -142,7 +141,7 @@ class Contest:
             if isinstance(system.cluster, Quorate) and system.name not in self.broken:
                 progress(f"reading back every acknowledged write, {system.name}")
                 lines = list(system.client.request("verify", timeout_s=VERIFY_TIMEOUT_S))
-                self._run.emit({"system": system.name, "op": "verify"} | json.loads(lines[-1]))
+                self._run.emit({"system": system.name, "op": "verify", "build": system.cluster.build()} | json.loads(lines[-1]))
                 intact = intact and self._run.rows[-1]["lost"] == 0
         return intact
 
@@ -161,7 +160,7 @@ class Contest:
         parts += [partial(sustain, seconds=options.sustained, durations=options.durations)] if options.sustained else []
         for part, (name, root) in itertools.product(parts, self._run.checkouts.items()):
             self.end()
-            system = self._start_quorate(name, root=root)
+            system = self._start_quorate(name, root)
             self._run.emit(part(system, system.cluster))
 
     def end(self) -> None:

@@ -6,7 +6,8 @@ import pytest
 from msgpack import packb, unpackb
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.snapshot import SLICE_BYTES, SLICE_ITEMS, VERSION
+from quorate.cluster.kv.slices import SLICE_BYTES, SLICE_ITEMS
+from quorate.cluster.kv.snapshot import VERSION
 from quorate.cluster.kv.store import KEYS_FREED_PER_STEP
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import encode
