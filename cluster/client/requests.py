@@ -1,6 +1,8 @@
 """The retry policy for requests to the leader or to any node.
 
 A request is retried only if another attempt could succeed, and never after its deadline. Retries back off if the node could be overloaded.
+
+No coroutine awaits inside an `except` block. If it were compiled, the exception would become the current exception of the whole thread.
 """
 
 from contextlib import suppress
@@ -72,6 +74,7 @@ class Requests:
         attempt, is_uncertain = 0, False
         while True:
             connection: Connection | None = None
+            failure: QuorateError | None = None  # The previous one refers to this frame.
             try:
                 connection = self.leader.connection or await self.leader.wait(deadline_ms)
                 if is_urgent and connection.is_congested:
@@ -80,15 +83,15 @@ class Requests:
                             return await self.send(spare, method, params, deadline_ms)
                 return await self.send(connection, method, params, deadline_ms)
             except QuorateError as error:
-                is_uncertain = is_uncertain or not error.definite
-                try:
-                    await self.prepare_retry(error, connection, attempt, deadline_ms)
-                # These errors describe only the latest attempt. An earlier attempt might have succeeded before the permission was revoked,
-                # the storage filled up or the leader was lost.
-                except (Forbidden, Overloaded, Unavailable, NotLeader, Superseded):
-                    if is_uncertain and (may_write or isinstance(error, Forbidden | Overloaded)):
-                        raise Uncertain(f"{method} may have been executed before this error occurred: {error.message}") from None
-                    raise
+                failure, is_uncertain = error, is_uncertain or not error.definite
+            try:
+                await self.prepare_retry(failure, connection, attempt, deadline_ms)
+            # These errors describe only the latest attempt. An earlier attempt might have succeeded before the permission was revoked, the
+            # storage filled up or the leader was lost.
+            except (Forbidden, Overloaded, Unavailable, NotLeader, Superseded):
+                if is_uncertain and (may_write or isinstance(failure, Forbidden | Overloaded)):
+                    raise Uncertain(f"{method} may have been executed before this error occurred: {failure.message}") from None
+                raise
             attempt += 1
 
     async def to_leader_once(self, method: str, params: tuple[object, ...], deadline_ms: int, *, advice: str) -> object:
@@ -106,7 +109,8 @@ class Requests:
                 reason = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
                 raise Uncertain(f"{method} may have been executed: {reason}; {advice} before retrying") from None
             except QuorateError as error:
-                await self.prepare_retry(error, connection, attempt, deadline_ms)
+                retry = self.prepare_retry(error, connection, attempt, deadline_ms)
+            await retry
             attempt += 1
 
     async def query(self, consistency: Consistency, query: bytes, deadline_ms: int, *, spread: bool) -> bytes:
@@ -129,10 +133,13 @@ class Requests:
                     # A repeated query adds to the load of a slow node, so the limit doubles whenever all nodes have exceeded it.
                     if (node_count := len(self.network.endpoints)) > 1:
                         attempt_ms = min(deadline_ms, self.timing.now_ms() + (ATTEMPT_MS_MAX << timeout_count // node_count))
+                    arriving = None
                     try:
                         reply = await self.send(connection, "query", params, attempt_ms)
                     except DeadlinePassed as late:
-                        reply = await self.await_arriving(connection, late, deadline_ms)
+                        arriving = self.await_arriving(connection, late, deadline_ms)
+                    if arriving is not None:
+                        reply = await arriving
                 if type(reply) is bytes:
                     return reply
                 raise Unavailable(f"the response to a query must be bytes, got {reply!r:.100}")
@@ -142,10 +149,11 @@ class Requests:
                     timeout_count += 1
                 if connection is not None and (isinstance(error, Unavailable) or (isinstance(error, NotLeader) and not error.leader)):
                     self.network.avoid(connection)
-                try:
-                    await self.prepare_retry(error, connection, attempt, deadline_ms)
-                except (Uncertain, NotSent):
-                    raise self.timeout_error() from None
+                retry = self.prepare_retry(error, connection, attempt, deadline_ms)
+            try:
+                await retry
+            except (Uncertain, NotSent):
+                raise self.timeout_error() from None
             attempt += 1
 
     async def send(self, connection: Connection, method: str, params: tuple[object, ...], deadline_ms: int) -> object:

@@ -66,18 +66,19 @@ class Writes:
                 reply = await connection.call("propose", (self._group, session.envelope(sequence, command)), deadline_ms)
         except QuorateError as error:
             write = _Write(self, self._requests, command, deadline_ms)
-            write.session, write.sequence = session, sequence
-            return await write.resume(error, connection)
+            resumed = write.resume(error, connection)
         except BaseException:
             session.end(sequence, may_apply_later=True)  # The caller was cancelled, so the write will not be retried.
             raise
-        if type(reply) is bytes and reply and not reply[0]:
-            session.end(sequence)
-            session.result_bytes += len(reply)
-            return reply[1:]
-        write = _Write(self, self._requests, command, deadline_ms)
+        else:
+            if type(reply) is bytes and reply and not reply[0]:
+                session.end(sequence)
+                session.result_bytes += len(reply)
+                return reply[1:]
+            write = _Write(self, self._requests, command, deadline_ms)
+            resumed = write.resume(write.refusal(reply), connection)
         write.session, write.sequence = session, sequence
-        return await write.resume(write.refusal(reply), connection)
+        return await resumed
 
     async def write_keys(self, command: bytes, deadline_ms: int) -> bytes:
         """Proposes a key-value command, and retries it for as long as a distributed transaction has locked one of its keys.
@@ -164,10 +165,11 @@ class _Write:
                     return reply[1:]
                 raise self.refusal(reply)
             except QuorateError as error:
-                await self._recover(error, connection)
+                recovery = self._recover(error, connection)
             except BaseException:
                 self.is_uncertain |= connection is not None
                 raise
+            await recovery
 
     async def _recover(self, error: QuorateError, connection: Connection | None) -> None:
         """Prepares for another attempt, or raises the error that the caller should see."""

@@ -207,16 +207,18 @@ class Group:
         while True:
             found_count = leader_wait.found_count
             try:
-                return await self.replica.barrier(timeout=max(1, deadline_ms - clock.now_ms()) / 1000)
+                await self.replica.barrier(timeout=max(1, deadline_ms - clock.now_ms()) / 1000)
+                return
             except NotLeader:
                 if isinstance(self.replica.core, HearsPrimary):  # With log shipping, only the primary serves barriers.
-                    return await self._reach((await self.client.range(end=b"\0", count_only=True)).revision)
+                    break
                 if clock.now_ms() + HOLD_MS_MAX >= deadline_ms:
                     raise
             if found_count == leader_wait.found_count:
                 released = asyncio.Event()
                 leader_wait.hold(released.set)
                 await released.wait()
+        await self._reach((await self.client.range(end=b"\0", count_only=True)).revision)
 
     async def ensure_revision(self) -> None:
         """Waits until the store has a revision that can be both read and watched."""

@@ -51,12 +51,8 @@ def closure_that_names_another(node: ast.FunctionDef | ast.AsyncFunctionDef) -> 
     return any(name.id == getattr(closure, "name", "") for name in within(closures, ast.Name) for closure in closures)
 
 
-def raise_after_suspending(node: ast.ExceptHandler) -> bool:
-    """An inner handler raises the exception that it has just caught, and no `raise` runs after a `return`."""
-    harmless = within(within(node.body, (ast.ExceptHandler, ast.Return)), (ast.Raise, *SUSPENSIONS))
-    raises = [each for each in within(node.body, ast.Raise) if each.exc is None and each not in harmless]
-    suspensions = [each for each in within(node.body, SUSPENSIONS) if each not in harmless]
-    return any(suspension.lineno < each.lineno for each in raises for suspension in suspensions)
+def suspending_in_except(node: ast.ExceptHandler) -> bool:
+    return bool(within(node.body, SUSPENSIONS))
 
 
 def suspending_in_finally(node: ast.Try) -> bool:
@@ -72,7 +68,7 @@ RULES: dict[Callable[..., bool], tuple[tuple[type, ...], list[str]]] = {
     lazy_generator_expression: ((ast.Assign, ast.AnnAssign, ast.Return, ast.YieldFrom, ast.Call), ["stored_generator_expression"]),
     nested_generator_or_coroutine: (FUNCTIONS, ["nested_generator_closed_after_its_end"]),
     closure_that_names_another: (FUNCTIONS, ["_closure"]),
-    raise_after_suspending: ((ast.ExceptHandler,), ["_reraise_later"]),
+    suspending_in_except: ((ast.ExceptHandler,), ["_reraise_later"]),
     suspending_in_finally: ((ast.Try,), ["_clean_up_later"]),
     unreliable_type_check: ((ast.Name,), ["type_of_a_generator", "_Shape", "_Closable"]),
 }
