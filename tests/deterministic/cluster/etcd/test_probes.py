@@ -4,6 +4,8 @@ import asyncio
 from types import SimpleNamespace
 from urllib.parse import parse_qs
 
+import pytest
+
 from quorate.cluster.etcd.probes import NOT_SERVING, SERVICE_UNKNOWN, SERVING, Probes
 from quorate.cluster.etcd.status import Code
 from quorate.cluster.replica.life_cycle import ReplicaState
@@ -61,6 +63,7 @@ async def test_the_health_service_reports_each_change_and_the_stop(node):
     assert Code.UNAVAILABLE == watch.error[0] == unknown.error[0]
 
 
+@pytest.mark.interpreted("patches EtcdApi._problem")
 async def test_a_port_without_streams_checks_nothing(node, monkeypatch):
     await (await node.watch(key=b"a")).cancel()
     await asyncio.sleep(10)

@@ -83,6 +83,7 @@ def test_the_scans_of_a_transaction_share_one_limit(monkeypatch: pytest.MonkeyPa
         commit(filled(7), *[txn.range(count_only=True, revision=1)] * 2)
 
 
+@pytest.mark.interpreted("patches Past.add")
 def test_hundreds_of_reads_of_the_past_scan_the_history_once(monkeypatch: pytest.MonkeyPatch) -> None:
     world, scanned, add = filled(600), [], views.Past.add
     monkeypatch.setattr(views.Past, "add", lambda past, events: add(past, scanned.extend(events) or events))
@@ -250,6 +251,7 @@ def test_a_malformed_part_needs_rights_on_the_whole_group_and_hides_no_other_per
         permissions(nested(2, *[txn.get("k")] * TXN_OPERATIONS_MAX))
 
 
+@pytest.mark.interpreted("inspects the decoder's stack")
 def test_nested_transactions_are_decoded_without_a_deeper_stack(monkeypatch):
     depths = []
     monkeypatch.setattr(decoder, "checked_key", lambda key: depths.append(len(traceback.extract_stack())) or key)

@@ -161,6 +161,7 @@ async def test_the_time_that_a_renewal_waits_for_its_barrier_does_not_count(serv
     assert [] == expiries(served)
 
 
+@pytest.mark.interpreted("patches Scheduler.add")
 async def test_waiting_renewals_are_retried_in_steps(served: Served, keep_alives: KeepAlives, monkeypatch: pytest.MonkeyPatch) -> None:
     client, jobs, counts = Client(), [], []
     served.world.pass_time(TTL_MS)

@@ -9,6 +9,7 @@ import pytest
 from msgpack import packb
 
 from quorate import InMemoryBackend, Lock, Semaphore
+from quorate.builds import build_name
 from quorate.cluster.kv import decoder, lock_operations
 from quorate.cluster.kv.evaluator import Evaluator
 from quorate.cluster.kv.keyvalue import KeyValueMachine
@@ -86,7 +87,8 @@ def test_random_batches_among_other_commands_agree_with_the_evaluator(monkeypatc
         for _ in range(250):
             pair.apply(requests.one(requests.batch, requests.batch, requests.command)())
 
-    assert applied[True] > 50 and applied[False] > 5, applied
+    if build_name() == "interpreted":  # Compiled code does not call the patched function.
+        assert applied[True] > 50 and applied[False] > 5, applied
 
 
 def variants(array):

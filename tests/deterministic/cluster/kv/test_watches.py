@@ -345,6 +345,7 @@ def test_progress_goes_to_idle_watchers_in_bounded_steps_and_not_to_those_that_h
     assert {(3,)} == {tuple(batch.revision for batch in client.batches) for client in (*idle, busy)}
 
 
+@pytest.mark.interpreted("patches pack_pairs")
 def test_an_event_is_encoded_once_for_each_format_however_many_watchers_and_ranges_match(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,9 +3,11 @@
 import pytest
 
 from quorate.cluster.kv_api import commands
+from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.cluster.wire.batches import WRITE_COUNT_MAX
+from quorate.cluster.wire.batches import MERGED, WRITE_COUNT_MAX, decode_merged
 from quorate.errors import NotLeader, Unavailable, Uncertain
+from quorate.protocols.core import Kind
 from quorate.protocols.shared import sessions
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
@@ -46,14 +48,16 @@ def in_new_sessions(cluster, writes):
 
 @pytest.fixture
 def merged_counts(monkeypatch):
-    """The number of writes in each merged entry that has been applied, by log index."""
-    apply_merged, counts = sessions.Sessions.apply_merged, {}
+    """The number of writes in each merged entry that has been committed, by log index."""
+    handle_effects, counts = Replica.handle_effects, {}
 
-    def counting(machine, entry, requests, apply_at_once):
-        counts[entry.index] = len(requests)
-        return apply_merged(machine, entry, requests, apply_at_once)
+    def counting(replica, effects):
+        for entry in effects.committed:
+            if entry.kind == Kind.COMMAND and entry.data[0] == MERGED:
+                counts[entry.index] = len(decode_merged(entry.data))
+        handle_effects(replica, effects)
 
-    monkeypatch.setattr(sessions.Sessions, "apply_merged", counting)
+    monkeypatch.setattr(Replica, "handle_effects", counting)
     return counts
 
 

@@ -111,6 +111,7 @@ def test_a_follower_that_is_cut_off_does_not_keep_a_renewal(running, cut_off, mo
 
 
 @pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.interpreted("counts requests by patching dispatch")
 def test_renewals_wait_for_the_election_and_travel_in_batches(running, engine):
     with running(engine=engine) as world:
         leases = [world.do(world.client.lease(ttl=600)) for _ in range(20)]
@@ -128,6 +129,7 @@ def test_renewals_wait_for_the_election_and_travel_in_batches(running, engine):
 
 @pytest.mark.full
 @pytest.mark.parametrize("change", ["killed", "transfer"])
+@pytest.mark.interpreted("counts requests by patching dispatch")
 def test_the_client_returns_to_the_direct_path(running, change):
     with running() as world:
         lease = world.lease(600)
@@ -246,6 +248,7 @@ def test_a_lease_is_kept_when_a_firewall_forgets_all_connections(running, engine
         assert world.keeps(lease, 14)
 
 
+@pytest.mark.interpreted("counts requests by patching dispatch")
 def test_idle_renewals_share_barriers_and_explicit_ones_do_not_wait(running, monkeypatch):
     with running(nodes=1) as world:
         barriers, request = [], ReadBarriers.request
@@ -267,6 +270,7 @@ def test_idle_renewals_share_barriers_and_explicit_ones_do_not_wait(running, mon
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize("fault", ["isolated", "paused"])
 @pytest.mark.parametrize("engine", CONSENSUS)
+@pytest.mark.interpreted("counts requests by patching dispatch")
 def test_a_watch_sends_no_requests_until_its_node_fails(running, engine, fault):
     with running(engine=engine) as world:
         watch = world.do(world.client.watch("key").__aenter__())
@@ -281,6 +285,7 @@ def test_a_watch_sends_no_requests_until_its_node_fails(running, engine, fault):
         assert revision == world.do(anext(watch)).revision
 
 
+@pytest.mark.interpreted("counts requests by patching dispatch")
 def test_a_watch_that_is_moved_while_it_starts_goes_on_elsewhere(running):
     """A watch without a start revision waits for a read barrier, during which its client can give the node up."""
     with running() as world:

@@ -56,6 +56,7 @@ def test_a_stall_of_all_disks_fails_the_readiness_probes_but_no_liveness_probe(n
 
 
 @pytest.mark.parametrize("is_executed", [True, False])
+@pytest.mark.interpreted("patches Requests.send")
 def test_a_transfer_whose_response_is_lost_succeeds_only_if_the_leader_has_changed(is_executed: bool, monkeypatch) -> None:
     with quiet_cluster(1) as cluster:
         client = do(cluster, cluster.client("c1")[0].start())

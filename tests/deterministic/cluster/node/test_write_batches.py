@@ -48,6 +48,7 @@ def assert_nothing_is_in_flight(cluster, client):
 
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize("engine", CONSENSUS)
+@pytest.mark.interpreted("patches _on_frame")
 def test_concurrent_writes_share_frames_and_log_entries_and_get_revisions_in_order(engine, monkeypatch):
     with writing(engine=engine) as (cluster, client):
         frames, before, meters = [], applied(cluster), leader_of(cluster).ports.meters

@@ -13,10 +13,16 @@ class Recorder(asyncio.Transport):
     def write(self, data: bytes) -> None:
         self.written += data
 
-    def _ignore(self, **arguments: object) -> int:
+    def is_closing(self) -> bool:
+        return False
+
+    def get_write_buffer_size(self) -> int:
         return 0
 
-    is_closing = get_write_buffer_size = set_write_buffer_limits = pause_reading = resume_reading = _ignore
+    def _ignore(self, **arguments: object) -> None:
+        pass
+
+    set_write_buffer_limits = pause_reading = resume_reading = _ignore
 
 
 async def test_a_backlog_waits_for_room_and_is_written_in_order_over_several_iterations() -> None:

@@ -6,8 +6,10 @@ import pytest
 from msgpack import packb
 
 from quorate import BadRequest
+from quorate.builds import build_name
 from quorate.cluster.kv import store
 from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv.store import Store
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.replica.group_machine import GroupMachine, UnknownCommands, version_mark
 from quorate.cluster.wire.batches import (
@@ -96,9 +98,7 @@ def test_a_merged_entry_has_the_results_and_the_effect_of_its_writes(seed, monke
     monkeypatch.setattr(sessions, "RESULT_COUNT_MAX", 130)
     rng, merged, single = Random(seed), new_machine(4), new_machine(4)
     newest, statuses, shortcuts = dict.fromkeys(range(4, 14), 1), set(), []
-    monkeypatch.setattr(
-        merged.inner.store, "put_each", lambda puts, put=merged.inner.store.put_each: shortcuts.append(len(puts)) or put(puts)
-    )
+    monkeypatch.setattr(Store, "put_each", lambda store, puts, put=Store.put_each: shortcuts.append(len(puts)) or put(store, puts))
     for id in newest:
         for machine in merged, single:
             machine.apply(entry(id, sessions.open_session(bytes([id]) * 16, 60_000)))
@@ -120,7 +120,8 @@ def test_a_merged_entry_has_the_results_and_the_effect_of_its_writes(seed, monke
         assert (single.inner.memory_use(), single._bytes) == (merged.inner.memory_use(), merged._bytes)
         statuses |= {result[0] for result in results}
     assert {sessions.Status.DONE, sessions.Status.STALE, sessions.Status.EXPIRED, sessions.Status.MALFORMED} <= statuses
-    assert 20 < sum(count > 1 for count in shortcuts)
+    if build_name() == "interpreted":  # Compiled code does not call the patched method.
+        assert 20 < sum(count > 1 for count in shortcuts)
 
 
 def test_only_small_puts_of_sessions_are_merged_and_only_after_the_upgrade():

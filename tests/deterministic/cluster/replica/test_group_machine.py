@@ -84,6 +84,7 @@ def test_a_version_that_is_not_known_stops_the_replica_naming_both_and_the_remed
         machine.apply(entry(1, mark))
 
 
+@pytest.mark.interpreted("subclasses KeyValueMachine")
 def test_a_snapshot_of_a_version_that_is_not_known_is_refused_before_it_changes_anything() -> None:
     newer, machine = GroupMachine(NextRelease()), GroupMachine(KeyValueMachine())
     run(newer, [version_mark(COMMANDS_VERSION, KEYS_VERSION + 1), plain(encode(put("x", "1")))])
@@ -128,6 +129,7 @@ def test_a_command_that_passes_validation_never_stops_a_replica() -> None:
     assert index > 100_000
 
 
+@pytest.mark.interpreted("subclasses KeyValueMachine")
 def test_a_command_of_this_release_waits_for_its_mark() -> None:
     machine = GroupMachine(NextRelease())
     machine.apply(entry(1, MARK))
@@ -141,6 +143,7 @@ def test_a_command_of_this_release_waits_for_its_mark() -> None:
     assert [] == list(machine.due(0, 1))
 
 
+@pytest.mark.interpreted("subclasses KeyValueMachine")
 def test_a_newer_version_of_the_machine_waits_for_the_end_of_the_upgrade() -> None:
     machine = GroupMachine(NextRelease())
     machine.allowed_version = lambda: 3
@@ -153,6 +156,7 @@ def test_a_newer_version_of_the_machine_waits_for_the_end_of_the_upgrade() -> No
 
 
 @pytest.mark.parametrize(("logged", "allowed"), [(0, 1), (0, 2), (1, 2), (0, 3), (2, 3)])
+@pytest.mark.interpreted("subclasses KeyValueMachine")
 def test_a_marker_for_an_earlier_release_enables_exactly_the_key_value_commands_of_that_release(logged: int, allowed: int) -> None:
     machine = GroupMachine(NextRelease())
     machine.allowed_version = lambda: allowed

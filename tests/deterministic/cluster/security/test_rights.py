@@ -91,6 +91,7 @@ def test_a_node_that_has_not_caught_up_serves_only_administrators():
         control.authorize(Request("shop", "", "status"), OPERATOR)
 
 
+@pytest.mark.interpreted("fakes an Applier")
 def test_a_new_leader_does_not_take_an_unknown_lease_with_a_small_id_for_an_expired_one():
     replica = SimpleNamespace(machine=KeyValueMachine(), applier=SimpleNamespace(index=100), is_leader=True, serving=False)
     replica.not_leader = lambda: NotLeader("the log is not applied yet")

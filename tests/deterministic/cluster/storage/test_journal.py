@@ -208,6 +208,7 @@ def test_a_segment_is_read_once_for_all_idle_groups_in_it(tmp_path: Path, monkey
     assert [[(1, number + 1)] for number in range(8)] == [indexes(world.storage(f"idle{number}").load()) for number in range(8)]
 
 
+@pytest.mark.interpreted("patches GroupRetention.oldest")
 def test_a_write_does_not_examine_the_other_groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world, examined, oldest = JournalWorld(str(tmp_path)), set(), GroupRetention.oldest
     for number in range(8):
