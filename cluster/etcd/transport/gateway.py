@@ -109,7 +109,7 @@ class JsonConnection(Responder):
             case h11.Request():
                 self._on_request(event)
             case h11.Data():
-                self._on_data(event.data, False)
+                self._on_data(bytes(event.data), False)  # h11 returns a bytearray.
             case h11.EndOfMessage():
                 self._leave_parser(_Phase.RESPONSE)
                 self._on_data(b"", True)
@@ -125,9 +125,9 @@ class JsonConnection(Responder):
             self._give_up(RpcError(Code.CANCELLED, "the client has closed the WebSocket"))
         elif isinstance(call := self._call, WebSocketCall):
             if frame.opcode is Opcode.PING:
-                call.on_ping(frame.payload)
+                call.on_ping(bytes(frame.payload))
             elif frame.opcode is not Opcode.PONG:
-                call.on_data(frame.payload, frame.frame_finished and frame.message_finished and not call.method.streams_requests)
+                call.on_data(bytes(frame.payload), frame.frame_finished and frame.message_finished and not call.method.streams_requests)
         return True
 
     def _feed(self, receive: Callable[[bytes], None]) -> bool:

@@ -12,6 +12,7 @@ from tests.support.secured import may
 from tests.support.waiting import until
 
 
+@pytest.mark.interpreted("patches Pacer._start_timer")
 async def test_a_follower_needs_no_client_port_applies_writes_once_and_lets_cheap_ones_pass(tmp_path, monkeypatch):
     async with secured_etcd(tmp_path, count=3) as cluster:
         leader, follower, replica = cluster.leader, cluster.follower, cluster.leader.replica("default")
