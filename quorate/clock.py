@@ -291,6 +291,21 @@ class ManualClock:
         return False
 
 
+class _WholeMilliseconds:
+    """A `Timing` that truncates the readings of another one."""
+
+    def __init__(self, timing: Timing) -> None:
+        self.now_ms, self.call_later = lambda: int(timing.now_ms()), timing.call_later
+
+
+def in_whole_ms(timing: Timing) -> Timing:
+    """Returns a `Timing` whose readings are integers, as compiled code requires. It is the given one unless that reads fractions."""
+    try:
+        return timing if type(timing.now_ms()) is int else _WholeMilliseconds(timing)
+    except RuntimeError:  # The clock needs an event loop.
+        return _WholeMilliseconds(timing)
+
+
 def ns_reader(clock: Clock | None) -> Callable[[], int]:
     """Returns a function that reads `clock` in nanoseconds. If `clock` is None, the function reads the boot clock."""
     return boot_ns if clock is None else lambda: clock.now_ms() * 1_000_000

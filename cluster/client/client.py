@@ -12,7 +12,7 @@ from functools import partial
 from random import Random, SystemRandom
 from types import TracebackType
 
-from quorate.clock import LoopTiming, Timing, to_ms
+from quorate.clock import LoopTiming, Timing, in_whole_ms, to_ms
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Network, parse
 from quorate.cluster.client.operations.base import SharedState
@@ -27,7 +27,7 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded, Unavailable
 from quorate.forks import call_in_forked_child, detect_fork
-from quorate.inputs.arguments import flag
+from quorate.inputs.arguments import check_instance, flag
 from quorate.isolation import track
 from quorate.tasks import BackgroundTasks, run_to_completion, timeout_after
 
@@ -129,7 +129,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
         self._new_network = partial(
             Network,
             parse(endpoints, credentials),
-            timing=timing or LoopTiming(),
+            timing=in_whole_ms(timing) if timing else LoopTiming(),
             rng=rng or SystemRandom(),
             tasks=BackgroundTasks(),
             resolve=resolve,
@@ -146,6 +146,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
 
     def _initialize(self, shared: SharedState, group: str) -> None:
         """Creates the state that is preserved when the client is reopened."""
+        check_instance("group", group, str, "a string")
         super().__init__(self)
         self._starts_on_enter = False
         """True if this client was created by `connect` and has not been started yet."""

@@ -89,7 +89,7 @@ class WriteAdmission:
 
     def __init__(self, replica: AdmittingReplica, life: LifeCycle, hooks: MachineHooks, machine: GroupMachine | None) -> None:
         self._replica, self._applier, self._life, self._hooks, self._machine = replica, replica.applier, life, hooks, machine
-        self.restriction: Callable[[bytes], None] | None = None
+        self.restriction: Callable[[bytes], object] | None = None
         """An additional check, which refuses an envelope by raising an exception."""
 
     def admit(self, responder: WriteResponder, request_id: int, envelope: bytes, pacing: Pacing) -> None:

@@ -34,7 +34,7 @@ class _Steps:
         self._steps = cast("Generator[None, None, Iterator[None] | None]", steps)
         self.result: Iterator[None] | None = None
 
-    def __iter__(self) -> Iterator[None]:
+    def __iter__(self) -> Iterator[object]:
         self.result = yield from self._steps
 
 

@@ -41,7 +41,7 @@ class Held(NamedTuple):
 
     command: bytes
     release: Callable[[], None]
-    fail: Callable[[QuorateError], None]
+    fail: Callable[[QuorateError], object]
     is_wanted: Callable[[], bool]
     unsent: Account
     """The connection's unread responses. A large result cannot wait for memory, so its command does."""

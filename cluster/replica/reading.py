@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from quorate.cluster.scheduler import TURN_S_MAX, Scheduler
 from quorate.cluster.wire.budgets import SMALL_BYTES
@@ -19,11 +19,14 @@ _RESPONDER: Final = itemgetter(0)
 
 
 class WriteResponder(Protocol):
-    """The recipient of a response, which is either a client connection or a local caller. A closed connection discards late responses."""
+    """The recipient of a response, which is either a client connection or a local caller. A closed connection discards late responses.
 
-    def reply(self, request_id: int, result: object) -> None: ...
+    The return values are ignored. Compiled code would refuse a mock's if they were declared as None.
+    """
 
-    def fail(self, request_id: int, error: QuorateError) -> None: ...
+    def reply(self, request_id: int, result: object) -> object: ...
+
+    def fail(self, request_id: int, error: QuorateError) -> object: ...
 
 
 class Responder(WriteResponder, Protocol):
@@ -132,8 +135,8 @@ class ReadQueue:
     def _start_query(self, read: Read) -> object:
         if self.suspension or self._stopped:
             raise Unavailable(self.suspension or "the read failed, because this replica has stopped")
-        query = read.query
-        return query() if callable(query) else self._query(query)
+        query: Any = read.query  # A service can pass any value to its own state machine.
+        return query() if callable(read.query) else self._query(query)
 
     def _answer_in_steps(self, read: Read, unstarted: list[object], is_large: bool) -> Steps[None]:
         """Runs the query in `unstarted`, or a new one if the scheduler has closed that. A large read needs room at its start."""

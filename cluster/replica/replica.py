@@ -11,6 +11,7 @@ from quorate.cluster.replica.reading import Responder
 from quorate.cluster.replica.request_handling import RequestHandler
 from quorate.cluster.replicated_log import Consistency, Leadership
 from quorate.errors import BadRequest, QuorateError, SessionExpired, Uncertain
+from quorate.inputs.arguments import as_bytes
 from quorate.protocols.core import MembershipChange, NodeId
 from quorate.protocols.shared import sessions
 from quorate.tasks import timeout_after
@@ -60,12 +61,13 @@ class Replica(RequestHandler):
             NotLeader: This node is not the leader.
             Overloaded: Too many proposals are pending, or the cluster is out of disk space or storage quota.
             TooLarge: The command is too large for the log.
-            BadRequest: The state machine does not support the command.
+            BadRequest: The command is not bytes, or the state machine does not support it.
             Superseded: Another leader's entry replaced the command, which was not applied.
             Unavailable: The replica has stopped, or the log does not accept this command yet.
             Uncertain: The outcome is unknown, for example because the timeout expired.
         """
-        result = await call_locally(timeout, lambda responder, id: self.propose_for(responder, id, sessions.plain(command)))
+        envelope = sessions.plain(as_bytes("command", command))
+        result = await call_locally(timeout, lambda responder, id: self.propose_for(responder, id, envelope))
         assert isinstance(result, bytes), result
         match result[0]:
             case sessions.Status.DONE:
@@ -200,7 +202,7 @@ class Replica(RequestHandler):
         return _observe(self.on_leadership, lambda: self.current_leadership)
 
 
-async def _observe(callbacks: list[Callable[[], None]], value: Callable[[], T]) -> AsyncIterator[T]:
+async def _observe(callbacks: list[Callable[[], object]], value: Callable[[], T]) -> AsyncIterator[T]:
     """Yields `value()` immediately, and again each time that the functions in `callbacks` are called.
 
     The generator's cleanup does not await anything, because it might run after the event loop has been closed.

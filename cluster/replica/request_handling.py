@@ -7,7 +7,7 @@ error), or the proposal times out (an uncertain outcome). Reads wait in `ReadBar
 
 from collections.abc import Callable, Collection, Iterable
 from math import inf
-from typing import Final, Protocol, final
+from typing import Any, Final, Protocol, final
 
 from mypy_extensions import mypyc_attr
 
@@ -108,6 +108,12 @@ class RequestHandler:
     This class implements `EffectHandler`, so the replica's driver delivers the protocol core's effects to it.
     """
 
+    __deletable__ = (  # `mock.patch.object` deletes an attribute before it restores the value.
+        "admission", "applier", "core", "current_leadership", "driver", "expedite_commits", "group", "is_in_transit", "leader_wait",
+        "leadership_change_count", "leadership_since_ms", "machine", "node", "on_applied", "on_configuration", "on_failed", "on_leadership",
+        "on_suspended", "pacer", "scheduler", "snapshots", "suspension_count",
+    )  # fmt: skip
+
     def __init__(
         self,
         group: str,
@@ -121,7 +127,7 @@ class RequestHandler:
         machine: StateMachine,
         snapshots: Snapshots,
         scheduler: TurnScheduler,
-        work_s: Callable[[], float] = perf_counter,
+        work_s: Callable[[], float] | None = None,
         first_counter: int = 1,
     ) -> None:
         """Creates the handler. `first_counter` is the initial value of the counter from which request tokens are generated."""
@@ -134,6 +140,7 @@ class RequestHandler:
         self.admission = AdmissionControl()
         self._clock = clock
         self._log = logger().bind(group=group)
+        work_s = work_s or perf_counter  # As a default value, it would cost the compiled class its signature.
         self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, scheduler.jobs, work_s)
         self.pacer = Pacer(hooks, self.applier, lambda: self.core.status.last)
         self.driver = Driver(core, storage, transport, scheduler, self)
@@ -146,12 +153,12 @@ class RequestHandler:
         self.snapshots = snapshots
         self._life = LifeCycle(node)
         self.suspension_count = 0
-        self.on_suspended: list[Callable[[], None]] = []
-        self.on_applied: list[Callable[[], None]] = []
+        self.on_suspended: list[Callable[[], object]] = []
+        self.on_applied: list[Callable[[], object]] = []
         """Callbacks that are called each time a batch of entries has been applied."""
-        self.on_failed: list[Callable[[str], None]] = []
-        self.on_configuration: list[Callable[[], None]] = []
-        self.on_leadership: list[Callable[[], None]] = []
+        self.on_failed: list[Callable[[str], object]] = []
+        self.on_configuration: list[Callable[[], object]] = []
+        self.on_leadership: list[Callable[[], object]] = []
         """Callbacks that are called when this node gains or loses leadership, and when it is re-elected in a new term."""
         self.current_leadership = Leadership(0, False)
         self.leader_wait = LeaderWait(self.scheduler)
@@ -283,7 +290,7 @@ class RequestHandler:
     def command_that_adds_data(self, envelope: bytes) -> bytes | None:
         return self._writes.command_that_adds_data(envelope)
 
-    def restrict(self, check: Callable[[bytes], None] | None) -> None:
+    def restrict(self, check: Callable[[bytes], object] | None) -> None:
         """Installs an additional `check` function that can refuse a proposal by raising an exception. Passing None removes the check."""
         self._writes.restriction = check
 
@@ -335,7 +342,7 @@ class RequestHandler:
         token = self._changing_token(responder, request_id)
         self.driver.feed(lambda: self.core.reconfigure(change, token))
 
-    def transfer_for(self, responder: Responder, request_id: int, to: NodeId) -> None:
+    def transfer_for(self, responder: Responder, request_id: int, to: Any) -> None:
         self.check_running()
         token = self._changing_token(responder, request_id)
         self._transfers.add(token)

@@ -64,6 +64,8 @@ def id_of(frame: bytes | bytearray, kind: int) -> int | None:
 class RequestStream(PacedStream):
     """The implementation of `ServerConnection`, which adds the documented methods in a module that is never compiled."""
 
+    __deletable__ = ("at_end", "caller", "in_flight", "member")
+
     def __init__(
         self,
         methods: Mapping[str, Method],
@@ -85,12 +87,9 @@ class RequestStream(PacedStream):
         """The requests in flight that are being timed, keyed by request ID."""
         self._is_draining = False
         self.member = ""
-        """The name of the node at the other end, if the connection is a tunnel that carries the requests of that node's clients."""
         self.caller: Caller | None = None
         self.in_flight = 0
-        """The number of requests that have been received but have no response yet."""
         self.at_end: list[Callable[[], object]] = []
-        """Callbacks that run when the connection has closed. A service can append a function to release its per-connection state."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Implements `asyncio.Protocol.connection_made`.
@@ -152,9 +151,10 @@ class RequestStream(PacedStream):
             self.fail(request_id, BadRequest(f"{name} expects parameters of types ({want}), got ({got})"))
             return
         try:
-            if self.caller is not None:
-                params = self.caller.admit(name, method, params)
-            method.handler(self, request_id, *params)
+            if self.caller is None:
+                method.handler(self, request_id, *params)
+            else:  # The result is not stored in `params`, because a method's `claim` function can return a tuple.
+                method.handler(self, request_id, *self.caller.admit(name, method, params))
         except QuorateError as error:
             self.fail(request_id, error)
         except Exception as error:
@@ -198,7 +198,7 @@ class RequestStream(PacedStream):
             self.send(pack((RESPONSE, DRAINED_ID, to_wire(Unavailable(STOPPING)), None)))
         return not self.in_flight
 
-    def fail(self, request_id: int, error: QuorateError) -> None:
+    def fail(self, request_id: int, error: QuorateError) -> object:
         raise NotImplementedError
 
     @final

@@ -1,6 +1,6 @@
 """The definition of an RPC method, and the interface that authorizes its calls."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from quorate.cluster.wire.paced import CLIENT_ELEMENTS_MAX as CLIENT_ELEMENTS_MAX
@@ -61,7 +61,7 @@ class Caller(Protocol):
     owner: bytes
     """The opaque tag that identifies the client's user as the owner of leases and sessions. It is empty for an anonymous client."""
 
-    def admit(self, name: str, method: Method, params: list[object]) -> list[object]:
+    def admit(self, name: str, method: Method, params: list[object]) -> Sequence[object]:
         """Authorizes a request and returns the parameters for the handler. Raises a QuorateError if the request is denied."""
 
     def may_write_unchecked(self, group: str, keys: Iterable[bytes | None]) -> bool:

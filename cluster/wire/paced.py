@@ -105,7 +105,7 @@ class PacedStream(Stream):
         self._chunks: deque[bytes] = deque()
         self._parts: deque[Callable[[], None]] = deque()
         self._due: deque[Callable[[], None]] = deque()
-        self._deferred: deque[Callable[[], None]] = deque()
+        self._deferred: deque[Callable[[], object]] = deque()
         self._held: dict[int, int] = {}
         """The size of the requests that are charged until their response, by request ID."""
         self._held_bytes = 0
@@ -123,7 +123,7 @@ class PacedStream(Stream):
         if self._share.is_connection:
             self._scheduler.leave(self._share)
 
-    def close(self, because: str) -> None:
+    def close(self, because: str) -> Any:
         self.flush()
         while self._chunks and self.is_open:  # They stay charged until the connection is lost.
             self._write(self._chunks.popleft())
@@ -167,7 +167,7 @@ class PacedStream(Stream):
         """Serves this connection's requests as they arrive, however many other connections wait."""
         self._share.rank = URGENT
 
-    def defer(self, work: Callable[[], None]) -> None:
+    def defer(self, work: Callable[[], object]) -> None:
         """Queues a callback that sends data. The callback runs once `takes_more` is true, and is dropped if the connection closes. The
         caller must limit the number of queued callbacks.
         """

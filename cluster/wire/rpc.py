@@ -3,6 +3,8 @@
 stream.py frames the bytes, paced.py bounds the time and the memory that a client uses, and dispatch.py calls the handlers.
 """
 
+from collections.abc import Callable
+
 from quorate.cluster.wire.dispatch import CLIENT_FRAME_MAX as CLIENT_FRAME_MAX
 from quorate.cluster.wire.dispatch import CLOSING_ID as CLOSING_ID
 from quorate.cluster.wire.dispatch import DRAINED_ID as DRAINED_ID
@@ -46,6 +48,14 @@ class ServerConnection(RequestStream):
         meters: The meters that count and time the requests.
         budgets: The time and the memory that the connection shares with others. Without them, its time is not limited.
     """
+
+    member: str
+    """The name of the node at the other end, if the connection is a tunnel that carries the requests of that node's clients."""
+    caller: Caller | None
+    in_flight: int
+    """The number of requests that have been received but have no response yet."""
+    at_end: list[Callable[[], object]]
+    """Callbacks that run when the connection has closed. A service can append a function to release its per-connection state."""
 
     def close(self, because: str) -> None:
         """Sends the reason to the client, flushes the queued responses, and closes the connection.

@@ -8,7 +8,7 @@ import asyncio
 import os
 import socket
 from contextlib import suppress
-from typing import Final, Protocol, cast, final
+from typing import Any, Final, Protocol, cast, final
 
 import msgpack
 from mypy_extensions import mypyc_attr
@@ -72,6 +72,8 @@ class Stream(asyncio.Protocol):
 
     Streams that share a StreamFlusher are flushed together when the work of a loop iteration is done.
     """
+
+    __deletable__ = ("closed_because",)  # `mock.patch.object` deletes an attribute before it restores the value.
 
     def __init__(self, *, frame_size_max: int, outbox: StreamFlusher | None = None) -> None:
         self._frame_size_max = frame_size_max
@@ -214,8 +216,8 @@ class Stream(asyncio.Protocol):
         if self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
 
-    def close(self, because: str) -> None:
-        """Flushes the queued frames and closes the connection."""
+    def close(self, because: str) -> Any:
+        """Flushes the queued frames and closes the connection. The return type lets compiled code call a mock of this method."""
         if self._transport is not None and not self._transport.is_closing():
             self.closed_because = because
             self.flush()

@@ -181,7 +181,7 @@ class MachineHooks:
     start_query: Callable[[bytes], bytes | Steps[bytes]]
     """Returns the result of a query, or the steps that compute it."""
     versioned: VersionedMachine | None = None
-    begin_anew: Callable[[int], None] | None = None
+    begin_anew: Callable[[int], object] | None = None
     adds_data: Callable[[bytes], bool] | None = None
     memory_use: Callable[[], MemoryUse] | None = None
     is_freeing: Callable[[], bool] = lambda: False

@@ -64,6 +64,13 @@ def check_instance(argument: str, value: object, kind: type | UnionType, expecte
     require(isinstance(value, kind), argument, expected, value)
 
 
+def as_bytes(argument: str, value: object) -> bytes:
+    """Returns the contents of a buffer as bytes, because compiled code accepts nothing else."""
+    if not isinstance(value, bytes | bytearray | memoryview):
+        raise BadRequest(f"{argument} must be bytes, got {value!r:.40}")
+    return bytes(value)
+
+
 def check_exceptions(argument: str, value: object) -> None:
     """Requires an exception class, or a tuple or a union of such classes."""
     if isinstance(value, tuple) or get_args(value):

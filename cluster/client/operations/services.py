@@ -9,6 +9,7 @@ from quorate.cluster.replicated_log import Consistency, Leadership
 from quorate.cluster.wire.request_limits import check_size
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.errors import BadRequest, Uncertain
+from quorate.inputs.arguments import as_bytes
 
 
 class ServiceOperations(Operations):
@@ -40,16 +41,16 @@ class ServiceOperations(Operations):
         Raises:
             Uncertain: No response arrived, and the method may have been executed.
         """
-        check_size(params, "the request", CLIENT_FRAME_MAX)
+        _check_request(method, params)
         self._reopen_if_loop_closed()
         deadline_ms = self._deadline_ms(timeout)
         if read_only:
             try:
-                return await self._requests.to_leader(method, params, deadline_ms, is_urgent=urgent)
+                return await self._requests.to_leader(method, params, deadline_ms, is_urgent=bool(urgent))
             except Uncertain:
                 raise self._requests.timeout_error() from None
         if repeatable:
-            return await self._requests.to_leader(method, params, deadline_ms, is_urgent=urgent, may_write=True)
+            return await self._requests.to_leader(method, params, deadline_ms, is_urgent=bool(urgent), may_write=True)
         return await self._requests.to_leader_once(method, params, deadline_ms, advice="check whether it took effect")
 
     def notify(self, method: str, *params: object) -> None:
@@ -61,7 +62,7 @@ class ServiceOperations(Operations):
             method: The name of the method.
             *params: The parameters, which must be serializable with MessagePack.
         """
-        check_size(params, "the request", CLIENT_FRAME_MAX)
+        _check_request(method, params)
         if self._leader.connection is not None:
             self._leader.connection.notify(method, params)
 
@@ -82,7 +83,7 @@ class ServiceOperations(Operations):
         Raises:
             Unavailable: The node did not respond. The method may still have been executed.
         """
-        check_size(params, "the request", CLIENT_FRAME_MAX)
+        _check_request(method, params)
         return await self._administration.ask(node, method, params, self._deadline_ms(timeout), keep_connection=keep_connection)
 
     def subscribe(self, method: str, *params: object, end: str, timeout: float | None = None) -> Subscription:
@@ -98,7 +99,8 @@ class ServiceOperations(Operations):
         Returns:
             A subscription. Enter it with `async with`, and then iterate over it with `async for`.
         """
-        check_size(params, "the request", CLIENT_FRAME_MAX)
+        _check_request(method, params)
+        _check_request(end, ())
         self._reopen_if_loop_closed()
         return Subscription(self._requests, method, params, end, self._timeout_ms if timeout is None else to_ms(timeout, "timeout"))
 
@@ -113,7 +115,7 @@ class ServiceOperations(Operations):
             The result that the state machine returned.
         """
         self._reopen_if_loop_closed()
-        return await self._writes.propose(_encoded(command, "command"), self._deadline_ms(timeout))
+        return await self._writes.propose(as_bytes("command", command), self._deadline_ms(timeout))
 
     async def query(self, query: bytes, *, timeout: float, consistency: Consistency = LINEARIZABLE) -> bytes:
         """Runs a read-only query on the group's state machine.
@@ -126,7 +128,7 @@ class ServiceOperations(Operations):
         Returns:
             The result that the state machine returned.
         """
-        check_size(query := _encoded(query, "query"), "the query", CLIENT_FRAME_MAX)
+        check_size(query := as_bytes("query", query), "the query", CLIENT_FRAME_MAX)
         self._reopen_if_loop_closed()
         return await self._requests.query(consistency, query, self._deadline_ms(timeout), spread=self._shared.spread_reads)
 
@@ -141,7 +143,7 @@ class ServiceOperations(Operations):
             yield Leadership(term, False)
 
 
-def _encoded(data: object, argument: str) -> bytes:
-    if not isinstance(data, bytes | bytearray | memoryview):
-        raise BadRequest(f"{argument} must be bytes, got {data!r:.40}")
-    return bytes(data)
+def _check_request(method: object, params: tuple[object, ...]) -> None:
+    if not isinstance(method, str):
+        raise BadRequest(f"the name of a method must be a string, got {method!r:.40}")
+    check_size(params, "the request", CLIENT_FRAME_MAX)

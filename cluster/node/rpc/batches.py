@@ -7,10 +7,11 @@ storage quota and command versions are enforced in one place.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final, cast
 
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.services import HostingNode
+from quorate.cluster.replica.reading import WriteResponder
 from quorate.cluster.wire.batches import decode_batch, decode_results, encode_results
 from quorate.cluster.wire.permissions import ANYBODY
 from quorate.cluster.wire.rpc import IN_FLIGHT_MAX, Method, ServerConnection
@@ -44,7 +45,7 @@ class BatchService:
                 redact = None if caller is None else self._permissions.redacting(group, connection, caller).redact
                 replica.submit(_BatchResponder(connection, count, redact), id, data)
                 return
-        connection.reply(id, None)
+        cast(WriteResponder, connection).reply(id, None)
         writes = enumerate(batch.envelopes(), id + 1)
         connection.serve_parts(partial(connection.dispatch, write_id, "propose", [group, envelope]) for write_id, envelope in writes)
 
@@ -55,7 +56,8 @@ class _BatchResponder:
     __slots__ = ("_connection", "_count", "_redact")
 
     def __init__(self, connection: ServerConnection, count: int, redact: Callable[[bytes], bytes] | None) -> None:
-        self._connection, self._count, self._redact = connection, count, redact
+        self._connection: Any = connection  # See `WriteResponder` for the return values of its methods.
+        self._count, self._redact = count, redact
 
     def reply(self, request_id: int, result: object) -> None:
         assert type(result) is bytes, result

@@ -6,7 +6,7 @@ blobs that it receives to its log unchanged, without packing the entries again.
 
 from collections.abc import Sequence
 from struct import Struct, error
-from typing import Final
+from typing import Any, Final, cast
 
 from quorate.protocols.core import Entry
 
@@ -16,14 +16,14 @@ HEADER_SIZE: Final = HEADER.size
 
 def packed_size(entry: Entry) -> int:
     """Returns the size of an entry in a blob, in bytes. Flow control and the log's size limits use this size."""
-    return HEADER_SIZE + len(entry.data)
+    return HEADER_SIZE + len(cast(Any, entry).data)
 
 
 def pack(entries: Sequence[Entry]) -> bytes:
     header = HEADER.pack
     parts: list[bytes] = []
     for entry in entries:
-        data = entry.data
+        data = cast(Any, entry).data  # A custom driver can propose any buffer.
         parts.append(header(entry.index, entry.term, entry.origin, entry.kind, len(data)))
         parts.append(data)
     return b"".join(parts)

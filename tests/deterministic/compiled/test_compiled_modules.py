@@ -3,7 +3,6 @@
 import ast
 import functools
 import re
-import tomllib
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from importlib import import_module
@@ -11,11 +10,10 @@ from pkgutil import resolve_name
 
 import pytest
 
-from tests.support.checkout import LAYERS
+from tests.support.checkout import LAYERS, compiled_paths
 from tests.support.paths import ROOT
 
-LISTED = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["quorate"]["compiled"]
-PATHS = {f"quorate.{package}.{name}": f"{package.replace('.', '/')}/{name}.py" for package, names in LISTED.items() for name in names}
+PATHS = compiled_paths()
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 YIELDS = (ast.Yield, ast.YieldFrom)
 SUSPENSIONS = (ast.Await, ast.AsyncWith, ast.AsyncFor, *YIELDS)
