@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random, SystemRandom
 
+from quorate.builds import build_name
 from quorate.clock import BootClock, Clock, perf_counter, unix_ms
 from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit, memory_limits
@@ -62,6 +63,8 @@ class Environment:
     The callback is called for each queued write, and must arrange for `WriteAheadLog.step` to be called.
     """
     make_core: MakeCore = make_core
+    build: str = field(default_factory=build_name)
+    """The build that the node reports. A simulation replaces it, so that its frames are the same on both builds."""
     timer_ticks: int = 1
     """The number of ticks between timer events. Client requests never wait for the timer, but heartbeats and elections do."""
     timer_rests: bool = False

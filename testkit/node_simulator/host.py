@@ -151,6 +151,7 @@ class Host:
             in_background=self._in_background,
             steps_journal=self._steps.put,
             make_core=self._make_core,
+            build="simulated",
             timer_rests=self._settings.timer_rests,
             records_activity=False,
             on_hosting=lambda: None,

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Iterator
 
-from quorate.builds import build_name
 from quorate.cluster.alarms import AlarmKind
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.monitoring import metrics
@@ -36,7 +35,7 @@ def status(node: WiredNode) -> dict[str, object]:
     member = node.opened.hosting.configuration().get(node.config.node)
     facts = [*node.security.facts(), *(fact for service in node.services for fact in service._shared_facts())]
     return identity(node) | {
-        "build": build_name(),
+        "build": node.environment.build,
         "number": member.number if member is not None else 0,
         "incarnation": node.opened.network.identity.incarnation,
         "uptime_ms": node.environment.clock.now_ms() - node.started_ms,
@@ -134,7 +133,7 @@ def samples(node: WiredNode) -> Iterator[Sample]:
 
 def _readings(node: WiredNode) -> Iterator[metrics.Reading]:
     yield "up", {"node": node.config.node, "version": VERSION}, 1
-    yield "build_info", {"build": build_name()}, 1
+    yield "build_info", {"build": node.environment.build}, 1
     for kind in AlarmKind:
         yield "alarm", {"kind": kind.label}, node.alarms.count(kind)
     yield "loop_longest_step_seconds", {}, node.steps.longest_s
