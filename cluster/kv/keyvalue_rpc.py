@@ -10,6 +10,7 @@ A node that does not lead forwards a keep-alive if the client asks for that (for
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from pydantic import BaseModel
@@ -34,7 +35,7 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.scheduler import Scheduler
 from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import ExtendedTypes, Method, ServerConnection
-from quorate.errors import Forbidden, LeaseNotFound, Overloaded, QuorateError
+from quorate.errors import BadRequest, Forbidden, LeaseNotFound, Overloaded, QuorateError
 from quorate.protocols.shared.sessions import plain
 
 if TYPE_CHECKING:  # See quorate.cluster.node.services.
@@ -187,6 +188,8 @@ class KeyValueService(Service):
             connection._give_priority()
         if not is_enforced and enforces_access(self.node):
             raise Forbidden(f"{connection.member} does not require authentication, so it cannot forward renewals to {self.node.name}")
+        if {*map(type, grants)} - {list} or {*map(len, grants)} & {0, 1, 3} or {*map(type, chain.from_iterable(grants))} - {int}:
+            raise BadRequest(f"each renewal must be a list of two or four integers, got {grants!r:.100}")
         renew_grants(self.node.replica(group), self.node.clock, grants, bool(is_idle), connection, id)
 
     def _lease_remaining(self, connection: ServerConnection, id: int, group: str, lease: int) -> None:
