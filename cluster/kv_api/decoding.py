@@ -1,4 +1,8 @@
-"""Decodes the result of a key-value operation to its type in results.py, or raises the error that the result represents."""
+"""Decodes the result of a key-value operation to its type in results.py, or raises the error that the result represents.
+
+Results are not validated, because the client trusts any node that has completed the handshake. Their parts are typed `Any`, because the
+compiled build would enforce any other annotation.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
@@ -39,28 +43,22 @@ def _error(status: Any, message: Any = "", number: Any = None, *_: object) -> Qu
     return _ERRORS.get(status, own_refusal)(message)
 
 
-Record = tuple[Any, ...]
-Pair = tuple[Any, ...]
-"""A key and its record in a decoded result. The structure is not validated, because the client trusts any node that has completed the
-handshake.
-"""
-
 _new_tuple = tuple.__new__
 
 
-def _array(data: bytes) -> tuple[Any, ...]:
+def _array(data: bytes) -> Any:
     """Returns the decoded array of a result, or raises the error that the result represents."""
-    result: tuple[Any, ...] = unpackb(data, use_list=False)
+    result = unpackb(data, use_list=False)
     if result[0]:
         raise _error(*result)
     return result
 
 
-def _pair(pair: Pair | None) -> KeyValue | None:
+def _pair(pair: Any) -> KeyValue | None:
     return None if pair is None else KeyValue(pair[0], *pair[1][:5])
 
 
-def _pairs(pairs: tuple[Pair, ...]) -> tuple[KeyValue, ...]:
+def _pairs(pairs: Any) -> tuple[KeyValue, ...]:
     """Decodes many key-value pairs. It bypasses the `KeyValue` constructor, which would dominate the cost of a large range. A missing lease
     defaults to 0.
     """
@@ -76,7 +74,7 @@ def decode_put(data: bytes) -> PutResult:
     return PutResult(result[1], _pair(result[2]))
 
 
-def _put(_: int, revision: int, previous: Pair | None = None, *__: object) -> PutResult:
+def _put(_: Any, revision: Any, previous: Any = None, *__: object) -> PutResult:
     return PutResult(revision, _pair(previous))
 
 
@@ -84,7 +82,7 @@ def decode_delete(data: bytes) -> DeleteResult:
     return _delete(*_array(data))
 
 
-def _delete(_: int, revision: int, deleted: int, more: bool, previous: tuple[Pair, ...], *__: object) -> DeleteResult:
+def _delete(_: Any, revision: Any, deleted: Any, more: Any, previous: Any, *__: object) -> DeleteResult:
     return DeleteResult(revision, deleted, more, _pairs(previous))
 
 
@@ -95,7 +93,7 @@ def decode_get(data: bytes) -> GetResult:
     return GetResult(result[1], _pair(result[2]))
 
 
-def _get(_: int, revision: int, pair: Pair | None, *__: object) -> GetResult:
+def _get(_: Any, revision: Any, pair: Any, *__: object) -> GetResult:
     return GetResult(revision, _pair(pair))
 
 
@@ -113,7 +111,7 @@ def decode_selection(data: bytes) -> RangeResult:
     raise BadRequest("this node cannot sort or filter a range, because it runs an older release; install the newer release on all nodes")
 
 
-def _range(_: int, revision: int, total: int, more: bool, pairs: tuple[Pair, ...], *__: object) -> RangeResult:
+def _range(_: Any, revision: Any, total: Any, more: Any, pairs: Any, *__: object) -> RangeResult:
     return RangeResult(revision, total, more, _pairs(pairs))
 
 
@@ -126,7 +124,7 @@ def decode_transaction(data: bytes) -> TxnResult:
     return _transaction(*_array(data))
 
 
-def _transaction(_: int, succeeded: bool, revision: int, nested: tuple[Any, ...], *__: object) -> TxnResult:
+def _transaction(_: Any, succeeded: Any, revision: Any, nested: Any, *__: object) -> TxnResult:
     decoded, previous = [], None
     for each in nested:
         if each != previous:  # Consecutive writes, or the reads of a batch of free locks, have equal results.
@@ -178,6 +176,6 @@ def decode_batch(data: bytes) -> results.WatchBatch:
     return results.WatchBatch(revision, tuple(_event(*row) for row in rows))
 
 
-def _event(revision: int, key: bytes, record: Record | None, previous: Record | None, *_: object) -> results.WatchEvent:
+def _event(revision: Any, key: Any, record: Any, previous: Any, *_: object) -> results.WatchEvent:
     current = None if record is None else KeyValue(key, *record[:5])
     return results.WatchEvent(revision, key, current, None if previous is None else KeyValue(key, *previous[:5]))

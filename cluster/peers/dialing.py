@@ -81,7 +81,7 @@ class PeerOutbound(Stream):
 
     def _on_frame(self, frame: object) -> None:
         match frame:
-            case [2, "ping", [int(number)]]:
+            case [2, "ping", [number]] if type(number) is int:
                 self.send(pack((NOTIFICATION, "pong", (number,))))
             case _ if self.welcomed.done():
                 self.on_reverse_frame(frame)

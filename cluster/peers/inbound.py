@@ -136,7 +136,7 @@ class PeerInbound(Stream):
                 if sequence > self._sequence:
                     self._sequence = sequence
                 self._receive(self.hello.source, group, decode(payload))
-            case [2, "b", [int() as tag, int() as crc, bytes() as payload]]:
+            case [2, "b", [tag, int() as crc, bytes() as payload]] if type(tag) is int:
                 if zlib.crc32(payload) != crc:
                     self._on_corrupt(self.hello.source, f"a heartbeat frame of {len(payload)} bytes")
                 for group, message in unpack_heartbeats(tag, payload):
@@ -144,7 +144,7 @@ class PeerInbound(Stream):
             case [2, "mark", [bytes(mark)]]:
                 self._sequence = max(self._sequence, decode_marks(mark, self.hello.storage)[0].sequence)
                 self.report_position()
-            case [2, "position", [int(position), bool(is_unheard)]]:
+            case [2, "position", [position, bool(is_unheard)]] if type(position) is int:
                 self._position = max(self._position, position)
                 self._report_soon()
                 if is_unheard:
@@ -157,7 +157,7 @@ class PeerInbound(Stream):
                 pass
             case [2, "low_disk", _]:
                 self._network.on_low_disk(self.hello.source)
-            case [2, "slow_disk", [int(delay_ms)]]:
+            case [2, "slow_disk", [delay_ms]] if type(delay_ms) is int:
                 self._network.on_slow_disk(self.hello.source, delay_ms)
             case _:
                 raise ProtocolError(f"expected a peer message on this connection, got {frame!r:.100}")
@@ -178,13 +178,14 @@ class PeerInbound(Stream):
             self._network.on_message(group, source, message)
 
     def _on_hello(self, frame: object) -> None:
+        may_ask = self._contest is None and self.is_open
         match frame:
-            case [0, int(request_id), "hello" | "tunnel", [int(version), *rest]] if self._contest is None and self.is_open:
+            case [0, request_id, "hello" | "tunnel", list(row)] if may_ask and type(request_id) is int and row and type(row[0]) is int:
                 try:
-                    (self._admit if frame[2] == "hello" else self._admit_tunnel)(request_id, self._read_hello(version, [version, *rest]))
+                    (self._admit if frame[2] == "hello" else self._admit_tunnel)(request_id, self._read_hello(row[0], row))
                 except BadRequest as refusal:
                     self._refuse(request_id, refusal)
-            case [0, int(request_id), "rebuild", list(row)] if self._contest is None and self.is_open:
+            case [0, request_id, "rebuild", list(row)] if may_ask and type(request_id) is int:
                 self._contest = asyncio.create_task(self._answer_suspended(request_id, from_row(Hello, row)))
             case [2, "pong", [int(number)]]:
                 self._pings.on_pong(number)
