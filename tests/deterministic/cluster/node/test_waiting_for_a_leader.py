@@ -56,6 +56,7 @@ def test_a_held_status_request_is_answered_although_no_leader_is_elected():
 
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize("engine", CONSENSUS)
+@pytest.mark.interpreted("patches TurnScheduler._start_timer")
 def test_the_election_timeout_follows_the_clock_when_the_loop_is_slow(engine, monkeypatch):
     with running(engine=engine) as (cluster, leader, timeout_ns):
         monkeypatch.setattr(TurnScheduler, "_start_timer", lambda self: self._loop.call_later(timeout_ns / SECOND / 5, self._on_timer))

@@ -154,6 +154,7 @@ def test_a_cancelled_write_and_a_write_that_times_out_do_not_affect_the_others()
         assert_nothing_is_in_flight(cluster, client)
 
 
+@pytest.mark.interpreted("patches Connection._on_batch_response")
 def test_writes_are_applied_once_if_the_response_to_their_batch_is_lost(monkeypatch):
     with writing() as (cluster, client):
         monkeypatch.setattr(Connection, "_on_batch_response", lambda connection, *_: connection.abort("the response is lost"))
