@@ -325,6 +325,7 @@ async def test_the_budgets_of_the_port_apply(monkeypatch: pytest.MonkeyPatch) ->
         assert b"holds too many bytes of requests" in await greedy.rest()
 
 
+@pytest.mark.interpreted("patches Scheduler.end_s")
 async def test_a_body_that_is_parsed_in_several_turns_is_charged_once(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     ends_s = iter([0])  # Only the first turn runs out of time.
     monkeypatch.setattr(served.budgets.scheduler, "end_s", lambda: next(ends_s, resources.NEVER))

@@ -37,6 +37,7 @@ async def test_allowed_puts_share_an_entry_and_a_forbidden_write_fails_alone(tmp
         assert None is await n1.admin.get("secret")
 
 
+@pytest.mark.interpreted("patches Connection._on_frame")
 async def test_a_batch_cannot_use_the_session_of_another_user_or_be_sent_without_logging_in(tmp_path, monkeypatch):
     async with secured(tmp_path) as n1:
         ada, shop = await n1.line(n1.credentials("ada")), await n1.line(await n1.add("shop", may("write", "app/")))
