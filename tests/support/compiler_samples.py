@@ -48,6 +48,16 @@ def bytearray_annotated_as_bytes() -> object:
     return data
 
 
+class _Responder(Protocol):
+    def reply(self) -> None: ...
+
+
+def result_annotated_as_none() -> object:
+    responder: _Responder = _unknown(SimpleNamespace(reply=lambda: 1))
+    responder.reply()
+    return "called"
+
+
 def identity_of_a_tuple() -> object:
     original = _unknown((1, 2))
     position: tuple[int, int] = original
@@ -67,6 +77,11 @@ def attribute_changed_after_narrowing() -> object:
     assert link.address is not None
     link.drop()
     return link.address is None
+
+
+def deleted_attribute() -> object:
+    del _unknown(_Link()).address
+    return "deleted"
 
 
 class _Empty:
@@ -153,6 +168,24 @@ async def _first_error_of(fail: Callable[[str], Any]) -> object:
 
 def raise_after_await_in_except() -> object:
     return asyncio.run(_first_error_of(_reraise_later))
+
+
+async def _retry_later(failing: "asyncio.Future[None]") -> None:
+    try:
+        await failing
+    except ValueError:
+        await asyncio.sleep(0)
+
+
+def exception_left_by_await_in_except() -> object:
+    """The task's own coroutine is interpreted, which does not help if the exception comes from a future."""
+    scope: dict[str, Any] = {}
+    exec("async def root(work): await work", scope)
+    loop = asyncio.new_event_loop()
+    failing = loop.create_future()
+    loop.call_soon(loop.call_soon, failing.set_exception, ValueError("left"))
+    loop.run_until_complete(scope["root"](_retry_later(failing)))
+    return sys.exception()
 
 
 async def _clean_up_later(name: str) -> None:

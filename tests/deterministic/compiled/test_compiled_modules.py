@@ -66,7 +66,7 @@ RULES: dict[Callable[..., bool], tuple[tuple[type, ...], list[str]]] = {
     lazy_generator_expression: ((ast.Assign, ast.AnnAssign, ast.Return, ast.YieldFrom, ast.Call), ["stored_generator_expression"]),
     nested_generator_or_coroutine: (FUNCTIONS, ["nested_generator_closed_after_its_end"]),
     closure_that_names_another: (FUNCTIONS, ["_closure"]),
-    suspending_in_except: ((ast.ExceptHandler,), ["_reraise_later"]),
+    suspending_in_except: ((ast.ExceptHandler,), ["_reraise_later", "_retry_later"]),
     suspending_in_finally: ((ast.Try,), ["_clean_up_later"]),
     unreliable_type_check: ((ast.Name,), ["type_of_a_generator", "_Shape", "_Closable"]),
 }
