@@ -19,7 +19,7 @@ from quorate.cluster.client.writes import Writes
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.decoding import decode_lease_grant, decode_lease_revoke
 from quorate.cluster.kv_api.loss import LossEvent
-from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Unavailable
+from quorate.errors import BadRequest, LeaseNotFound, ProtocolError, QuorateError, Unavailable
 from quorate.forks import call_in_forked_child, detect_fork
 
 ROUNDING_MS = 1
@@ -227,6 +227,8 @@ class LeaseRequest:
         sent_ms = self._requests.timing.now_ms()
         reply = await self._writes.propose(commands.encode(commands.lease_grant(self._ttl_ms, id=self._id)), sent_ms + self._timeout_ms)
         id, ttl_ms = decode_lease_grant(reply)
+        if type(id) is not int or type(ttl_ms) is not int:
+            raise ProtocolError(f"expected the ID and the TTL of a lease as integers, got {id!r:.40} and {ttl_ms!r:.40}")
         lease = Lease(id, ttl_ms, sent_ms=sent_ms, requests=self._requests, writes=self._writes, timeout_ms=self._timeout_ms)
         if lease.left_ms < ttl_ms // 2:  # The leader counts the TTL from the end of a slow grant, but only a renewal can prove that.
             with suppress(QuorateError):

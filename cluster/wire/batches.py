@@ -15,7 +15,7 @@ A merged entry is the counterpart of a batch for single writes of any sessions. 
 
 from collections.abc import Callable, Iterator
 from struct import Struct, error
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgpack import Packer, UnpackException, unpackb
 
@@ -97,6 +97,6 @@ def encode_results(results: list[bytes]) -> bytes:
     return _pack(results)
 
 
-def decode_results(data: bytes) -> list[bytes]:
-    results: list[bytes] = unpackb(data)
-    return results
+def decode_results(data: bytes) -> Any:
+    """Returns the list of results. It is not validated, so the caller checks the type of each."""
+    return unpackb(data)
