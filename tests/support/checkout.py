@@ -1,5 +1,6 @@
 """Lists the files of the checkout that git tracks."""
 
+import functools
 import os
 import subprocess
 import tomllib
@@ -16,6 +17,7 @@ def tracked() -> list[Path]:
     return [path for name in listing.split("\0") if name and os.path.lexists(ROOT / (path := Path(name)))]
 
 
+@functools.cache
 def compiled_paths() -> dict[str, str]:
     """Returns the path of each module of the compiled build, by module name."""
     listed = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["quorate"]["compiled"]

@@ -17,7 +17,7 @@ class _CheckoutFinder(FileFinder):
 
 def install(checkout: str) -> None:
     def hook(folder: str) -> FileFinder:
-        if os.path.realpath(folder) != checkout:
+        if not os.path.isdir(folder) or os.path.realpath(folder) != checkout:  # The working directory may have been deleted.
             raise ImportError("not the checkout")
         return _CheckoutFinder(folder, (SourceFileLoader, SOURCE_SUFFIXES))
 

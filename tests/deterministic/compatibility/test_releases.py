@@ -60,6 +60,7 @@ def test_the_releases_are_recorded() -> None:
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
+@pytest.mark.interpreted("inspects the bytecode of Replica's methods")
 def test_the_public_interface_of_a_release_is_kept(release: Path, current: list[Promise]) -> None:
     recorded = list(map(with_current_bases, from_text(release.read_text("utf-8"))))
 
@@ -67,6 +68,7 @@ def test_the_public_interface_of_a_release_is_kept(release: Path, current: list[
     assert ACCEPTED.get(release.stem, []) == breaking_changes(recorded, current)
 
 
+@pytest.mark.interpreted("inspects the source of Replica's base class")
 def test_a_new_member_of_an_exported_class_is_documented_or_starts_with_an_underscore(current: list[Promise]) -> None:
     """Otherwise the record of the next release would turn an internal member into a promise."""
     released = {promise.name.rpartition(".")[::2] for release in RELEASES for promise in from_text(release.read_text("utf-8"))}

@@ -160,6 +160,7 @@ def test_a_one_way_cut_between_followers_is_reported_and_keeps_the_leader_from_b
 
 
 @pytest.mark.full
+@pytest.mark.interpreted("patches PeerLink.send")
 def test_only_the_open_link_whose_probes_go_unanswered_is_broken() -> None:
     with running(RunSettings()) as (cluster, _):
         network = cluster.hosts["n2"].node.opened.network

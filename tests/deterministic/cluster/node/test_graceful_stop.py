@@ -94,6 +94,7 @@ def test_writes_fail_if_the_client_port_is_not_drained(nodes: int, monkeypatch: 
 
 
 @pytest.mark.full
+@pytest.mark.interpreted("patches DRAINED_ID in the client")
 def test_a_client_of_an_earlier_release_has_time_to_find_the_next_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.cluster.client.connection.DRAINED_ID", None)
     assert set() == failures_of_rolling_restart(1, RunSettings())

@@ -164,6 +164,7 @@ def test_no_write_is_lost_and_the_cluster_recovers_without_an_operator(story, en
 
 @pytest.mark.full
 @pytest.mark.parametrize(("story", "engine"), STORIES)
+@pytest.mark.interpreted("patches PeerInbound.is_rival_of, among others")
 def test_writes_are_lost_without_the_safeguard(story, engine, monkeypatch):
     monkeypatch.setattr(*SAFEGUARDS[story])
     with running(engine=engine) as cluster:

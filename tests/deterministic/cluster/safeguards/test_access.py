@@ -4,6 +4,7 @@ import pytest
 
 from tests.deterministic.cluster.safeguards.access_ablations import ABLATIONS
 from tests.deterministic.cluster.safeguards.access_campaign import RightsCampaign
+from tests.support.cluster.safeguards.campaign import case_of
 
 run = RightsCampaign.run
 KINDS = {
@@ -25,7 +26,7 @@ KINDS = {
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("name", ABLATIONS)
+@pytest.mark.parametrize("name", [case_of(*row) for row in ABLATIONS.items()])
 def test_a_seed_fails_without_the_rule(name):
     ABLATIONS[name].expect_violation(run)
 

@@ -10,13 +10,15 @@ from tests.deterministic.cluster.safeguards.restore_campaigns import (
     only_one_backup_forms,
 )
 from tests.deterministic.cluster.safeguards.upgrade_campaign import nothing_new_before_finish
-from tests.support.cluster.safeguards.campaign import rows_of, seeds_of
+from tests.support.cluster.safeguards.campaign import case_of, rows_of, seeds_of
 
 ROWS = rows_of(ABLATIONS)
+PATCHING = (merging_takes_the_furthest, only_members_come_back)
+"""The campaigns that patch the compiled classes of the peer network."""
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("name", ROWS)
+@pytest.mark.parametrize("name", [case_of(name, ablation, is_campaign_patching=run in PATCHING) for name, (run, ablation) in ROWS.items()])
 def test_a_seed_fails_without_the_rule(name):
     run, ablation = ROWS[name]
     ablation.expect_violation(run)

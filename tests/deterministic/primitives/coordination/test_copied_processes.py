@@ -29,6 +29,7 @@ def copy_of(lease, client):
 
 
 @ABLATED
+@pytest.mark.interpreted("copies and patches a Session")
 def test_two_owners_of_a_session_lose_no_acknowledged_write(is_ablated, monkeypatch):
     async def scenario(original, copy):
         await original.put("first", "")

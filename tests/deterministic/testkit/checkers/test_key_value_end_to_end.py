@@ -106,6 +106,7 @@ def verdict_of(seed: int, application: KeyValues) -> Verdict:
 
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.interpreted("subclasses KeyValueMachine")
 def test_the_service_on_a_correct_engine_gives_histories_that_are_accepted(seed: int) -> None:
     assert Validity.VALID is verdict_of(seed, KeyValues()).answer
 
@@ -145,6 +146,7 @@ class SwapsWithoutComparing(Service):
 
 @pytest.mark.full
 @pytest.mark.parametrize("machine", [ServesStaleReads, SwapsWithoutComparing])
+@pytest.mark.interpreted("subclasses KeyValueMachine")
 def test_a_service_that_lacks_a_safeguard_gives_histories_that_are_refused(machine: type[Service]) -> None:
     """The engine is correct and the nodes agree, so only the client history reveals the bug."""
     assert Validity.INVALID in [verdict_of(seed, KeyValues(machine)).answer for seed in range(4)]

@@ -87,7 +87,10 @@ def test_disks_that_lie_about_fsync_lose_acknowledged_writes_and_the_checker_fin
     assert any(verdict_after_a_power_cut(seed, disks_lie=True) is Validity.INVALID for seed in POWER_CUT_SEEDS)
 
 
-@pytest.mark.parametrize(("ignores_errors", "expected"), [(False, Validity.VALID), (True, Validity.INVALID)])
+@pytest.mark.parametrize(
+    ("ignores_errors", "expected"),
+    [(False, Validity.VALID), pytest.param(True, Validity.INVALID, marks=pytest.mark.interpreted("patches Wal.append"))],
+)
 def test_a_write_whose_fsync_fails_is_not_acknowledged_unless_the_log_ignores_the_error(
     ignores_errors: bool, expected: Validity, monkeypatch: pytest.MonkeyPatch
 ) -> None:

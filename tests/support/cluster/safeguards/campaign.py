@@ -2,15 +2,17 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from inspect import ismodule
 from typing import NamedTuple
 
-from pytest import MonkeyPatch, raises
+from pytest import MonkeyPatch, mark, param, raises
 
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.nemesis import Nemesis
 from quorate.testkit.node_simulator.settings import RunSettings
+from tests.support.checkout import compiled_paths
 
 FAULTS = {"kill": 4, "kill soon": 1, "kill all": 1, "isolate": 2, "isolate leader": 2, "one-way": 1, "reset": 1, "heal": 2}
 WAIT_NS_MAX = 30 * SECOND
@@ -38,6 +40,13 @@ class Ablation(NamedTuple):
                 patch.setattr(owner, self.name, self.replacement)
             with raises(Violation, match=f"^{self.caught_by}"):
                 run(self.seed)
+
+
+def case_of(name: str, ablation: Ablation, *, is_campaign_patching: bool = False) -> object:
+    """Returns the parameter of an ablation's test, which the compiled build leaves out if it or its campaign patches compiled code."""
+    modules = {owner.__name__ if ismodule(owner) else getattr(owner, "__module__", "") for owner in ablation.owners}
+    is_patching = is_campaign_patching or modules & compiled_paths().keys()
+    return param(name, marks=[mark.interpreted("patches compiled code")] if is_patching else [])
 
 
 def rows_of(ablations: dict[Campaign, dict[str, Ablation]]) -> dict[str, tuple[Campaign, Ablation]]:
