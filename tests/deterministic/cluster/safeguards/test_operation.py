@@ -4,6 +4,8 @@ passes with it."""
 import pytest
 
 from quorate.testkit.node_simulator.settings import CONSENSUS
+from tests.deterministic.cluster.safeguards.address_campaign import only_members_come_back
+from tests.deterministic.cluster.safeguards.backup_campaigns import merging_takes_the_furthest
 from tests.deterministic.cluster.safeguards.operation_ablations import ABLATIONS
 from tests.deterministic.cluster.safeguards.restore_campaigns import (
     numbers_are_new_after_every_restore,
