@@ -5,7 +5,7 @@ import json
 import os
 import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import cycle
 from pathlib import Path
@@ -13,7 +13,7 @@ from subprocess import PIPE
 
 import pytest
 
-from quorate import connect
+from quorate import ChangeRefused, connect
 from quorate.cluster.client.replicas import check_replicas
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.process import node_command
@@ -101,7 +101,8 @@ async def test_snapshots_and_data_directories_pass_from_one_build_to_the_other_u
             for number in range(64):
                 await client.put(f"large/{number % 8}", bytes([number]) * 100_000)
             for name in "n1", "n2":
-                await client.snapshot(name)
+                with suppress(ChangeRefused):  # The node is already taking one.
+                    await client.snapshot(name)
             await start_and_compare("n3")
             assert "snapshot restored" in cluster.log_path("n3").read_text()
 
