@@ -28,7 +28,7 @@ class Method(NamedTuple):
 
     handler: Callable[..., object]
     """The function that handles a request, called as `handler(connection, request_id, *params)`. It must either raise a `QuorateError` or
-    respond exactly once with `connection.reply` or `connection.fail`. It can respond after it has returned.
+    respond exactly once with `connection.reply` or `connection.fail`. It can respond after it has returned, but must not be an `async def`.
     """
     types: tuple[type, ...]
     """The exact type of each parameter. A request with other types is rejected with `BadRequest`."""

@@ -30,6 +30,8 @@ Settings = Mapping[str, str | list[str]] | None
 
 def _is_compiled(settings: Settings) -> bool:
     """Returns True if the settings select the compiled build. Exits if the value is unknown, or if this Python cannot run that build."""
+    if misspelt := [name for name in settings or () if name != "compiled" and "compil" in name.lower()]:
+        sys.exit(f"error: unknown config setting `{misspelt[0]}`; use compiled=true")
     value = (settings or {}).get("compiled", "false")
     if value not in ("true", "false"):
         sys.exit(f"error: the config setting `compiled` must be true or false, got {value!r}")

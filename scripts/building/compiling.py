@@ -29,6 +29,11 @@ C_FLAGS = [
     "-w",  # Nobody can act on a warning about generated code.
     "-Wno-misleading-indentation",  # This analysis is very slow in a large file, and runs even with -w.
 ]
+REDIRECTED_CALLS = {
+    "PyCode_NewEmpty": "quorate_code_with_absolute_path",
+    "PyObject_CallFunctionObjArgs": "quorate_call_without_deprecated_throw",
+}
+"""The functions of Python that the library calls through a correction in one of this folder's C files."""
 LINKER_FLAGS = ["-Wl,-Bsymbolic"] if sys.platform == "linux" else []
 
 
@@ -81,8 +86,8 @@ def _generate(folder: Path, optimization: str) -> list[Extension]:
     library = extensions[0]
     if any("if (import_librt_" in Path(path).read_text("utf-8") for path in library.sources):
         sys.exit("error: the generated code imports librt, which is not a dependency of Quorate")
-    library.sources.append(str(shutil.copy(HERE / "source_paths.c", folder)))
-    library.define_macros.append(("PyCode_NewEmpty", "quorate_code_with_absolute_path"))
+    library.sources += [str(shutil.copy(path, folder)) for path in sorted(HERE.glob("*.c"))]
+    library.define_macros += REDIRECTED_CALLS.items()
     return extensions
 
 

@@ -253,3 +253,24 @@ def _depth(count: int) -> int:
 
 def deep_recursion() -> object:
     return _depth(10**8)
+
+
+class _Endless:
+    def __iter__(self) -> "_Endless":
+        return self
+
+    def __next__(self) -> object:
+        return None
+
+    def throw(self, *arguments: object) -> object:
+        return len(arguments)
+
+
+def _delegate(inner: Any) -> Generator[object, None, None]:
+    yield from inner
+
+
+def arguments_of_a_delegated_throw() -> object:
+    delegating = _delegate(_Endless())
+    next(delegating)
+    return delegating.throw(ValueError())

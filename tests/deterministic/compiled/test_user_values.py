@@ -16,6 +16,7 @@ import pytest
 
 from quorate import Consistency
 from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.scheduler import Outcome
 from quorate.cluster.wire.rpc import pack
 from quorate.errors import BadRequest, ChangeRefused, Overloaded
 from quorate.protocols.core import Configuration, Entry, Kind, Member, origin
@@ -219,3 +220,23 @@ def test_retries_leave_no_exception_behind_and_tracebacks_show_the_source():
 
     frames = [(Path(each.filename).name, each.name, each.line) for each in traceback.extract_tb(raised.tb)]
     assert ("requests.py", "prepare_retry", "raise error") in frames
+
+
+def test_an_exception_is_passed_on_in_the_form_of_throw_that_python_has_not_deprecated():
+    thrown, cancellation = [], asyncio.CancelledError()
+
+    class Endless:
+        def __iter__(self):
+            return self
+
+        def __next__(self):
+            return None
+
+        def throw(self, *arguments):
+            thrown.append(arguments)
+
+    delegating = Outcome().of(Endless())
+    next(delegating)
+    delegating.throw(cancellation)
+
+    assert [(cancellation,)] == thrown

@@ -42,6 +42,7 @@ OUTCOMES = {  # sample: (interpreted, compiled)
     "docstring": ("Documented.", ""),
     "class_attribute_of_an_exception": ("0", "AttributeError"),
     "deep_recursion": ("RecursionError", "SIGSEGV"),
+    "arguments_of_a_delegated_throw": ("1", "3"),
 }
 DATACLASS = (
     "from dataclasses import dataclass\n@dataclass\nclass Box:\n    value: object\ndef create() -> object:\n    return Box(1).value\n"

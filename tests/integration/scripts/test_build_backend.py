@@ -74,3 +74,8 @@ def test_the_check_fails_on_a_module_that_cannot_be_part_of_the_build(source: st
 
     assert 1 == done.returncode
     assert error in done.stdout + done.stderr
+
+
+def test_a_misspelt_setting_is_refused_instead_of_giving_the_interpreted_build(tmp_path) -> None:
+    with pytest.raises(SystemExit, match="unknown config setting `compile`; use compiled=true"):
+        backend.build_wheel(str(tmp_path), {"compile": "true"})
