@@ -1,7 +1,5 @@
 """The rules of access control, each removed by replacing one function."""
 
-from dataclasses import replace
-
 from quorate.cluster.kv import keyvalue_rpc, permissions
 from quorate.cluster.kv.operations import Transaction
 from quorate.cluster.kv_api import codes
@@ -48,11 +46,15 @@ def open_range_as_one_key(rights, need):
 
 
 def without_otherwise(replica, operation):
-    return _of_operation(replica, replace(operation, otherwise=[]) if isinstance(operation, Transaction) else operation)
+    if isinstance(operation, Transaction):
+        operation = Transaction(operation.is_extended, operation.conditions, operation.then, [])
+    return _of_operation(replica, operation)
 
 
 def without_comparisons(replica, operation):
-    return _of_operation(replica, replace(operation, conditions=[]) if isinstance(operation, Transaction) else operation)
+    if isinstance(operation, Transaction):
+        operation = Transaction(operation.is_extended, [], operation.then, operation.otherwise)
+    return _of_operation(replica, operation)
 
 
 def without_previous(group, bounds, flags):
