@@ -236,7 +236,7 @@ class Connection(asyncio.Protocol, Peer):
         self._timer = timer
 
     def _sweep(self) -> None:
-        """Ends the calls whose time is over, and closes the connection if the client has stalled."""
+        """Ends the calls that have timed out, and closes the connection if the client has stalled."""
         self._next_sweep_ms = NEVER
         next_ms = self._input_due_ms if self._blocked_since_ms is None else self._blocked_since_ms + STALL_TIMEOUT_MS
         if next_ms <= self.now_ms:
