@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.checkout import LAYERS, tracked
+from tests.support.checkout import LAYERS, installed_path, tracked
 from tests.support.paths import ROOT
 
 
@@ -30,9 +30,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_the_wheel_holds_exactly_the_tracked_package_files(wheel: Path) -> None:
     expected = sorted(
-        str(Path(*([] if path.parts[0] == "quorate" else ["quorate"]), path))
-        for path in tracked()
-        if path.parts[0] in (*LAYERS, "quorate") and not (ROOT / path).is_dir()
+        str(installed_path(path)) for path in tracked() if path.parts[0] in (*LAYERS, "quorate") and not (ROOT / path).is_dir()
     )
     names = zipfile.ZipFile(wheel).namelist()
 

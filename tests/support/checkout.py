@@ -8,13 +8,18 @@ from pathlib import Path
 
 from tests.support.paths import ROOT
 
-LAYERS = ("cli", "cluster", "primitives", "protocols", "testkit", "transactions")
+LAYERS = ("cli", "cluster", "integrations", "primitives", "protocols", "testkit", "transactions")
 
 
 def tracked() -> list[Path]:
     """The files that git knows and that are here, relative to the root; links stay links."""
     listing = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, check=True, capture_output=True, text=True).stdout
     return [path for name in listing.split("\0") if name and os.path.lexists(ROOT / (path := Path(name)))]
+
+
+def installed_path(path: Path) -> Path:
+    """Returns where a wheel has a file of `quorate/` or of a layer. `integrations/` only groups its packages."""
+    return Path("quorate", *path.parts[path.parts[0] in ("quorate", "integrations") :])
 
 
 @functools.cache

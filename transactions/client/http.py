@@ -258,7 +258,7 @@ def read_vote(response: "httpx.Response") -> None:
 def _is_called_by_synchronous_client() -> bool:
     """Returns True if `httpx.Client` has called the calling hook. That client would silently discard a coroutine.
 
-    This is the fallback for programs that give it these hooks instead of those in quorate/sync/transactions/hooks.py.
+    This is the fallback for programs that give it these hooks instead of those in integrations/sync/transactions/hooks.py.
     """
     caller = sys._getframe(2)
     return caller.f_globals.get("__name__", "").startswith("httpx") and not caller.f_code.co_flags & CO_COROUTINE

@@ -54,7 +54,9 @@ def unmarked(texts: dict[str, str]) -> set[str]:
 
 
 def test_the_library_creates_no_unmarked_refusal() -> None:
-    paths = [path for package in ("cluster", "primitives", "quorate", "transactions") for path in (ROOT / package).rglob("*.py")]
+    paths = [
+        path for package in ("cluster", "integrations", "primitives", "quorate", "transactions") for path in (ROOT / package).rglob("*.py")
+    ]
 
     assert ACCEPTED == unmarked({path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in paths if path == path.resolve()})
 

@@ -10,7 +10,7 @@ from pkgutil import resolve_name
 
 import pytest
 
-from tests.support.checkout import LAYERS, compiled_paths
+from tests.support.checkout import LAYERS, compiled_paths, installed_path
 from tests.support.paths import ROOT
 
 PATHS = compiled_paths()
@@ -117,7 +117,7 @@ def test_every_compiled_base_of_an_interpreted_class_allows_it(trees: dict[str, 
     names = {name for _, name in closed}
     wrong = []
     for path in (path for layer in ("quorate", *LAYERS) for path in (ROOT / layer).rglob("*.py")):
-        module = ".".join(("quorate", *path.relative_to(ROOT).with_suffix("").parts)).replace("quorate.quorate", "quorate")
+        module = ".".join(installed_path(path.relative_to(ROOT)).with_suffix("").parts)
         for name, bases in re.findall(r"\nclass (\w+)\(([^)]*)\)", "" if module in PATHS else path.read_text("utf-8")):
             if not names.isdisjoint(re.findall(r"\w+", bases)):  # Importing every module would be slow.
                 actual = getattr(import_module(module), name).__bases__

@@ -6,10 +6,11 @@ import tomllib
 import pytest
 from packaging.requirements import Requirement
 
+from tests.support.checkout import LAYERS
 from tests.support.documentation.pages import PAGES
 from tests.support.paths import ROOT
 
-FOLDERS = ("cli", "cluster", "deploy", "examples", "primitives", "protocols", "quorate", "scripts", "testkit", "transactions")
+FOLDERS = (*LAYERS, "deploy", "examples", "quorate", "scripts")
 FROM_INDEX = re.compile(rb"""(?:pip[3x]? install|uv tool install|uv add|poetry add)(?:[\s'"\\]|-[\w-]+ )+quorate\b|quorate\[[\w{]""")
 
 

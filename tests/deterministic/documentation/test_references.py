@@ -10,7 +10,7 @@ from tests.support.documentation.pages import FENCE, PAGES, blocks
 from tests.support.paths import ROOT
 
 LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)(?:#([^)\s]*))?\)")
-PLACE = re.compile(r"`((?:cli|testkit|quorate|protocols|cluster|transactions|primitives|tests|scripts|docs)/[\w./*-]*)`")
+PLACE = re.compile(r"`((?:cli|testkit|integrations|quorate|protocols|cluster|transactions|primitives|tests|scripts|docs)/[\w./*-]*)`")
 
 NAMED = re.compile(r"`(\w+)` in `([\w/]+\.py)`")
 

@@ -11,7 +11,7 @@ DJANGO_SETTING = re.compile(r"\bQUORATE = \{(?:[^\n]*\}$|.*?^ *\})", re.DOTALL |
 def test_every_example_names_its_service() -> None:
     whole = [path for folder in ("docs", "examples", "scripts") for kind in ("md", "py") for path in (ROOT / folder).rglob(f"*.{kind}")]
     texts = {path: path.read_text() for path in (ROOT / "README.md", *whole)}
-    for path in (path for folder in ("cli", "quorate", "transactions") for path in (ROOT / folder).rglob("*.py")):
+    for path in (path for folder in ("cli", "integrations", "quorate", "transactions") for path in (ROOT / folder).rglob("*.py")):
         texts[path] = "\n".join(path.read_text().split('"""')[1::2])
 
     for pattern, name in (CALL, "service="), (DJANGO_SETTING, '"SERVICE"'):

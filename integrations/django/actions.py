@@ -13,7 +13,6 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 from django.db import DEFAULT_DB_ALIAS, Error, InternalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-
 from quorate.django.configuration import InvalidSetting, configuration_or_problem
 from quorate.django.durability import acknowledged, exists_durably, flushing, write_proof
 from quorate.django.engines import adopt, engine_for, is_in_memory

@@ -10,7 +10,6 @@ from typing import Any, Literal
 from django.apps import apps
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
-
 from quorate.cluster import client as aio
 from quorate.django.configuration import Configuration, InvalidSetting, UnconfiguredClient, configuration_or_problem
 from quorate.django.interruptions import discard, may_break_connections

@@ -17,9 +17,9 @@ from urllib.parse import urlsplit
 from urllib.request import url2pathname
 from weakref import WeakKeyDictionary, finalize
 
-from django.db import connections
 from sqlalchemy import URL
 
+from django.db import connections
 from quorate.django.configuration import Configuration, InvalidSetting, current_configuration
 from quorate.django.engines import check_location_outside_pool, engine_for, is_in_memory
 from quorate.errors import QuorateError

@@ -5,7 +5,6 @@ Invariant: only the actions that a durable saga calls use the table, so a projec
 
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
-
 from quorate.errors import BadRequest
 from quorate.sql_engines import first_line
 from quorate.transactions.resources import BranchId

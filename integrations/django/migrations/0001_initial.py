@@ -5,7 +5,6 @@ needs a new migration.
 """
 
 from django.db import migrations
-
 from quorate.django.schema import CreateTable
 
 NUMBER = {"postgresql": "BIGINT NOT NULL", "mysql": "BIGINT NOT NULL", "sqlite": "INTEGER NOT NULL"}

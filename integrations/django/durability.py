@@ -6,7 +6,6 @@ from typing import Any, cast
 
 from django.db import Error, OperationalError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-
 from quorate.django.interruptions import discard
 from quorate.errors import own_refusal
 from quorate.transactions.sql.dialect import Failure, ReadOnlyServer

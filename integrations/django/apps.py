@@ -6,7 +6,6 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 from django.utils.module_loading import autodiscover_modules
-
 from quorate import isolation
 from quorate.django.checks import check_settings
 from quorate.django.guard import install_guard

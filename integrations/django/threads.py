@@ -10,7 +10,6 @@ from weakref import WeakSet
 
 from django.db import close_old_connections, connections, reset_queries
 from django.db.backends.base.base import BaseDatabaseWrapper
-
 from quorate.forks import after_fork
 
 _idle: WeakSet[BaseDatabaseWrapper] = WeakSet()

@@ -9,7 +9,6 @@ from django.core.cache import caches
 from django.core.cache.backends.db import BaseDatabaseCache
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
-
 from quorate.sync.atomic_blocks import note_write
 from quorate.sync.django_internals import has_commit_hook
 from quorate.transactions.actions.writes import StepWrites, admit_write

@@ -1,7 +1,6 @@
 """Creates the table for the results of the actions that durable sagas call. As in the first migration, the SQL never changes."""
 
 from django.db import migrations
-
 from quorate.django.schema import CreateTable
 
 BYTES = {"postgresql": "BYTEA", "mysql": "MEDIUMBLOB", "sqlite": "BLOB"}

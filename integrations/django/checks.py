@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from django.conf import settings
 from django.core import checks
 from django.db import connections
-
 from quorate.django.configuration import NO_ENDPOINTS, InvalidSetting, current_configuration
 from quorate.django.engines import engine_for
 from quorate.django.project import lifetime

@@ -1,7 +1,6 @@
 """Creates the tables of `quorate.django.backend`. As in the first migration, the SQL never changes."""
 
 from django.db import migrations
-
 from quorate.django.schema import CreateTable
 
 KEY = {"postgresql": 'VARCHAR(32) COLLATE "C" NOT NULL', "mysql": "VARCHAR(32) NOT NULL", "sqlite": "VARCHAR(32) NOT NULL"}

@@ -11,12 +11,12 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from django.db import Error, connections
-from django.db.backends.base.base import BaseDatabaseWrapper
 from sqlalchemy import event
 from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
+from django.db import Error, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from quorate.django.configuration import VENDORS, DatabaseSettings, InvalidSetting
 from quorate.errors import BadRequest, Unavailable
 from quorate.sql_engines import first_line, make_engine, make_psycopg_engine

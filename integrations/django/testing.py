@@ -6,7 +6,6 @@ from importlib import import_module
 
 from django.db import connections
 from django.db.backends.base.base import NO_DB_ALIAS, BaseDatabaseWrapper
-
 from quorate.django.locks import is_test_database, project_backend, sqlite_file
 from quorate.django.project import lifetime
 from quorate.django.schema import CONTENTS, NOW, has_tables

@@ -11,7 +11,6 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.exceptions import IrreversibleError
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-
 from quorate.django.configuration import VENDORS
 from quorate.primitives.backends.sql.postgresql import PostgreSQL
 from quorate.primitives.backends.sql.scripts import MySQL, SQLite

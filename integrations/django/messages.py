@@ -9,7 +9,6 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-
 from quorate.django.configuration import current_configuration
 from quorate.django.durability import write_proof
 from quorate.django.project import is_in_transaction

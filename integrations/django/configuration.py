@@ -17,7 +17,6 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.utils.module_loading import import_string
-
 from quorate.cluster.client import Client, connect
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import BadRequest

@@ -13,7 +13,6 @@ from typing import Any, cast
 
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
-
 from quorate.interruptions import STOP_SIGNALS, InterruptionWatch, is_interruption
 from quorate.sync.django_internals import forget_atomic_blocks
 

@@ -9,7 +9,6 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, DjangoHelpFormatter
 from django.db import connections
-
 from quorate.clock import sleep_blocking
 from quorate.django.configuration import current_configuration
 from quorate.django.project import lifetime

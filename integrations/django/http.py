@@ -6,9 +6,9 @@ from inspect import isawaitable
 from typing import Any, TypeVar, cast
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, sync_to_async
+
 from django.http import HttpRequest, HttpResponse, HttpResponseBadRequest
 from django.http.response import HttpResponseBase
-
 from quorate.django.project import coordinator
 from quorate.errors import BadRequest
 from quorate.primitives.decorators import Kind, check_function, kind_of
