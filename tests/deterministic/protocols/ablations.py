@@ -1,17 +1,14 @@
 """Searches for seeds that detect ablations: `python -m tests.deterministic.protocols.ablations hunt raft [seeds [name ...]]`.
 
-Copy the output into the engine's table in testkit/engine_simulator/ablations, and then run `... write` to update
-docs/internals/ablations.md. Do both after changing the simulator or an engine, because the seeds then produce different runs.
+Copy the output into the engine's table in testkit/engine_simulator/ablations. Do this after changing the simulator or an engine, because
+the seeds then produce different runs.
 """
 
 import sys
 from time import perf_counter
 
-from quorate.testkit.engine_simulator.ablations import SEEDS_MAX, TABLES, rows_of
-from tests.support.paths import ROOT
-from tests.support.protocols.ablation_report import document, hunt
-
-PAGE = ROOT / "docs/internals/ablations.md"
+from quorate.testkit.engine_simulator.ablations import SEEDS_MAX, rows_of
+from tests.support.protocols.ablation_report import hunt
 
 
 def search(engine: str, seeds_max: int, wanted: list[str]) -> None:
@@ -32,8 +29,6 @@ def main() -> None:
     match sys.argv[1:]:
         case ["hunt", engine, *rest]:
             search(engine, int(rest[0]) if rest else SEEDS_MAX, rest[1:])
-        case ["write"]:
-            PAGE.write_text(document({engine: rows_of(engine) for engine in TABLES}))
         case _:
             print(__doc__)
 

@@ -1,9 +1,10 @@
 """Every safeguard is needed: without it, a seed of the ordinary random workload breaks the expected invariant.
 
 The tables record the seeds, so that these tests are fast. After a change to the simulator or an engine, the seeds produce different runs.
-`python -m tests.deterministic.protocols.ablations` then finds new ones and regenerates docs/internals/ablations.md.
+`python -m tests.deterministic.protocols.ablations` then finds new ones.
 """
 
+import re
 from functools import cache
 
 import pytest
@@ -13,10 +14,11 @@ from quorate.testkit.engine_simulator import Campaign, Result
 from quorate.testkit.engine_simulator.ablations import LIVENESS, SAFETY, TABLES, Row, raft, rows_of
 from quorate.testkit.engine_simulator.engines import load
 from tests.deterministic.protocols.ablation_schedules import SCHEDULES
-from tests.deterministic.protocols.ablations import PAGE
-from tests.support.protocols.ablation_report import at_its_seed, document, hunt
+from tests.support.documentation.pages import page
+from tests.support.protocols.ablation_report import at_its_seed, hunt
 from tests.support.seeds import first_in_gate
 
+PAGE = "docs/internals/ablations.md"
 ROWS = [(engine, row) for engine in TABLES for row in rows_of(engine) if row.seed is not None]
 
 
@@ -74,18 +76,21 @@ def test_every_engine_has_at_least_six_uniquely_named_ablations() -> None:
         assert len(set(names)) == len(names) >= 6
 
 
+def test_the_examples_of_the_page_are_ablations_with_their_safeguards() -> None:
+    examples = re.findall(r"^\| `(\w+)` \| `(\w+)` \| (.*?) \|", page(PAGE), re.MULTILINE)
+    safeguards = {(engine, row.name): row.safeguard for engine, row in ROWS}
+
+    assert examples
+    assert [safeguards[engine, name].lower() for engine, name, _ in examples] == [safeguard.lower() for _, _, safeguard in examples]
+
+
 @pytest.mark.full
-def test_the_ablation_page_matches_the_runs() -> None:
-    reported = document({engine: rows_of(engine) for engine in TABLES}, result_of)
+def test_an_ablation_violates_each_invariant_that_the_page_lists() -> None:
+    listed = {invariant.lower() for invariant in re.findall(r"^- (.*)\.$", page(PAGE), re.MULTILINE)}
+    violations = [result_of(row).violation for _, row in ROWS]
 
-    assert PAGE.read_text() == reported, "python -m tests.deterministic.protocols.ablations write"
-
-
-def test_an_ablation_that_its_seed_does_not_detect_is_not_put_into_the_table() -> None:
-    row = rows_of("raft")[0]
-
-    with pytest.raises(ValueError, match=rf"{row.name} holds at seed {row.seed}"):
-        document({"raft": [row]}, lambda row: Result(0, Campaign(row.engine, 0).settings))
+    assert listed
+    assert set() == listed - {violation.invariant.lower() for violation in violations if violation is not None}
 
 
 def test_a_seed_search_returns_the_first_failing_seed_or_none() -> None:

@@ -94,26 +94,85 @@ def only_with_a_leader(security, *request):
 
 
 ABLATIONS = {
-    "ChecksWhileApplying": Ablation([NodeSecurity], "on_hosted", check_while_applying, 0, "replicas differ"),
-    "OpenRangeAsOneKey": Ablation([PermissionSet], "allow", open_range_as_one_key, 2, SERVED + "(range|watch)"),
-    "PlainPutUnchecked": Ablation([PermissionSet], "allow_writing", lambda *_: True, 0, SERVED + "put by"),
-    "OneBranchOnly": Ablation([permissions], "_operation_permissions", without_otherwise, 2, SERVED + "txn"),
-    "ComparesUnchecked": Ablation([permissions], "_operation_permissions", without_comparisons, 2, SERVED + "txn"),
-    "PreviousUnchecked": Ablation([permissions], "_write_permissions", without_previous, 1, SERVED + r"(swap|\w+ with previous)"),
-    "OpaqueWithAnyKey": Ablation([Service], "needs_to_propose", any_key_of_the_group, 2, SERVED + "opaque command"),
-    "RenewsAnyLease": Ablation([keyvalue_rpc], "permissions_to_use_lease", lambda *_: (), 0, SERVED + "keep_alive"),
-    "TiesToAnyLease": Ablation([permissions], "permissions_to_use_lease", lambda *_: (), 0, SERVED + "tie"),
-    "RevokesAnyLease": Ablation([permissions], "_lease_key_permissions", whatever_its_keys, 1, SERVED + "revoke"),
-    "UsesAnySession": Ablation([log_permissions], "_owner_permission", lambda owner: Permission(None), 2, SERVED + "touch"),
-    "ConnectionStaysOpen": Ablation([ConnectedCaller], "end", lambda *_: None, 0, SERVED),
-    "WatchOutlivesRight": Ablation([Principal], "update", never_a_loss, 1, SERVED + "event"),
-    "RetiredTokenStays": Ablation([AccessControl], "_has_secret", any_former_secret, 13, SERVED),
-    "ConfirmsAtOnce": Ablation([NodeSecurity], "_catch_up", confirm_at_once, 13, SERVED),
-    "TrustsItsDisk": Ablation([NodeSecurity], "_load_users", trust_the_disk, 0, SERVED + "login"),
-    "RightsNeedQuorum": Ablation([NodeSecurity], "_login", only_with_a_leader, 0, "permissions lost"),
-    "UsersReadAsKeys": Ablation([AccessService], "needs_to_query", Service.needs_to_query, 2, SERVED + "user list"),
-    "UsersWrittenAsKeys": Ablation([AccessService], "needs_to_propose", Service.needs_to_propose, 2, SERVED + "role allow"),
-    "TokenInTheLog": Ablation([secrets, control], "token_digest", str.encode, 0, "secret stored"),
-    "HelloByAnybody": Ablation([NodeTls], "check_peer", lambda *_: None, 1, "impostor accepted: .* (eve|shop)"),
-    "HelloByAnyNode": Ablation([Certificate], "names_node", lambda shown, *_: bool(shown.nodes), 0, "impostor accepted: .* n9"),
+    "ChecksWhileApplying": Ablation(
+        "Permissions are checked when a request arrives, never when it is applied",
+        [NodeSecurity],
+        "on_hosted",
+        check_while_applying,
+        0,
+        "replicas differ",
+    ),
+    "OpenRangeAsOneKey": Ablation(
+        "Open-ended ranges and watches are checked in full", [PermissionSet], "allow", open_range_as_one_key, 2, SERVED + "(range|watch)"
+    ),
+    "PlainPutUnchecked": Ablation(
+        "The fast path for puts checks the key", [PermissionSet], "allow_writing", lambda *_: True, 0, SERVED + "put by"
+    ),
+    "OneBranchOnly": Ablation(
+        "Both branches of a transaction are checked", [permissions], "_operation_permissions", without_otherwise, 2, SERVED + "txn"
+    ),
+    "ComparesUnchecked": Ablation(
+        "Comparisons require `read`", [permissions], "_operation_permissions", without_comparisons, 2, SERVED + "txn"
+    ),
+    "PreviousUnchecked": Ablation(
+        "Swaps and requests for the previous value require `read`",
+        [permissions],
+        "_write_permissions",
+        without_previous,
+        1,
+        SERVED + r"(swap|\w+ with previous)",
+    ),
+    "OpaqueWithAnyKey": Ablation(
+        "Commands that the node cannot inspect require access to the whole group",
+        [Service],
+        "needs_to_propose",
+        any_key_of_the_group,
+        2,
+        SERVED + "opaque command",
+    ),
+    "RenewsAnyLease": Ablation(
+        "Only the owner can renew a lease", [keyvalue_rpc], "permissions_to_use_lease", lambda *_: (), 0, SERVED + "keep_alive"
+    ),
+    "TiesToAnyLease": Ablation(
+        "Only the owner can attach keys to a lease", [permissions], "permissions_to_use_lease", lambda *_: (), 0, SERVED + "tie"
+    ),
+    "RevokesAnyLease": Ablation(
+        "Revoking another user's lease requires `write` on its keys",
+        [permissions],
+        "_lease_key_permissions",
+        whatever_its_keys,
+        1,
+        SERVED + "revoke",
+    ),
+    "UsesAnySession": Ablation(
+        "Only the owner can use a session", [log_permissions], "_owner_permission", lambda owner: Permission(None), 2, SERVED + "touch"
+    ),
+    "ConnectionStaysOpen": Ablation("Revoking permissions closes connections", [ConnectedCaller], "end", lambda *_: None, 0, SERVED),
+    "WatchOutlivesRight": Ablation("Revoking a permission cancels watches", [Principal], "update", never_a_loss, 1, SERVED + "event"),
+    "RetiredTokenStays": Ablation("Retiring a token closes its connections", [AccessControl], "_has_secret", any_former_secret, 13, SERVED),
+    "ConfirmsAtOnce": Ablation("A node confirms a change only after applying it", [NodeSecurity], "_catch_up", confirm_at_once, 13, SERVED),
+    "TrustsItsDisk": Ablation(
+        "A restarted node refuses logins until it has caught up", [NodeSecurity], "_load_users", trust_the_disk, 0, SERVED + "login"
+    ),
+    "RightsNeedQuorum": Ablation(
+        "Without a quorum, the last known permissions apply", [NodeSecurity], "_login", only_with_a_leader, 0, "permissions lost"
+    ),
+    "UsersReadAsKeys": Ablation(
+        "Only administrators can read `_access`", [AccessService], "needs_to_query", Service.needs_to_query, 2, SERVED + "user list"
+    ),
+    "UsersWrittenAsKeys": Ablation(
+        "Only administrators can write `_access`", [AccessService], "needs_to_propose", Service.needs_to_propose, 2, SERVED + "role allow"
+    ),
+    "TokenInTheLog": Ablation("Only token digests are stored", [secrets, control], "token_digest", str.encode, 0, "secret stored"),
+    "HelloByAnybody": Ablation(
+        "The peer handshake requires a node certificate", [NodeTls], "check_peer", lambda *_: None, 1, "impostor accepted: .* (eve|shop)"
+    ),
+    "HelloByAnyNode": Ablation(
+        "The certificate must name the connecting node",
+        [Certificate],
+        "names_node",
+        lambda shown, *_: bool(shown.nodes),
+        0,
+        "impostor accepted: .* n9",
+    ),
 }

@@ -78,37 +78,76 @@ def apply_across_gaps(machine, snapshot, entries):
 
 ABLATIONS = {
     backups_hold_all_writes: {
-        "BacksUpAtOnce": Ablation([BackupService], "_begin", begin_at_once, 1, "backup lacks a write"),
-        "BacksUpNewestValues": Ablation([FrozenView], "pairs", newest_pairs, 2, "inconsistent backup"),
+        "BacksUpAtOnce": Ablation(
+            "A backup contains every previously acknowledged write", [BackupService], "_begin", begin_at_once, 1, "backup lacks a write"
+        ),
+        "BacksUpNewestValues": Ablation(
+            "Each group is saved at one point in time", [FrozenView], "pairs", newest_pairs, 2, "inconsistent backup"
+        ),
     },
     damaged_backups_are_refused: {
-        "NoEndMark": Ablation([BackupReader], "_frame", frame_or_end, 0, "truncated backup accepted"),
-        "NoChecksums": Ablation([backups], "_checksum", lambda *_: 0, 0, "changed backup accepted"),
+        "NoEndMark": Ablation("A backup must have its end marker", [BackupReader], "_frame", frame_or_end, 0, "truncated backup accepted"),
+        "NoChecksums": Ablation("Each frame has a checksum", [backups], "_checksum", lambda *_: 0, 0, "changed backup accepted"),
         "ChecksumsNotChained": Ablation(
-            [backups], "_checksum", lambda kind, body, before: _checksum(kind, body, 0), 0, "incomplete backup accepted"
+            "Each checksum also covers the previous frame",
+            [backups],
+            "_checksum",
+            lambda kind, body, before: _checksum(kind, body, 0),
+            0,
+            "incomplete backup accepted",
         ),
-        "RebuiltStateUnchecked": Ablation([verification], "_verify_group", verify_without_comparing, 0, "wrong state verified"),
-        "ReadsNewerFormat": Ablation([backups], "FORMAT", NEXT_FORMAT, 0, "newer backup accepted"),
+        "RebuiltStateUnchecked": Ablation(
+            "`verify` checks the digest of the rebuilt state",
+            [verification],
+            "_verify_group",
+            verify_without_comparing,
+            0,
+            "wrong state verified",
+        ),
+        "ReadsNewerFormat": Ablation("Newer backup formats are refused", [backups], "FORMAT", NEXT_FORMAT, 0, "newer backup accepted"),
     },
     only_whole_files_get_their_name: {
-        "WritesInPlace": Ablation([files], "new_file", lambda path: path.open("xb"), 0, "partial backup published"),
-        "ReplacesFiles": Ablation([files], "_publish", os.replace, 0, "file replaced"),
-        "NoSync": Ablation([files], "sync_file", lambda _: None, 0, "backup not synced"),
-        "ReadableBackup": Ablation([files], "tempfile", SimpleNamespace(mkstemp=readable_file), 0, "backup readable by others"),
+        "WritesInPlace": Ablation(
+            "The backup file gets its final name only when it is complete",
+            [files],
+            "new_file",
+            lambda path: path.open("xb"),
+            0,
+            "partial backup published",
+        ),
+        "ReplacesFiles": Ablation("Existing files are never overwritten", [files], "_publish", os.replace, 0, "file replaced"),
+        "NoSync": Ablation("The backup file is synced before it is renamed", [files], "sync_file", lambda _: None, 0, "backup not synced"),
+        "ReadableBackup": Ablation(
+            "Only the owner can read a backup", [files], "tempfile", SimpleNamespace(mkstemp=readable_file), 0, "backup readable by others"
+        ),
     },
     logs_count_up_to_their_first_gap: {
-        "AppliesAcrossGaps": Ablation([disk], "_apply_log", apply_across_gaps, 0, "applied after a gap"),
+        "AppliesAcrossGaps": Ablation(
+            "A survivor's log is applied only up to its first gap", [disk], "_apply_log", apply_across_gaps, 0, "applied after a gap"
+        ),
     },
     two_clusters_are_not_merged: {
-        "MergesAnyClusters": Ablation([merging], "_check_related", lambda *_: None, 0, "two clusters merged"),
+        "MergesAnyClusters": Ablation(
+            "Merged backups must come from one cluster", [merging], "_check_related", lambda *_: None, 0, "two clusters merged"
+        ),
     },
     users_are_saved_on_request: {
-        "NodeGivesUsers": Ablation([taking], "ACCESS_GROUP", None, 0, "users in the backup of a node"),
-        "DiskGivesUsers": Ablation([disk], "ACCESS_GROUP", None, 0, "users in the backup of a disk"),
+        "NodeGivesUsers": Ablation(
+            "`--without-users` omits users from online backups", [taking], "ACCESS_GROUP", None, 0, "users in the backup of a node"
+        ),
+        "DiskGivesUsers": Ablation(
+            "`--without-users` omits users from offline backups", [disk], "ACCESS_GROUP", None, 0, "users in the backup of a disk"
+        ),
     },
     merging_takes_the_furthest: {
-        "MergesByIndexAlone": Ablation([merging], "_choose", choose_by("index"), 1, "merged backup lacks a write"),
-        "MergesByTermAlone": Ablation([merging], "_choose", choose_by("term"), 1, "merged backup lacks a write"),
-        "RepairsSurvivor": Ablation([disk], "ReadOnlyFiles", RealFiles, 0, "disk changed by its backup"),
+        "MergesByIndexAlone": Ablation(
+            "`merge` prefers the highest term for each group", [merging], "_choose", choose_by("index"), 1, "merged backup lacks a write"
+        ),
+        "MergesByTermAlone": Ablation(
+            "`merge` breaks ties by the highest index", [merging], "_choose", choose_by("term"), 1, "merged backup lacks a write"
+        ),
+        "RepairsSurvivor": Ablation(
+            "A backup never modifies a survivor's disk", [disk], "ReadOnlyFiles", RealFiles, 0, "disk changed by its backup"
+        ),
     },
 }

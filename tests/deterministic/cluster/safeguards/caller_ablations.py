@@ -86,36 +86,132 @@ async def anybody(*_):
 
 ABLATIONS = {
     PasswordCampaign.run: {
-        "ProvenForAnybody": Ablation([PasswordChecker], "matches", proven_for_anybody, 1, "served without the password: login"),
-        "ChangedWhileChecked": Ablation([AccessControl], "_login_by_secret", without_a_second_look, 1, "served without the password"),
-        "FormerPasswordStays": Ablation([AccessControl], "_has_secret", any_former_password, 1, "served without the password"),
-        "TwoUsersAtOnce": Ablation([AccessControl], "log_in", previous_user, 1, "two users on one connection"),
-        "PasswordInTheLog": Ablation([secrets], "_salted", readable, 1, "secret stored"),
-        "AnyNumberOfChecks": Ablation([secrets], "CHECKS_MAX", 1_000, 1, "unbounded queue"),
+        "ProvenForAnybody": Ablation(
+            "Verified passwords are cached per user",
+            [PasswordChecker],
+            "matches",
+            proven_for_anybody,
+            1,
+            "served without the password: login",
+        ),
+        "ChangedWhileChecked": Ablation(
+            "A password that changes during verification is refused",
+            [AccessControl],
+            "_login_by_secret",
+            without_a_second_look,
+            1,
+            "served without the password",
+        ),
+        "FormerPasswordStays": Ablation(
+            "Changing a password closes the connections that used it",
+            [AccessControl],
+            "_has_secret",
+            any_former_password,
+            1,
+            "served without the password",
+        ),
+        "TwoUsersAtOnce": Ablation(
+            "The certificate and the token or password must identify the same user",
+            [AccessControl],
+            "log_in",
+            previous_user,
+            1,
+            "two users on one connection",
+        ),
+        "PasswordInTheLog": Ablation("Only password digests are stored", [secrets], "_salted", readable, 1, "secret stored"),
+        "AnyNumberOfChecks": Ablation("At most 32 passwords await verification", [secrets], "CHECKS_MAX", 1_000, 1, "unbounded queue"),
     },
     LimitsCampaign.run: {
-        "ConnectionsUnlimited": Ablation([AccessControl], "_look_up", without_limit_of_connections, 0, "too many connections: shop"),
-        "RateUnlimited": Ablation([Principal], "count_request", lambda *_: None, 0, "too many requests"),
-        "RenewalsCounted": Ablation([Principal], "count_request", one_rate_for_all, 0, "renewal starved"),
-        "TakesAllConnections": Ablation([NodeSecurity], "__init__", with_all_connections, 0, "too many connections: mail"),
-        "TakesAllSessions": Ablation(
-            [log_permissions], "SESSIONS_PER_USER_MAX", log_permissions.SESSIONS_MAX, 0, "pool exhausted: sessions"
+        "ConnectionsUnlimited": Ablation(
+            "Each user's connections are limited",
+            [AccessControl],
+            "_look_up",
+            without_limit_of_connections,
+            0,
+            "too many connections: shop",
         ),
-        "TakesAllLeases": Ablation([permissions], "LEASES_PER_USER_MAX", permissions.LEASES_MAX, 0, "pool exhausted: leases"),
-        "TakesAllWatches": Ablation([watches], "WATCHES_PER_USER_MAX", watches.WATCHERS_MAX, 0, "pool exhausted: watches"),
-        "StrangerStays": Ablation([ConnectedCaller], "_end_without_user", lambda _: None, 0, "anonymous connection kept"),
+        "RateUnlimited": Ablation(
+            "Each user's request rate is limited", [Principal], "count_request", lambda *_: None, 0, "too many requests"
+        ),
+        "RenewalsCounted": Ablation(
+            "Lease renewals are rate-limited separately from other requests",
+            [Principal],
+            "count_request",
+            one_rate_for_all,
+            0,
+            "renewal starved",
+        ),
+        "TakesAllConnections": Ablation(
+            "By default, a user may hold at most half of the connections",
+            [NodeSecurity],
+            "__init__",
+            with_all_connections,
+            0,
+            "too many connections: mail",
+        ),
+        "TakesAllSessions": Ablation(
+            "By default, a user may hold at most half of the sessions",
+            [log_permissions],
+            "SESSIONS_PER_USER_MAX",
+            log_permissions.SESSIONS_MAX,
+            0,
+            "pool exhausted: sessions",
+        ),
+        "TakesAllLeases": Ablation(
+            "By default, a user may hold at most half of the leases",
+            [permissions],
+            "LEASES_PER_USER_MAX",
+            permissions.LEASES_MAX,
+            0,
+            "pool exhausted: leases",
+        ),
+        "TakesAllWatches": Ablation(
+            "By default, a user may hold at most half of the watches",
+            [watches],
+            "WATCHES_PER_USER_MAX",
+            watches.WATCHERS_MAX,
+            0,
+            "pool exhausted: watches",
+        ),
+        "StrangerStays": Ablation(
+            "Unauthenticated connections are closed", [ConnectedCaller], "_end_without_user", lambda _: None, 0, "anonymous connection kept"
+        ),
     },
     ObserveCampaign.run: {
-        "ObserveRefuses": Ablation([AccessControl], "_refuse", always_enforced, 0, "refused while observing"),
-        "ObserveListsNothing": Ablation([Audit], "refused", lambda *_, **__: None, 0, "refusal not listed"),
-        "ObserveOpensUsers": Ablation([AccessControl], "_refuse", never_enforced, 0, "served without permission"),
+        "ObserveRefuses": Ablation(
+            "`observe` lets requests through", [AccessControl], "_refuse", always_enforced, 0, "refused while observing"
+        ),
+        "ObserveListsNothing": Ablation(
+            "`observe` lists what `required` would refuse", [Audit], "refused", lambda *_, **__: None, 0, "refusal not listed"
+        ),
+        "ObserveOpensUsers": Ablation(
+            "`observe` still protects users and roles", [AccessControl], "_refuse", never_enforced, 0, "served without permission"
+        ),
     },
     HttpCampaign.run: {
-        "HttpForAnybody": Ablation([HttpGuard], "_check_user", anybody, 0, "served without permission"),
-        "HttpWithoutTls": Ablation([HttpGuard], "check", as_if_encrypted, 0, "served without TLS"),
-        "AnyHost": Ablation([HttpGuard], "_check_host", lambda *_: None, 0, "served under another name"),
-        "AnyOrigin": Ablation([guard], "_is_allowed_origin", lambda *_: True, 0, "served to another site"),
-        "FormsChange": Ablation([HttpGuard], "_check_change", as_if_json, 0, "served to a form"),
-        "ProbesTellWhy": Ablation([AdminServer], "_is_ready", ready_with_its_reason, 0, "probe reveals the reason"),
+        "HttpForAnybody": Ablation(
+            "Only the health probes and `/metrics` are served without authorization",
+            [HttpGuard],
+            "_check_user",
+            anybody,
+            0,
+            "served without permission",
+        ),
+        "HttpWithoutTls": Ablation(
+            "Only the health probes are served without TLS", [HttpGuard], "check", as_if_encrypted, 0, "served without TLS"
+        ),
+        "AnyHost": Ablation("An unknown `Host` is refused", [HttpGuard], "_check_host", lambda *_: None, 0, "served under another name"),
+        "AnyOrigin": Ablation(
+            "Cross-origin requests cannot make changes", [guard], "_is_allowed_origin", lambda *_: True, 0, "served to another site"
+        ),
+        "FormsChange": Ablation("HTML forms cannot make changes", [HttpGuard], "_check_change", as_if_json, 0, "served to a form"),
+        "ProbesTellWhy": Ablation(
+            "Health probes do not reveal the reason for their result",
+            [AdminServer],
+            "_is_ready",
+            ready_with_its_reason,
+            0,
+            "probe reveals the reason",
+        ),
     },
 }

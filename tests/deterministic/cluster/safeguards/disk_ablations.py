@@ -22,10 +22,28 @@ def count_one_as_all(reserve, peer):
 
 ABLATIONS = {
     only_a_low_majority_refuses: {
-        "LowNodeKeepsLeading": Ablation([DiskReserve], "_transfer_leadership", keep_leading, 0, "leader low on disk"),
-        "OneLowNodeRefuses": Ablation([DiskReserve], "on_peer_low", count_one_as_all, 0, "blocked by one full disk"),
-        "LowMajorityWrites": Ablation([disk_reserve], "_refuse_new_data", lambda *_: None, 0, "written despite full disks"),
-        "RefusesDeletes": Ablation([KeyValueMachine], "adds_data", lambda *_: True, 0, "delete refused"),
-        "PeerStaysLow": Ablation([disk_reserve], "NOTIFICATION_TTL_MS", DAY_MS, 0, "refused despite free space"),
+        "LowNodeKeepsLeading": Ablation(
+            "A leader that is low on disk space transfers leadership",
+            [DiskReserve],
+            "_transfer_leadership",
+            keep_leading,
+            0,
+            "leader low on disk",
+        ),
+        "OneLowNodeRefuses": Ablation(
+            "One full disk does not stop the cluster", [DiskReserve], "on_peer_low", count_one_as_all, 0, "blocked by one full disk"
+        ),
+        "LowMajorityWrites": Ablation(
+            "New data is refused when a majority of nodes is low on disk space",
+            [disk_reserve],
+            "_refuse_new_data",
+            lambda *_: None,
+            0,
+            "written despite full disks",
+        ),
+        "RefusesDeletes": Ablation("Deletes are always accepted", [KeyValueMachine], "adds_data", lambda *_: True, 0, "delete refused"),
+        "PeerStaysLow": Ablation(
+            "Writes resume once space is freed", [disk_reserve], "NOTIFICATION_TTL_MS", DAY_MS, 0, "refused despite free space"
+        ),
     },
 }

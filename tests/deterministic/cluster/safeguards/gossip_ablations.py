@@ -45,12 +45,25 @@ def check_time_only(ring, salt, sent_ms):
 
 ABLATIONS = {
     only_members_read_and_are_heard: {
-        "GossipNotEncrypted": Ablation([keyring], "_cipher", OnlyAuthenticates, 0, "readable packet"),
-        "GossipNotAuthenticated": Ablation([keyring], "_cipher", OnlyEncrypts, 0, "changed packet accepted"),
-        "TakesPacketsTwice": Ablation([Keyring], "_check_new", check_time_only, 0, "repeated packet accepted"),
-        "TakesOldPackets": Ablation([keyring], "AGE_MS_MAX", 1_000 * AGE_MS_MAX, 0, "old packet accepted"),
-        "TakesPlainPackets": Ablation([Keyring], "decrypt", decrypt_or_take_as_it_is, 0, "accepted with no key"),
-        "AnyKeyFits": Ablation([keyring], "_cipher", lambda key, salt: _cipher(bytes(KEY_BYTES), salt), 0, "accepted with another key"),
-        "OldKeyStays": Ablation([Keyring], "reload", lambda _: None, 0, "accepted with the old key"),
+        "GossipNotEncrypted": Ablation("Packets are encrypted", [keyring], "_cipher", OnlyAuthenticates, 0, "readable packet"),
+        "GossipNotAuthenticated": Ablation("Packets are authenticated", [keyring], "_cipher", OnlyEncrypts, 0, "changed packet accepted"),
+        "TakesPacketsTwice": Ablation(
+            "Replayed packets are refused", [Keyring], "_check_new", check_time_only, 0, "repeated packet accepted"
+        ),
+        "TakesOldPackets": Ablation(
+            "Timestamps must be accurate to five minutes", [keyring], "AGE_MS_MAX", 1_000 * AGE_MS_MAX, 0, "old packet accepted"
+        ),
+        "TakesPlainPackets": Ablation(
+            "Members with keys refuse plaintext packets", [Keyring], "decrypt", decrypt_or_take_as_it_is, 0, "accepted with no key"
+        ),
+        "AnyKeyFits": Ablation(
+            "Only keys in the key file are accepted",
+            [keyring],
+            "_cipher",
+            lambda key, salt: _cipher(bytes(KEY_BYTES), salt),
+            0,
+            "accepted with another key",
+        ),
+        "OldKeyStays": Ablation("Removed keys are refused", [Keyring], "reload", lambda _: None, 0, "accepted with the old key"),
     },
 }

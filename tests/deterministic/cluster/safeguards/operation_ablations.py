@@ -66,48 +66,125 @@ class Everything:
 ABLATIONS = {
     **backup_ablations.ABLATIONS,
     old_nodes_stay_out: {
-        "NoClusterId": Ablation([PeerIdentity], "_check_cluster_id", lambda *_: None, 0, "old node admitted"),
+        "NoClusterId": Ablation(
+            "The cluster ID keeps old nodes out of a restored cluster",
+            [PeerIdentity],
+            "_check_cluster_id",
+            lambda *_: None,
+            0,
+            "old node admitted",
+        ),
     },
     numbers_are_new: {
-        "IndexGoesOn": Ablation([restored], "start_index", lambda backup_index, **times: backup_index, 0, "lease id reused"),
-        "RevisionGoesOn": Ablation([keyvalue], "renumbered", lambda chunks, revision: chunks, 0, "revision decreased"),
+        "IndexGoesOn": Ablation(
+            "A restore advances the log index, and therefore lease IDs",
+            [restored],
+            "start_index",
+            lambda backup_index, **times: backup_index,
+            0,
+            "lease id reused",
+        ),
+        "RevisionGoesOn": Ablation(
+            "A restore advances the revision", [keyvalue], "renumbered", lambda chunks, revision: chunks, 0, "revision decreased"
+        ),
     },
     numbers_are_new_after_every_restore: {
-        "IgnoresClocks": Ablation([restored], "start_index", next_step, 0, "revision decreased"),
-        "TrustsLatestClock": Ablation([restored], "median_high", max, 0, "revision decreased"),
+        "IgnoresClocks": Ablation(
+            "The restored log index is derived from the current time, so it exceeds the indexes of earlier restores",
+            [restored],
+            "start_index",
+            next_step,
+            0,
+            "revision decreased",
+        ),
+        "TrustsLatestClock": Ablation(
+            "A restore uses the median of the members' clocks", [restored], "median_high", max, 0, "revision decreased"
+        ),
     },
     nodes_begin_at_one_index: {
-        "TrustsOwnClock": Ablation([restored], "formed_unix_ms", own_first_start, 0, "nodes begin at different indexes"),
+        "TrustsOwnClock": Ablation(
+            "All members derive the restored index from the same time",
+            [restored],
+            "formed_unix_ms",
+            own_first_start,
+            0,
+            "nodes begin at different indexes",
+        ),
     },
     only_one_backup_forms: {
-        "FormsWithEmptyNodes": Ablation([bootstrap], "_backup_of", lambda storage: "", 0, "formed with no backup"),
+        "FormsWithEmptyNodes": Ablation(
+            "Bootstrap waits until every member has a backup", [bootstrap], "_backup_of", lambda storage: "", 0, "formed with no backup"
+        ),
         "FormsWithAnyBackup": Ablation(
-            [bootstrap], "_backup_of", lambda storage: "any" if BACKUP_SEPARATOR in storage else "", 1, "formed with another backup"
+            "All members must have the same backup",
+            [bootstrap],
+            "_backup_of",
+            lambda storage: "any" if BACKUP_SEPARATOR in storage else "",
+            1,
+            "formed with another backup",
         ),
     },
     old_clients_get_errors: {
-        "KeepsSessions": Ablation([GroupMachine], "forget_sessions", lambda _: None, 0, "old session survives"),
-        "NothingIsCompacted": Ablation([keyvalue], "renumbered", renumbered_without_compacting, 0, "old watch survives"),
+        "KeepsSessions": Ablation("A restore drops sessions", [GroupMachine], "forget_sessions", lambda _: None, 0, "old session survives"),
+        "NothingIsCompacted": Ablation(
+            "Watches from before a restore fail with `Compacted`",
+            [keyvalue],
+            "renumbered",
+            renumbered_without_compacting,
+            0,
+            "old watch survives",
+        ),
     },
     leases_get_their_full_ttl: {
-        "LeasesEndAtOnce": Ablation([Deadlines], "_begin_term", no_time_in_a_new_term, 0, "lease ended early"),
+        "LeasesEndAtOnce": Ablation(
+            "Restored leases get their full TTL", [Deadlines], "_begin_term", no_time_in_a_new_term, 0, "lease ended early"
+        ),
     },
     used_directories_stay: {
-        "RestoresOverData": Ablation([directory], "IGNORED_ENTRIES", Everything(), 0, "directory in use changed"),
+        "RestoresOverData": Ablation(
+            "A restore refuses to write to a directory that is in use",
+            [directory],
+            "IGNORED_ENTRIES",
+            Everything(),
+            0,
+            "directory in use changed",
+        ),
     },
     only_members_come_back: {
-        "AnyDiskComesBack": Ablation([PeerIdentity], "check_storage", lambda *_: None, 2, "wrong disk accepted"),
-        "TellsNoAddresses": Ablation([PeerNetwork], "announced", lambda _: {}, 2, "no progress"),
+        "AnyDiskComesBack": Ablation(
+            "A member must keep its disk when it changes address",
+            [PeerIdentity],
+            "check_storage",
+            lambda *_: None,
+            2,
+            "wrong disk accepted",
+        ),
+        "TellsNoAddresses": Ablation("Nodes share their peers' addresses", [PeerNetwork], "announced", lambda _: {}, 2, "no progress"),
     },
     **disk_ablations.ABLATIONS,
     all_members_form: {
-        "FormsWithThoseFound": Ablation([MemberDiscovery], "find", find_any_number, 0, "smaller cluster"),
+        "FormsWithThoseFound": Ablation(
+            "Discovery waits for `expect` members", [MemberDiscovery], "find", find_any_number, 0, "smaller cluster"
+        ),
     },
     nothing_new_before_finish: {
-        "MarksAtOnce": Ablation([GroupMachine], "_allowed_version", COMMANDS_VERSION, 0, "new version"),
-        "TakesNewCommands": Ablation([GroupMachine], "_refuse", lambda *_: None, 0, "new command"),
-        "FoundsNewGroups": Ablation([group_machine], "version_of_group", lambda _: 0, 0, "new group"),
-        "FinishesWithoutAll": Ablation([Upgrade], "_check_members", lambda *_: None, 0, "finished without a member"),
+        "MarksAtOnce": Ablation(
+            "Logs keep the old format version until `upgrade finish`",
+            [GroupMachine],
+            "_allowed_version",
+            COMMANDS_VERSION,
+            0,
+            "new version",
+        ),
+        "TakesNewCommands": Ablation(
+            "New commands are refused until `upgrade finish`", [GroupMachine], "_refuse", lambda *_: None, 0, "new command"
+        ),
+        "FoundsNewGroups": Ablation(
+            "New groups are not created until `upgrade finish`", [group_machine], "version_of_group", lambda _: 0, 0, "new group"
+        ),
+        "FinishesWithoutAll": Ablation(
+            "`upgrade finish` requires every member", [Upgrade], "_check_members", lambda *_: None, 0, "finished without a member"
+        ),
     },
     **gossip_ablations.ABLATIONS,
 }

@@ -1,16 +1,22 @@
-"""docs/internals/cluster-ablations.md has the rows that are tested."""
+"""The catalogue lists every ablation, and docs/internals/cluster-ablations.md shows only examples that are tested."""
 
 import re
 
-from tests.deterministic.cluster.safeguards import access_ablations, caller_ablations, operation_ablations
-from tests.integration.cluster.safeguards import certificate_ablations
+from tests.deterministic.cluster.safeguards import catalogue
 from tests.support.cluster.safeguards.campaign import rows_of
 from tests.support.documentation.pages import page
 
+ROWS = rows_of(catalogue.ABLATIONS)
 
-def test_the_page_names_each_ablation_with_its_violation():
-    by_campaign = (caller_ablations, certificate_ablations, operation_ablations)
-    tested = access_ablations.ABLATIONS | {name: row for each in by_campaign for name, (_, row) in rows_of(each.ABLATIONS).items()}
-    rows = re.findall(r"^\| (?!Ablation )(\w+) \|.*\| (.*) \|$", page("docs/internals/cluster-ablations.md"), re.MULTILINE)
 
-    assert {(name, each.caught_by.partition(":")[0]) for name, each in tested.items()} == set(rows)
+def test_the_examples_of_the_page_are_ablations_with_their_violations():
+    examples = re.findall(r"^\| `(\w+)` \| (.*) \| (.*) \|$", page("docs/internals/cluster-ablations.md"), re.MULTILINE)
+
+    assert examples
+    assert [(name, ROWS[name][1].safeguard, ROWS[name][1].violation) for name, _, _ in examples] == examples
+
+
+def test_the_catalogue_prints_each_ablation_under_a_name_of_its_own(capsys):
+    catalogue.main()
+
+    assert list(ROWS) == re.findall(r"^  (\w+): \S.*: \w", capsys.readouterr().out, re.MULTILINE)

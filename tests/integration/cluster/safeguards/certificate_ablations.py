@@ -108,35 +108,120 @@ def observing_protects(config):
 
 ABLATIONS = {
     certificates_decide: {
-        "CallersOfAnyAuthority": Ablation([NodeTls], "_load", loading_with(trust_all, *SERVERS), 5, "served: foreign"),
-        "ExpiredCallers": Ablation([NodeTls], "_load", loading_with(ignore_dates, *SERVERS), 8, "served: expired"),
-        "PeersWithoutCertificate": Ablation([NodeTls], "_load", loading_with(make_certificate_optional, *SERVERS), 8, "served: no cert"),
-        "ServesPlainCallers": Ablation([NodeTls], "listen", listen_to_plain, 8, "served: no TLS"),
-        "DialsAnyAuthority": Ablation([NodeTls], "_load", loading_with(trust_all, "dialing"), 0, FALSE_PEER + "foreign"),
-        "DialsAnyName": Ablation([Connector], "_check", lambda *_: None, 0, FALSE_PEER + "another name"),
-        "DialsWithoutTls": Ablation([node], "Connector", always_accepting_plain, 0, FALSE_PEER + "no TLS"),
-        "UserAsNode": Ablation([Certificate], "names_node", ignoring_users, 8, "accepted as a node: .*user='ada'"),
-        "HostDespiteUri": Ablation([Certificate], "names_node", by_uri_or_host, 0, FALSE_PEER + "another name.*node='n3'"),
-        "OutlivesCertificate": Ablation([node], "_Connection", without_an_end, 5, "still open: .*certificate.* ended"),
-        "OutlivesAuthority": Ablation([node], "_has_lost_trust", lambda *_: False, 8, "still open: authority dropped"),
-        "HandshakeOutlivesAuthority": Ablation([NodeTls], "_origin_of", origin_of_now, 5, "served: authority dropped"),
-        "FilesReadOnce": Ablation([FileReloader], "_versions", lambda _: [], 5, "old certificate shown"),
-        "LoadsIntoLiveContext": Ablation([FileReloader], "reload", reload_into_live_contexts, 5, "not served"),
-        "TakesAnotherNodesFiles": Ablation([node], "_own_chain", named_n1, 8, "unusable files in use"),
-        "TakesReadableKey": Ablation([contexts], "stat", SimpleNamespace(S_IROTH=0), 8, "unusable files in use"),
-        "NoAlarm": Ablation([FileReloader], "reload", reload_silently, 0, "no alarm"),
+        "CallersOfAnyAuthority": Ablation(
+            "Caller certificates must come from a trusted CA", [NodeTls], "_load", loading_with(trust_all, *SERVERS), 5, "served: foreign"
+        ),
+        "ExpiredCallers": Ablation(
+            "Expired certificates are refused", [NodeTls], "_load", loading_with(ignore_dates, *SERVERS), 8, "served: expired"
+        ),
+        "PeersWithoutCertificate": Ablation(
+            "The peer port requires a certificate",
+            [NodeTls],
+            "_load",
+            loading_with(make_certificate_optional, *SERVERS),
+            8,
+            "served: no cert",
+        ),
+        "ServesPlainCallers": Ablation(
+            "Plaintext callers are refused when TLS is required", [NodeTls], "listen", listen_to_plain, 8, "served: no TLS"
+        ),
+        "DialsAnyAuthority": Ablation(
+            "A peer's certificate chain is verified before sending",
+            [NodeTls],
+            "_load",
+            loading_with(trust_all, "dialing"),
+            0,
+            FALSE_PEER + "foreign",
+        ),
+        "DialsAnyName": Ablation(
+            "A peer's name is verified before sending", [Connector], "_check", lambda *_: None, 0, FALSE_PEER + "another name"
+        ),
+        "DialsWithoutTls": Ablation(
+            "Nodes never connect in plaintext when TLS is required", [node], "Connector", always_accepting_plain, 0, FALSE_PEER + "no TLS"
+        ),
+        "UserAsNode": Ablation(
+            "A user certificate never identifies a node", [Certificate], "names_node", ignoring_users, 8, "accepted as a node: .*user='ada'"
+        ),
+        "HostDespiteUri": Ablation(
+            "A certificate with a node URI identifies only that node",
+            [Certificate],
+            "names_node",
+            by_uri_or_host,
+            0,
+            FALSE_PEER + "another name.*node='n3'",
+        ),
+        "OutlivesCertificate": Ablation(
+            "Connections close when a certificate expires", [node], "_Connection", without_an_end, 5, "still open: .*certificate.* ended"
+        ),
+        "OutlivesAuthority": Ablation(
+            "Connections close when their CA is removed", [node], "_has_lost_trust", lambda *_: False, 8, "still open: authority dropped"
+        ),
+        "HandshakeOutlivesAuthority": Ablation(
+            "Removing a CA also affects handshakes in progress", [NodeTls], "_origin_of", origin_of_now, 5, "served: authority dropped"
+        ),
+        "FilesReadOnce": Ablation(
+            "New connections use updated certificate files", [FileReloader], "_versions", lambda _: [], 5, "old certificate shown"
+        ),
+        "LoadsIntoLiveContext": Ablation(
+            "Mismatched certificate files are ignored", [FileReloader], "reload", reload_into_live_contexts, 5, "not served"
+        ),
+        "TakesAnotherNodesFiles": Ablation(
+            "Another node's certificate is not loaded", [node], "_own_chain", named_n1, 8, "unusable files in use"
+        ),
+        "TakesReadableKey": Ablation(
+            "A world-readable key is not loaded", [contexts], "stat", SimpleNamespace(S_IROTH=0), 8, "unusable files in use"
+        ),
+        "NoAlarm": Ablation("Unusable files raise an alarm", [FileReloader], "reload", reload_silently, 0, "no alarm"),
     },
     a_crowd_is_paced: {
-        "AllShakeHandsAtOnce": Ablation([listening], "HANDSHAKES_MAX", 1_000, 0, "too many handshakes"),
-        "SlowCallersKeepPlaces": Ablation([TlsListener], "_pace", keep_the_slot, 0, "blocked by slow callers"),
-        "SlowCallersWithoutTurns": Ablation([TlsListener], "_pace", pace_without_turns, 0, "too many finish at once"),
-        "SilentCallersStay": Ablation([listening], "HANDSHAKE_TIMEOUT_S", 3_600, 0, "silent caller kept"),
+        "AllShakeHandsAtOnce": Ablation(
+            "There are only four slots for concurrent handshakes", [listening], "HANDSHAKES_MAX", 1_000, 0, "too many handshakes"
+        ),
+        "SlowCallersKeepPlaces": Ablation(
+            "A slow caller loses its handshake slot", [TlsListener], "_pace", keep_the_slot, 0, "blocked by slow callers"
+        ),
+        "SlowCallersWithoutTurns": Ablation(
+            "Slow callers take turns to finish their handshakes", [TlsListener], "_pace", pace_without_turns, 0, "too many finish at once"
+        ),
+        "SilentCallersStay": Ablation(
+            "Silent callers are disconnected", [listening], "HANDSHAKE_TIMEOUT_S", 3_600, 0, "silent caller kept"
+        ),
     },
     only_safe_settings_start: {
-        "ClientPortUnchecked": Ablation([security], "exposure", exposure_without("client"), 0, "started, not refused"),
-        "PeerPortUnchecked": Ablation([security], "exposure", exposure_without("peer"), 0, "started, not refused"),
-        "ObserveProtects": Ablation([security], "exposure", observing_protects, 0, "started, not refused: .*observe"),
-        "EmptyDirectoryIsData": Ablation([DataDirectory], "was_started", os.path.exists, 0, "warned, not refused: .*empty"),
-        "RefusesNodeWithData": Ablation([DataDirectory], "was_started", lambda path: False, 0, "refused, not warned"),
+        "ClientPortUnchecked": Ablation(
+            "A non-loopback client port requires security or `insecure`",
+            [security],
+            "exposure",
+            exposure_without("client"),
+            0,
+            "started, not refused",
+        ),
+        "PeerPortUnchecked": Ablation(
+            "A non-loopback peer port requires security or `insecure`",
+            [security],
+            "exposure",
+            exposure_without("peer"),
+            0,
+            "started, not refused",
+        ),
+        "ObserveProtects": Ablation(
+            "`observe` does not count as protection", [security], "exposure", observing_protects, 0, "started, not refused: .*observe"
+        ),
+        "EmptyDirectoryIsData": Ablation(
+            "A node with an empty data directory counts as new, so it cannot start unprotected",
+            [DataDirectory],
+            "was_started",
+            os.path.exists,
+            0,
+            "warned, not refused: .*empty",
+        ),
+        "RefusesNodeWithData": Ablation(
+            "An unprotected node with existing data starts with a warning",
+            [DataDirectory],
+            "was_started",
+            lambda path: False,
+            0,
+            "refused, not warned",
+        ),
     },
 }

@@ -28,11 +28,18 @@ class Violation(AssertionError):
 class Ablation(NamedTuple):
     """One rule, removed by replacing `name` in `owners`. The campaign of `seed` then ends with a Violation that matches `caught_by`."""
 
+    safeguard: str
+    """The rule, as a sentence."""
     owners: list[object]
     name: str
     replacement: object
     seed: int
     caught_by: str
+
+    @property
+    def violation(self) -> str:
+        """The kind of violation, without the pattern for its facts."""
+        return self.caught_by.partition(":")[0]
 
     def expect_violation(self, run: Campaign) -> None:
         with MonkeyPatch.context() as patch:
