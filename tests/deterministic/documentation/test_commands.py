@@ -23,13 +23,50 @@ if TYPE_CHECKING:
 PAGE = "docs/reference/commands.md"
 BEGIN, END = "<!-- written by tests/deterministic/documentation/test_commands.py -->\n", "<!-- end -->\n"
 ONCE = ("endpoints", "data", "compose", "timeout", "json")
-REPEATED_LENGTH_MAX = 80
+REPEATED_LENGTH_MAX = 50
 """A longer description of an option appears once. A shorter one is easier to read again than to look up."""
 EXAMPLES = re.compile(r"\n\nExamples?:\n(?:\n(?:- |  ).*)+")
+PLAIN_EXAMPLE = re.compile(r"`quorate( \w[\w.-]*| --json)+`")
+"""An example that only puts words in place of the heading's arguments."""
 add_plugins()
 ROOT_COMMAND = typer.main.get_command(app)
 SHARED = {(option.name, option.help) for option in ROOT_COMMAND.commands["put"].params if option.name in ONCE}
 """Options that most commands have: the page describes them once, above the list."""
+EXPLAINED_IN = {
+    "node": "configuration.md",
+    "import": "../operations/etcd-import.md",
+    "certificates create": "../operations/security.md#securing-a-new-cluster",
+    "user token": "../operations/access-control.md#managing-users",
+    "transactions run": "../guides/transactions/command-line.md",
+    "transactions doctor": "../operations/transactions.md#checking-a-database",
+    "member": "../operations/groups.md#changing-members",
+    "playground": "../testing/playground.md",
+    "ring": "../guides/consistent-hashing.md",
+    "dns": "../guides/service-discovery.md#dns",
+    "restore": "../operations/backup.md#restoring",
+    "recover": "../operations/backup.md#recovering-damaged-directories",
+    "backup create": "../operations/backup.md#taking-a-backup",
+    "backup merge": "../operations/backup.md#recovering-from-surviving-nodes",
+    "upgrade": "../operations/upgrades.md",
+    "member add": "../operations/membership.md#common-tasks",
+    "member move": "../operations/membership.md#changing-addresses",
+    "member promote-by-hand": "../internals/log-shipping.md#behaviour-on-failure",
+    "role allow": "../operations/access-control.md#users",
+    "transactions resolve": "../operations/transactions.md#resolving-a-branch",
+    "transactions work": "../operations/transactions.md#running-a-recovery-worker",
+    "proxy": "../testing/fault-proxy.md",
+    "sim": "../testing/simulator.md",
+    "compare": "../testing/comparing-engines.md",
+    "chaos": "../testing/fault-injection.md",
+    "chaos run": "../testing/chaos-runs.md",
+    "chaos report": "../testing/chaos-report.md",
+    "chaos heal": "../testing/fault-injection.md#healing",
+}
+"""The commands that another page explains. Their sections link to it, and keep only the summary, the exit codes and the options."""
+WRAPPER_EXIT_CODES = re.compile(
+    r"\n\nExits with the command's exit code, or with .*?127 if\s+the\s+command\s+is\s+not\s+found\.", re.DOTALL
+)
+"""The paragraph of each command that runs another program. The page has it once, under "Exit codes"."""
 
 
 OF_EXAMPLES = {"counter"}
@@ -67,14 +104,18 @@ def row(option: "Parameter", path: str, described: dict[tuple[str, str], str]) -
 
 
 def description(path: str, command: "Command") -> str:
-    """The help with only its first example, unless that repeats the heading. A group omits the examples of its subcommands."""
+    """The help without what the manual says elsewhere. Its first example stays if it shows more than the heading does."""
     subcommands = tuple(f"{path} {name}" for name in getattr(command, "commands", ()))
-
-    def first_example(match: re.Match[str]) -> str:
-        examples = [each for each in match[0].split("\n- ")[1:] if not any(subcommand in each for subcommand in subcommands)]
-        return f"\n\nExample: {examples[0]}" if examples and examples[0] != f"`{path}`" else ""
-
-    return EXAMPLES.sub(first_example, (command.help or "").strip())
+    text = WRAPPER_EXIT_CODES.sub("", (command.help or "").strip())
+    examples = [each for found in EXAMPLES.findall(text) for each in found.split("\n- ")[1:]]
+    examples = [each for each in examples if not any(subcommand in each for subcommand in subcommands)]
+    summary, *paragraphs = EXAMPLES.sub("", text).split("\n\n")
+    if link := EXPLAINED_IN.get(path.removeprefix("quorate ")):
+        title = page(f"docs/reference/{link.partition('#')[0]}").splitlines()[0].removeprefix("# ")
+        paragraphs = [f"See [{title}]({link}).", *(each for each in paragraphs if re.search(r"[Ee]xit code is|[Ee]xits with", each))]
+    elif examples and not PLAIN_EXAMPLE.fullmatch(examples[0]):
+        paragraphs.append(f"Example: {examples[0]}")
+    return "\n\n".join([summary, *paragraphs])
 
 
 def section(path: str, command: "Command", described: dict[tuple[str, str], str]) -> str:
@@ -85,10 +126,17 @@ def section(path: str, command: "Command", described: dict[tuple[str, str], str]
     return text + ("\n| Option | Description |\n|---|---|\n" + "".join(own) if own else "")
 
 
+def is_only_a_heading(command: "Command") -> bool:
+    """True for a group that does nothing itself, and whose help is a summary of the subcommands that follow it."""
+    is_passive = hasattr(command, "commands") and not getattr(command, "invoke_without_command", False)
+    return is_passive and "\n\n" not in EXAMPLES.sub("", (command.help or "").strip())
+
+
 def reference() -> str:
     """The list of all commands."""
     described: dict[tuple[str, str], str] = {}
-    return "\n".join(section(path, command, described) for path, command in commands(ROOT_COMMAND, "quorate") if path != "quorate")
+    listed = [(path, command) for path, command in commands(ROOT_COMMAND, "quorate") if path != "quorate"]
+    return "\n".join(section(path, command, described) for path, command in listed if not is_only_a_heading(command))
 
 
 def test_the_command_reference_matches_the_help() -> None:
@@ -100,6 +148,10 @@ def test_the_command_reference_matches_the_help() -> None:
         (ROOT / PAGE).write_text(now, "utf-8")
 
     assert now == text, "regenerate the page: QUORATE_REWRITE=1 scripts/test tests/deterministic/documentation/test_commands.py"
+
+
+def test_each_command_that_another_page_explains_exists() -> None:
+    assert set() == {f"quorate {name}" for name in EXPLAINED_IN} - dict(commands(ROOT_COMMAND, "quorate")).keys()
 
 
 def typed(line: str) -> Iterator[list[str]]:
