@@ -9,6 +9,9 @@ The declaration of a parameter selects its parser, so a new command needs no ext
     Path, or the metavar FILE or OUT   a path, in which `~` is expanded
     Enum, Literal, or a metavar a|b|c  a case-insensitive choice
     str with case_sensitive=False      a keyword, which is converted to lowercase
+
+Relies on internals of Typer: wrapping `process_value` and `get_params`. Other modules name `typer._click` only in annotations. After a
+change: `AttributeError`. Tested by tests/deterministic/cli/test_option_values.py.
 """
 
 import re

@@ -8,6 +8,10 @@ throughout.
 
 A task is cancelled only while it runs the block, never while the block's generator is suspended at a `yield`. PEP 789 describes the bug
 that this rule prevents.
+
+Relies on internals of Python: frames, `ExitStack._exit_callbacks`, whether a frame's last instruction was a return, the operand of
+`RESUME`, and `gc.get_referents` of awaitables. This matches each exit of a shared context manager to its entry, and cancels a generator
+only at an `await`. Tested by tests/deterministic/primitives/test_blocks.py.
 """
 
 import asyncio

@@ -3,6 +3,9 @@
 Invariant: a decorated function is either protected while it does its work, or rejected with BadRequest. For a generator, the work is the
 iteration. For a context manager, the work is the `with` block. The wrapper has the same kind (coroutine function, generator and so on) and
 signature as the original function, because frameworks such as FastAPI and pytest inspect both.
+
+Relies on internals of Python: the code objects of contextlib's decorators, and when async generator hooks are read. This protects context
+managers and streams. Tested by tests/deterministic/primitives/test_decorators.py.
 """
 
 import inspect

@@ -7,6 +7,9 @@ Libraries that freeze time in tests, such as freezegun, affect only the wall clo
 timeout would ever expire.
 
 asyncio is imported only where it is used, because commands such as `quorate logs` load this module and need no event loop.
+
+Relies on internals of Python: `partial.__setstate__`, and that asyncio's timers read `loop.time`. This lets an application's tests skip
+time. Tested by tests/integration/testing/test_applications.py.
 """
 
 import sys

@@ -5,6 +5,9 @@ would lose it. Exceptions that do not derive from `Exception`, such as KeyboardI
 place.
 
 Invariant: signal handlers are wrapped only while a function is being watched, and a wrapper changes nothing about what its handler does.
+
+Relies on internals of Python: wrapping the application's signal handlers while its code runs. This tells an interruption from the code's
+own failure. Tested by tests/integration/primitives/test_endings.py.
 """
 
 import asyncio

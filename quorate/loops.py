@@ -1,6 +1,9 @@
 """Finds the running event loop, and guesses how a plain function uses an event loop.
 
 A guess considers only the names in the function's own code, so its callers must also handle a wrong guess.
+
+Relies on internals of Python: the names in a function's code, and two error messages of asyncio. This guesses whether a plain function
+needs the event loop. Tested by tests/integration/transactions/actions/test_functions.py.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Applies the rules of transactions/actions/writes.py to Django's connections. Every alias in DATABASES counts as a declared database."""
+"""Applies the rules of transactions/actions/writes.py to Django's connections. Every alias in DATABASES counts as a declared database.
+
+Relies on internals of Django: wrapping the public methods of a connection, and `TestCase` calling `set_rollback` after each test. After a
+change: `AttributeError`. Tested by tests/integration/django/test_cases.py.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -1,4 +1,7 @@
-"""Keeps Quorate's tables and connections in step with Django's test databases. Outside tests, these signal receivers do nothing."""
+"""Keeps Quorate's tables and connections in step with Django's test databases. Outside tests, these signal receivers do nothing.
+
+Relies on internals of Django: see integrations/django/guard.py.
+"""
 
 from collections.abc import Callable
 from functools import partial

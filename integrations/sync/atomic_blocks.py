@@ -4,6 +4,8 @@ If the lock were released at the end of its `with` block, the next holder would 
 works with any client or backend.
 
 Invariant: an atomic block that has written under a lock commits while the lock is held, or rolls back with LockLost.
+
+Relies on internals of Django: see integrations/django/guard.py.
 """
 
 import asyncio

@@ -1,6 +1,9 @@
 """Every use of Django's private names, and of the undocumented lists in which a connection tracks its atomic blocks.
 
 This module does not import Django. It reads each attribute without a default, so a renamed one raises AttributeError.
+
+Relies on internals of Django: `_TestState`, `_from_testcase`, and a connection's lists of blocks and commit hooks. After a change:
+`AttributeError`; renamed contents of `_TestState` are noticed only by the test. Tested by tests/integration/django/test_cases.py.
 """
 
 import sys

@@ -3,6 +3,10 @@
 Each request takes a connection to the instance that the balancer chooses, and counts as in flight until it releases the connection. If a
 connection attempt fails, another instance is tried. A connector cannot send a request twice, so a later timeout or broken connection counts
 as a failure of the instance and propagates to the caller.
+
+Relies on internals of aiohttp: a connection's protocol and callbacks, and its release while the request's exception is handled. After a
+change: `AttributeError`; a different time of release is noticed only by the test. Tested by
+tests/integration/primitives/resilience/test_http.py.
 """
 
 import asyncio

@@ -1,6 +1,9 @@
 """Count-based and time-based sliding windows, which count recent calls, failures and slow calls.
 
 A success is added without the state lock, because CPython does not switch threads within the increment of a counter.
+
+Relies on internals of Python: the GIL; free-threaded builds are refused at import. This shares counters and packers without locks. Tested
+by tests/smoke/test_platforms.py.
 """
 
 from collections import deque

@@ -2,6 +2,10 @@
 
 The functions run in the root of a checkout or an sdist. They work in a new temporary folder, so nothing that they generate can end up in a
 later wheel. `python -m scripts.building.compiling` stops after mypyc, so it needs no C compiler.
+
+Relies on internals of mypyc: its calls of the two functions in `REDIRECTED_CALLS`, and the text of the C code that imports librt. After a
+change: tracebacks lack source lines, `throw` warns, or the wheel lacks a dependency. Only the tests notice that. Tested by
+tests/full/documentation/test_compiled_wheel.py and tests/deterministic/compiled/test_user_values.py.
 """
 
 import gc

@@ -4,6 +4,9 @@ Virtual time is an integer that jumps directly to the next scheduled event. Usin
 sockets, signals, threads or subprocesses, raises an error. Each callback belongs to the simulated process in whose context it was
 scheduled. A callback runs only while that process is alive, and is deferred while the process is paused. A crash is therefore immediate,
 and no `finally` or `except` block of the killed process ever runs.
+
+Relies on internals of Python: `_set_running_loop`, `_log_destroy_pending`, and the private members of timer handles. This implements an
+event loop. Tested by tests/deterministic/testkit/node_simulator/test_loop.py.
 """
 
 import asyncio

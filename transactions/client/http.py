@@ -1,4 +1,8 @@
-"""The ASGI, aiohttp and httpx middlewares and hooks that propagate transactions between HTTP services."""
+"""The ASGI, aiohttp and httpx middlewares and hooks that propagate transactions between HTTP services.
+
+Relies on internals of httpx: the caller's frame, in case an `httpx.Client` has the asyncio hooks. After a change: Python warns that a
+coroutine was never awaited. Tested by tests/integration/sync/test_wsgi_transactions.py.
+"""
 
 import sys
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping

@@ -8,6 +8,9 @@ Invariant: under `TransactionMiddleware`, every block that can end only after th
 Such a block is one that the sending task is inside, because that task entered the block or was created in it. Only a response that is
 relayed from another task, as by Starlette's `BaseHTTPMiddleware`, needs more: see `_find_holder`. If that function cannot classify a
 block, the block stays open, and the client does not get a complete response until the application has returned.
+
+Relies on internals of FastAPI and Starlette: frames, for blocks of other tasks; the scope's exit stacks, for a warning. After a change: a
+block that cannot be classified delays the end of the response. Tested by tests/full/transactions/test_fastapi.py.
 """
 
 import asyncio

@@ -2,6 +2,9 @@
 
 `session.stream()` needs a cursor, and those versions refuse to open one in a transaction that they have not begun themselves. A connection
 has `__slots__`, so the assignment raises AttributeError if the member does not exist.
+
+Relies on internals of asyncpg: `_top_xact`, only before version 0.32, which an application can have if it does not install the
+`transactions` extra. After a change: `AttributeError`. Tested by tests/integration/transactions/sql/test_library_internals.py.
 """
 
 from functools import cache

@@ -1,4 +1,8 @@
-"""The undocumented members of psycopg that Quorate reads. A release that removes one causes an AttributeError or an ImportError."""
+"""The undocumented members of psycopg that Quorate reads. A release that removes one causes an AttributeError or an ImportError.
+
+Relies on internals of psycopg: the name of `waiting.wait`, to warn that the driver blocks gevent. After a change: `AttributeError`. Tested
+by tests/integration/transactions/sql/test_library_internals.py.
+"""
 
 
 def waits_in_c() -> bool:

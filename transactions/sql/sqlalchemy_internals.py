@@ -1,6 +1,10 @@
 """The private and undocumented members of SQLAlchemy that Quorate uses, because they have no public equivalent.
 
 Invariant: no member is read with a default, so a release of SQLAlchemy that removes one causes an AttributeError or an ImportError.
+
+Relies on internals of SQLAlchemy: five settings of an engine, `_backslash_escapes`, `dispatch`, `greenlet_spawn`, `_async_soft_close`, and
+replacing a result's cursor. After a change: `AttributeError` or `ImportError`. Tested by
+tests/integration/transactions/sql/test_library_internals.py.
 """
 
 from collections.abc import Callable

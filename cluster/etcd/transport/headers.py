@@ -3,6 +3,9 @@
 The server asks clients not to use HPACK's dynamic table. Without the table, the meaning of a block depends only on its bytes, and the
 blocks of a client differ only in their method and in grpc-timeout. The bytes around grpc-timeout are therefore the key of a cache. A client
 that keeps its table is served without the cache.
+
+Relies on internals of h2 and hpack: header validation, and the integer and Huffman codecs. After a change: `ImportError` or `TypeError`.
+Tested by tests/deterministic/cluster/etcd/test_framing.py.
 """
 
 import re

@@ -1,6 +1,10 @@
 """Schedules the garbage collections of a node process, so that each pause is short.
 
 Invariant: only a node's own process is affected. A program that embeds a node keeps control of its garbage collector.
+
+Relies on internals of Python: the generations of the garbage collector, and `sys.getallocatedblocks`. This keeps a node's pauses short. A
+small heap is fully collected every 5 to 10 minutes, and a large one about daily if the node leads no group. With `PYTHONMALLOC=malloc`,
+every heap counts as large. Tested by tests/deterministic/cluster/node/test_garbage.py.
 """
 
 import asyncio

@@ -4,6 +4,9 @@
 A certificate with a user URI never identifies a node, and a certificate with a node URI identifies only that node. In both cases, the hosts
 in the certificate are ignored. Only the etcd port can use the common name. A wildcard matches exactly one label, which must be the first
 label of the host name (RFC 9525, section 6.3).
+
+Relies on internals of Python: `SSLObject._sslobj`, only before Python 3.13. This reads the verified certificate chain. Tested by
+tests/integration/cluster/security/test_tls.py.
 """
 
 import asyncio

@@ -9,6 +9,9 @@ Invariants:
 - An interruption of a function that the waiting thread runs for the loop ends the wait too. The loop never sees it, so it cannot retry.
 - An `async with` block is entered and left by the same task, because timeouts and cancellations belong to a task.
 - A thread cannot be cancelled. A cancellation of its task stays pending, and takes effect at the thread's next call in that task.
+
+Relies on internals of Python: where signal handlers run, when `with` releases `__exit__`, and that `lru_cache` counts calls in C. This
+leaves nothing held after an interruption. Tested by tests/integration/sync/test_interrupts.py.
 """
 
 import asyncio

@@ -4,6 +4,9 @@ Invariants:
 
 - A forked child never runs, cancels or finalizes anything that belongs to its parent's loop. It gets a new `Runtime`.
 - The cleanup at interpreter exit is bounded, whatever the state of the cluster or of the application's threads.
+
+Relies on internals of Python: when `atexit` releases its handlers, and `multiprocessing.util.Finalize`. This cleans up after all other exit
+handlers. Tested by tests/full/sync/test_exit.py and tests/full/sync/test_forks.py.
 """
 
 import asyncio

@@ -6,6 +6,8 @@ be renewed forever. This happens whenever the signal arrives during a final oper
 
 Invariant: a `with` statement looks up `__exit__` before it calls `__enter__`, and holds the only reference to the result until it ends.
 Other code can also look the method up and discard it, so a block is left only if the method has been called (but see `MAY_SKIP_EXIT`).
+
+Relies on internals of Python: see integrations/sync/bridge/calls.py.
 """
 
 import sys

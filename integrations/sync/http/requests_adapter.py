@@ -2,6 +2,9 @@
 
 Only the connection goes to the instance. The URL keeps the service's name, which the `Host` header, certificate verification, cookies and
 redirects therefore use. Requests for other hosts are sent unchanged.
+
+Relies on internals of urllib3: the socket of a response, and changing the response's class. After a change: a logged warning, or
+`TypeError`. Tested by tests/integration/sync/test_service_transports.py.
 """
 
 import sys

@@ -2,6 +2,9 @@
 
 requests has no hook that runs before a request, except for `auth`, which belongs to the application and is skipped for redirects. This
 module therefore wraps whichever adapter the session chooses, and so sees every request that is sent.
+
+Relies on internals of requests: a session's call of `get_adapter` for every request. After a change: `AttributeError`; a bypass is noticed
+only by the test. Tested by tests/integration/sync/test_wsgi_transactions.py.
 """
 
 from typing import Any

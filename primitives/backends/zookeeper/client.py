@@ -1,8 +1,12 @@
 """Runs a kazoo client in a dedicated thread, and delivers its results and events to an event loop.
 
-No kazoo call runs on the event loop, because even kazoo's asynchronous calls can block. Only kazoo's public interface is used. kazoo does
+No kazoo call runs on the event loop, because even kazoo's asynchronous calls can block. Only kazoo's public names are used. kazoo does
 not expose the session timeout that the server has granted. This module therefore reads the timeout from the server's first message, by
 wrapping the socket that kazoo's handler creates.
+
+Relies on internals of kazoo: its use of `recv`, which reveals the granted session timeout, and of the handler's `select` to await a
+handshake. After a change: `BadRequest`; a longer wait for a silent server is noticed only by the test. Tested by
+tests/full/primitives/backends/test_zookeeper_sessions.py.
 """
 
 import asyncio

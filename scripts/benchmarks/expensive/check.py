@@ -3,6 +3,13 @@
     PYTHONPATH=scripts python -m benchmarks.expensive.check --seed 7 --loads ranges,deletions
 
 Each load runs against a new node on each port. The exit code is 1 if any of them breaks a bound.
+
+A load fails if:
+
+- One step of the event loop executes more than 500,000 lines of Python, which stand for 50 ms. The node's time slices are measured in
+  lines too, so the speed of the machine does not matter. The failure shows the most frequent stack of that step.
+- The node's peak resident memory exceeds the memory for which it has sized its quota.
+- A request of a light client fails, or an expensive request fails for another reason than overload.
 """
 
 import argparse

@@ -1,4 +1,13 @@
-"""The rules that must hold after each action of an operator."""
+"""The rules that must hold after each action of an operator.
+
+- No last copy of an acknowledged write is deleted. After each action, all files of all members are searched for each value.
+- The cluster serves whenever an intact majority is connected. A write succeeds, a read returns all earlier writes, and damaged members are
+  rebuilt.
+- `recover` succeeds otherwise. The new cluster has every write that precedes the damage on any disk, and higher revisions. A loss is
+  reported, and the inputs are unchanged.
+- The stated fault tolerance is real. After `cut`, `stall` and `trust-status`, as many nodes as the status allows are killed, and a write
+  must succeed.
+"""
 
 from io import BytesIO
 from itertools import combinations

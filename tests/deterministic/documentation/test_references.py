@@ -54,6 +54,17 @@ def test_every_name_that_is_said_to_be_in_a_file_is_defined_there(path: Path) ->
         assert re.search(rf"^\s*((async )?def|class) {name}\b|^{name}\b.* = ", (ROOT / file).read_text("utf-8"), re.MULTILINE), (name, file)
 
 
+def test_the_tests_of_the_dependencies_on_internals_exist() -> None:
+    packages = ("cli", "cluster", "integrations", "primitives", "quorate", "scripts", "testkit", "transactions")
+    sources = [path.read_text("utf-8") for package in packages for path in (ROOT / package).rglob("*.py")]
+    paragraphs = [found for source in sources for found in re.findall(r'^Relies on internals of .*?"""', source, re.MULTILINE | re.DOTALL)]
+    named = [re.findall(r"[\w/]+/\w+\.py", paragraph) for paragraph in paragraphs]
+
+    assert named
+    assert all(named)
+    assert [] == [name for names in named for name in names if not (ROOT / name).exists()]
+
+
 def linked_pages(path: Path) -> set[Path]:
     return {(path.parent / target).resolve() for target, _ in LINK.findall(prose(path))}
 
@@ -63,7 +74,7 @@ def test_every_page_is_in_the_index_to_which_the_readme_links() -> None:
     pages = set(PAGES) - linked_pages(api_index).intersection(api_index.parent.iterdir())
 
     assert index in linked_pages(readme)
-    assert set() == pages - linked_pages(index) - {index}
+    assert set() == pages - linked_pages(index) - {index, ROOT / "tests/README.md"}
 
 
 @pytest.mark.parametrize("layer", LAYERS)

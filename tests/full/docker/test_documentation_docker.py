@@ -1,4 +1,4 @@
-"""The Docker commands of docs/operations/cluster.md, word for word, on the ports that they name."""
+"""A client reaches the Compose cluster at the default addresses that docs/operations/compose.md names, also after a node is killed."""
 
 import os
 import re
@@ -16,19 +16,27 @@ from tests.support.paths import ROOT
 BLOCK_S = 600
 """Building the image where nothing is cached takes a minute, and four on a slow and busy machine."""
 
+COMMANDS = """
+docker-compose up --build --detach
+quorate put greeting hello --timeout 60
+docker-compose kill n1
+quorate get greeting
+"""
+
 reason = missing() or ("" if which("docker-compose") else "docker-compose is not here, only its successor")
 pytestmark = [pytest.mark.timeout(TEST_S), pytest.mark.skipif(bool(reason), reason=f"docker: {reason}")]
 
 
-def test_the_docker_commands_of_the_page_do_what_it_says() -> None:
-    found = re.search(r"## With Docker\n+```sh\n(.*?)```", (ROOT / "docs/operations/cluster.md").read_text("utf-8"), re.DOTALL)
+def test_a_client_keeps_its_data_at_the_addresses_of_the_page() -> None:
+    found = re.search(r"`((?:127\.0\.0\.1:\d+,?){3})`", (ROOT / "docs/operations/compose.md").read_text("utf-8"))
     assert found is not None
     environment = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
+    environment["QUORATE_ENDPOINTS"] = found[1]
     environment["COMPOSE_PROJECT_NAME"] = f"pages{secrets.token_hex(4)}"
     try:
         done = subprocess.run(
-            ["bash", "-e", "-c", found[1]], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=BLOCK_S, check=False
+            ["bash", "-e", "-c", COMMANDS], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=BLOCK_S, check=False
         )
     finally:
         subprocess.run(

@@ -1,6 +1,13 @@
 """Generates a program from a seed: effects inside wrappers, and one ending.
 
 Each seed leaves out a random part of the vocabulary, which makes combinations of the remaining kinds frequent (swarm testing).
+
+- Effects: XA, AT and local sessions, keys, TCC actions, saga steps, messages, outbox, inbox, acknowledgements, ordinary writes, calls to a
+  joined service.
+- Wrappers: `gather`, `TaskGroup`, tasks that nobody awaits, `detached()`, threads, nested `begin`, savepoints, retried steps, timeouts,
+  caught errors.
+- Refusals: by a step itself, or by Quorate after the step's effect: from a rate limiter, or from a row lock in a detached transaction.
+- Endings: commit, error, cancellation, deadline, loss of the cluster, leaving the coordinator, crash.
 """
 
 from dataclasses import replace

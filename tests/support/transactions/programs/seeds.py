@@ -1,4 +1,11 @@
-"""Transaction programs as a generator of the seed runner."""
+"""Transaction programs as a generator of the seed runner.
+
+With `--database simulator`, programs use the asyncio API. SQLite executes the SQL behind a simulated server with concurrent and prepared
+transactions, and threads are tasks that cannot be cancelled.
+
+With `postgresql` or `mariadb`, they can also use the `sync` and `django` APIs, in which a cancellation is a `KeyboardInterrupt` between two
+statements. Schedules do not repeat on these servers.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack

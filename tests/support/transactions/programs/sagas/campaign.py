@@ -1,4 +1,8 @@
-"""Executes and judges scenarios, sweeps faults over all points of a scenario, and reduces the scenarios that violate the model."""
+"""Executes and judges scenarios, sweeps faults over all points of a scenario, and reduces the scenarios that violate the model.
+
+By default, six concurrent runs meet several random faults on three nodes that take snapshots. Afterwards, the replicas must agree, and no
+task or connection may remain.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

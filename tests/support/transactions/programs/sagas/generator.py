@@ -1,4 +1,10 @@
-"""Generates a scenario from a seed. Its sagas use the API correctly, so only a failure after the commit can make a run stuck."""
+"""Generates a scenario from a seed. Its sagas use the API correctly, so only a failure after the commit can make a run stuck.
+
+- Operations: database actions, external steps, `attempt`, `record`, `sleep`, `wait`, `receive`, `commit`, `restart` and `finally` blocks.
+  Calls can be slow, fail, exit, time out or refuse.
+- Outside events: signals, cancellations, repeated and interrupted starts, deadlines, and an operator who retries or resolves stuck runs.
+- Faults: A runner is killed, paused, shut down or disconnected from its database. The leader or the whole cluster is killed.
+"""
 
 from collections.abc import Iterator
 from itertools import count

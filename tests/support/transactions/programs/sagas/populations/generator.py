@@ -2,6 +2,16 @@
 
 Invariant: every run that is not poisonous can end without an operator. In particular, the first worker ends up with a release that has
 every version and can decode every value.
+
+A population has up to four sagas and a few dozen runs. Up to three workers with one to four slots declare the sagas in any order, and a
+supervisor restarts those that die. Most populations use a single node, which is cheaper. The stresses are:
+
+- Quota: About ten large arguments, results or signals fill the storage quota. A run holds one while it waits, and may need more to end.
+- Backlog: One saga has many runs, and another has a short deadline.
+- Crashes: A step or a saga's function kills its worker, a few times or always.
+- Blocking: A step blocks its worker until that worker is presumed dead, and then returns.
+- Releases: Workers lack a version, cannot decode a newer result or have a defect, and are upgraded while runs are under way.
+- Faults: A worker is killed, paused or shut down, or the leader is killed.
 """
 
 from collections.abc import Iterator
