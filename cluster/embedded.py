@@ -163,9 +163,7 @@ class EmbeddedClient(Client):
             if not started_or_exited.done():
                 started_or_exited.set_result(None)
 
-        # Use an empty context. Otherwise the node would keep the caller's context variables alive for as long as it runs.
-        context = Context()
-        context.run(logs.use_application_logging)
+        context = _node_context()
         environment = Environment(make_core=_make_core, has_ports=False, timer_ticks=TIMER_TICKS, on_hosting=wake)
         node = self._node = context.run(self._make_node, _configuration(self._data, self._store_settings), environment)
         running = self._running = loop.create_task(self._run(node), context=context)
@@ -218,7 +216,8 @@ class EmbeddedClient(Client):
     async def _connect_pair(self, make_protocol: Callable[[], Connection], _: Sequence[Address]) -> tuple[asyncio.Transport, Connection]:
         if self._node is None or self._running is None or self._running.done():
             raise OSError("the embedded node is not running; start it with `await client.start()` or `async with client`")
-        return await self._node.ports.connect_in_process(make_protocol, ())
+        # The node handles a connection's requests in the context in which that connection was made.
+        return await asyncio.create_task(self._node.ports.connect_in_process(make_protocol, ()), context=_node_context())
 
     def _on_forked(self) -> None:
         super()._on_forked()
@@ -247,6 +246,13 @@ def _warn_of_relative_path(config: NodeConfig) -> None:
         )
     if not is_next_to_script:
         location.record()
+
+
+def _node_context() -> Context:
+    """Returns a context for the node's code. It starts empty, or the node would keep the caller's context variables alive."""
+    context = Context()
+    context.run(logs.use_application_logging)
+    return context
 
 
 def _configuration(data: Path, store: StoreConfig) -> NodeConfig:

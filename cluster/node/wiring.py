@@ -49,6 +49,7 @@ from quorate.cluster.storage.background import DiskQueue
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.journal import WriteAheadLog
 from quorate.cluster.wire.budgets import MEMORY_BYTES_MAX, Budgets
+from quorate.cluster.wire.methods import mistake_in
 from quorate.cluster.wire.rpc import Method, ServerConnection, StreamFlusher
 from quorate.errors import BadRequest, Unavailable
 from quorate.protocols.core import Configuration
@@ -218,7 +219,7 @@ class WiredNode(ServingNode):
     def method_table(self, faults: Mapping[str, Method]) -> Mapping[str, Method]:
         """Returns the RPC methods of the node's components and services.
 
-        Raises `BadRequest` if two methods have the same name, or if a method does not declare its required permissions in `needs`.
+        Raises `BadRequest` if two methods have the same name, or if a method is declared wrongly.
         """
         backups = BackupService(self, lambda group: self.config.for_group(group).machine, self._record_backup)
         methods = ClientService(self, self.opened.network).methods() | backups.methods() | self.opened.checks.methods()
@@ -232,11 +233,9 @@ class WiredNode(ServingNode):
                     f"service {service.name!r}: a method named {min(taken)!r} already exists; prefix the method name with the service name"
                 )
             methods |= own
-        if unguarded := [name for name, method in methods.items() if method.needs is None]:
-            raise BadRequest(
-                f"the method {unguarded[0]!r} does not specify who may call it; pass the `needs` argument when creating the "
-                "Method (see docs/internals/writing-a-service.md)"
-            )
+        for name, method in methods.items():
+            if mistake := mistake_in(method):
+                raise BadRequest(f"the method {name!r} {mistake} (see docs/internals/writing-a-service.md)")
         return methods
 
     def _activity_readings(self) -> Readings:

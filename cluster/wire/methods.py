@@ -1,6 +1,7 @@
 """The definition of an RPC method, and the interface that authorizes its calls."""
 
 from collections.abc import Callable, Iterable, Sequence
+from inspect import iscoroutinefunction
 from typing import NamedTuple, Protocol
 
 from quorate.cluster.wire.paced import CLIENT_ELEMENTS_MAX as CLIENT_ELEMENTS_MAX
@@ -42,6 +43,17 @@ class Method(NamedTuple):
     """An optional fast path for authorization, called as `written_key(owner, *params)`. The function returns a (group, key) pair if the
     request does nothing but write that one key and does not need the `claim` function. Otherwise the function returns `None`.
     """
+
+
+def mistake_in(method: Method) -> str:
+    """Describes what is wrong with the declaration of a method, or returns an empty string."""
+    if method.needs is None:
+        return "does not specify who may call it; pass the `needs` argument when creating the Method"
+    if iscoroutinefunction(method.handler):
+        return "has an `async def` handler; use a plain function that passes its coroutine to `node.answer`"
+    if not isinstance(method.types, tuple) or not all(isinstance(each, type) for each in method.types):
+        return f"needs a tuple with the class of each parameter, such as (str, int), got {method.types!r}"
+    return ""
 
 
 class ExtendedTypes(tuple[type, ...]):

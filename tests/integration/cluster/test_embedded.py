@@ -19,6 +19,8 @@ from quorate.cluster.backup.disk import take_from_disk
 from quorate.cluster.node.services import groups_of_services
 from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.cluster.storage.errors import DamagedLog, DirectoryInUse
+from quorate.errors import Uncertain
+from quorate.services import ANY_USER, Method
 from tests.support.forks import in_child
 from tests.support.waiting import until
 
@@ -186,6 +188,18 @@ async def test_an_embedded_node_logs_through_the_applications_logging(tmp_path: 
         pass
 
     assert {"quorate"} == {record.name for record in caplog.records if "log opened" in record.getMessage()}
+
+
+async def test_a_failed_handler_is_logged_through_the_applications_logging(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with embedded(tmp_path) as client:
+        client._node.ports.methods["broken"] = Method(lambda connection, id: 1 / 0, (), ANY_USER)
+        with pytest.raises(Uncertain, match="ZeroDivisionError"):
+            await client.call("broken")
+
+    assert ["quorate"] == [record.name for record in caplog.records if "a request handler failed" in record.getMessage()]
+    assert "" == capsys.readouterr().out
 
 
 async def test_a_tilde_is_expanded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -85,6 +85,26 @@ class LacksNeeds(Service):
 
         return {"tally": Method(print, ())}
 
+class Declares(Service):
+    name, handler, types = "tally", print, ()
+
+    def methods(self):
+        from quorate.services import ANY_USER, Method
+
+        return {"tally": Method(self.handler, self.types, ANY_USER)}
+
+class HasAsyncHandler(Declares):
+    async def handler(self, connection, id): ...
+
+class HasListOfTypes(Declares):
+    types = [str]
+
+class HasUnion(Declares):
+    types = (str | None,)
+
+class HasGenericType(Declares):
+    types = (list[str],)
+
 class TakesRoute(Service):
     name = "tally"
 
@@ -135,10 +155,14 @@ def test_an_entry_point_that_names_no_service_is_reported_with_the_remedy(
     [
         ("TakesMethod", "a method named 'ping' already exists"),
         ("LacksNeeds", "the method 'tally' does not specify who may call it"),
+        ("HasAsyncHandler", "the method 'tally' has an `async def` handler"),
+        ("HasListOfTypes", "needs a tuple with the class of each parameter, such as (str, int), got [<class 'str'>]"),
+        ("HasUnion", "got (str | None,)"),
+        ("HasGenericType", "got (list[str],)"),
         ("TakesRoute", "the route /health is already used by the node"),
     ],
 )
-async def test_a_node_does_not_start_with_a_method_or_route_that_is_taken_or_unguarded(
+async def test_a_node_does_not_start_with_a_method_or_route_that_is_taken_or_declared_wrongly(
     install_tally: Install, tmp_path: Path, value: str, complaint: str
 ) -> None:
     install_tally({"quorate.services": {"tally": f"tally:{value}"}})
