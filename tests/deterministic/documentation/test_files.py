@@ -25,11 +25,14 @@ DJANGO, ETCD, HISTORIES, LOCKS, SERVICES, TESTING, TRANSACTIONS = (
     "docs/reference/transactions-http-api.md",
 )
 """Pages whose examples have a test file of their own."""
+TUTORIAL, TRANSLATION = "docs/start/tutorial.md", "README.zh-CN.md"
 TESTED = {
-    "console": (*TOURS, *COMMANDS, *PROGRAMS, ETCD, HISTORIES, SERVICES, TRANSACTIONS),
+    "console": (TUTORIAL, TRANSLATION, *TOURS, *COMMANDS, *PROGRAMS, ETCD, HISTORIES, SERVICES, TRANSACTIONS),
     "python": (
         "docs/guides/lock-backends.md",
         "docs/operations/tracing.md",
+        TUTORIAL,
+        TRANSLATION,
         *TOURS,
         *SESSIONS,
         *PROGRAMS,

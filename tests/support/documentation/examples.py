@@ -45,7 +45,6 @@ async def run(code: str, names: dict[str, object]) -> str:
 
 
 EMBEDDED = (
-    "docs/start/first-transaction.md",
     *(f"docs/guides/transactions/{name}.md" for name in ("overview", "at", "tcc", "saga", "messages", "outbox", "databases", "scopes")),
     "docs/guides/transactions/durable-sagas.md",
 )
