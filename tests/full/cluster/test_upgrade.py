@@ -11,24 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from quorate import Busy, ChangeRefused, Lock, connect
+from quorate import ChangeRefused, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, FIRST_OWN_GROUPS
 from quorate.cluster.storage.metadata import FORMAT
-from quorate.protocols.engines import ENGINES
-from quorate.transactions import Coordinator, Outcome
-from quorate.transactions.administration import Administration
-from tests.support.databases import postgresql
+from quorate.transactions import Coordinator
 from tests.support.documentation.tours import Tour
-from tests.support.engines import MANUAL_FAILOVER
 from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, install_older_release
-from tests.support.paths import ROOT
 from tests.support.terminal import Terminal
-from tests.support.transactions.services import new_stock, stock_of, until_ended
+from tests.support.upgrades import hosts, older_program, states
 from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
 
-__all__ = ["postgresql"]
 pytestmark = [pytest.mark.failover, pytest.mark.timeout(300)]
 
 CONCURRENT_WRITES = 40
@@ -45,62 +39,6 @@ async def main():
         await asyncio.to_thread(sys.stdin.read)
         await load.progress(50)
     print(json.dumps({"failed_count": len(load.counters) - load.writers, "violations": await load.verify()}))
-
-asyncio.run(main())
-"""
-UNFINISHED_WORK = """
-import asyncio, json, sys
-from contextlib import suppress
-import quorate
-from quorate.transactions import Coordinator
-from sqlalchemy import text
-
-endpoints, *urls = sys.argv[1:]
-coordinator = Coordinator(endpoints, service="older")
-databases = [coordinator.database(f"stock{i}", url, mode="at" if url.startswith("sqlite") else "xa") for i, url in enumerate(urls)]
-gids, reached, upgraded, confirming = {}, asyncio.Barrier(4), asyncio.Event(), asyncio.Event()
-
-@coordinator.action
-async def book(): ...
-
-@book.cancel
-async def cancel_booking(): ...
-
-@book.confirm
-async def confirm_booking():
-    confirming.set()
-    await upgraded.wait()
-
-async def decided():
-    async with coordinator.begin(timeout=300) as tx:
-        await book()
-        gids["decided"] = tx.gid
-        await reached.wait()
-
-async def undecided(name, changed):
-    with suppress(ZeroDivisionError):
-        async with coordinator.begin(timeout=300) as tx:
-            for database in changed:
-                async with database.session() as session:
-                    await session.execute(text("UPDATE stock SET n = n - 3"))
-            gids[name] = tx.gid
-            await reached.wait()
-            await upgraded.wait()
-            if name == "undone":
-                raise ZeroDivisionError
-
-async def main():
-    async with quorate.connect(endpoints, timeout=60) as client, coordinator:
-        async with quorate.Lock("held", on=client, ttl=60) as grant:
-            work = asyncio.gather(decided(), undecided("kept", databases[:2]), undecided("undone", databases[2:]))
-            await reached.wait()
-            await confirming.wait()
-            print(quorate.__file__, json.dumps(gids), sep="\\n", flush=True)
-            await asyncio.to_thread(sys.stdin.readline)
-            upgraded.set()
-            await work
-            print(grant.token, flush=True)
-        await asyncio.Event().wait()
 
 asyncio.run(main())
 """
@@ -126,37 +64,8 @@ def older(tmp_path_factory: pytest.TempPathFactory, commit: str) -> dict[str, st
     return install_older_release(tmp_path_factory.mktemp("older"), commit)
 
 
-def states(quorate: Terminal) -> list[str]:
-    return [member["state"] for member in quorate.json("upgrade", "status")["members"]]
-
-
 def formats(cluster: LocalCluster) -> list[int]:
     return [json.loads((cluster.directory.data_path(name) / "identity.json").read_text())["format"] for name in cluster.names]
-
-
-def hosts(cluster: LocalCluster, *groups: str) -> bool:
-    """Whether exactly these groups run on every node."""
-    working = [
-        status and {name for name, group in status.groups.items() if group.leader and group.role != "failed"}
-        for status in cluster.statuses().values()
-    ]
-    return all({DEFAULT_GROUP, *groups} == each for each in working)
-
-
-@asynccontextmanager
-async def older_program(source: str, older: dict[str, str], *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Runs a program with the older release. The block begins when the program has printed the path of its package."""
-    environment = os.environ | older | {"PYTHONPATH": f"{older['PYTHONPATH']}{os.pathsep}{ROOT}"}
-    program = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", "-c", source, *arguments, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    )
-    try:
-        assert (await program.stdout.readline()).decode().startswith(older["PYTHONPATH"])
-        yield program
-    finally:
-        if program.returncode is None:
-            program.kill()
-        await program.wait()
 
 
 @asynccontextmanager
@@ -167,66 +76,6 @@ async def older_load(endpoints: str, older: dict[str, str]) -> AsyncIterator[Non
         program.stdin.close()
         report, _ = await program.communicate()
     assert {"failed_count": 0, "violations": []} == json.loads(report)
-
-
-async def run_a_durable_saga(cluster: LocalCluster) -> None:
-    """The run has to survive the crash of all nodes."""
-    coordinator, steps = Coordinator(cluster.endpoints, service="newer"), []
-
-    @coordinator.action
-    async def ship(receipt: str) -> None:
-        steps.append(receipt)
-
-    @coordinator.saga("order", version=1)
-    async def order(saga) -> None:
-        await ship(await saga.wait("paid"))
-
-    async with coordinator, coordinator.run_sagas():
-        run = await order.start("7")
-        await asyncio.to_thread(cluster.kill, *cluster.names)
-        cluster.start()
-        await asyncio.to_thread(cluster.wait_ready, timeout_s=PATIENCE_S)
-        await run.signal("paid", "receipt")
-        await run.result(timeout=PATIENCE_S)
-    assert {"receipt"} == set(steps)
-
-
-@pytest.mark.parametrize("engine", [name for name in ENGINES if name not in MANUAL_FAILOVER])
-async def test_unfinished_transactions_and_a_held_lock_survive_an_upgrade_under_load(tmp_path, engine, postgresql):
-    """A program of the latest release holds a lock, two undecided transactions and one in its second phase until after the finish."""
-    older, quorate = install_older_release(tmp_path / "older"), Terminal(tmp_path / "nodes")
-    urls = [await new_stock(server, tmp_path, name) for name in ("kept", "undone") for server in (None, postgresql)]
-    with LocalCluster.create(tmp_path / "nodes", engine=engine) as cluster:
-        cluster.start(environment=older)
-        await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "the older release serves", patience_s=90, blocking=True)
-        async with (
-            connect(cluster.endpoints, timeout=PATIENCE_S) as client,
-            older_program(UNFINISHED_WORK, older, cluster.endpoints, *urls) as program,
-            Workload(cluster.endpoints, writers=4, readers=1) as load,
-        ):
-            gids = json.loads(await program.stdout.readline())
-            for group in DEFAULT_GROUP, *FIRST_OWN_GROUPS:  # n1 starts from snapshots, and the other nodes replay their logs.
-                await client.group(group).snapshot(cluster.client_address("n1"))
-            for name in cluster.names:
-                await asyncio.to_thread(cluster.stop, name)
-                cluster.start(name)
-                await asyncio.to_thread(cluster.wait_ready, *cluster.names, timeout_s=PATIENCE_S)
-                await load.progress(50)
-            assert {"finished": True} == await asyncio.to_thread(quorate.json, "upgrade", "finish")
-            await until(lambda: ["finished"] * 3 == states(quorate), "all have finished", blocking=True)
-            assert None not in [await Administration(client).show(gid) for gid in gids.values()]
-            with pytest.raises(Busy):
-                await Lock("held", on=client, timeout=0).acquire()
-
-            program.stdin.write(b"upgraded\n")
-            async with Lock("held", on=client, timeout=PATIENCE_S) as grant:
-                assert int(await program.stdout.readline()) < grant.token
-            outcomes = {name: await until_ended(client, gid) for name, gid in gids.items()}
-            assert {"decided": Outcome.COMMITTED, "kept": Outcome.COMMITTED, "undone": Outcome.ROLLED_BACK} == outcomes
-            assert [7, 7, 10, 10] == [await stock_of(url) for url in urls]
-            assert load.writers == len(load.counters), "a write failed"
-        assert [] == await load.verify()
-        await run_a_durable_saga(cluster)
 
 
 @pytest.mark.exhaustive(keep=2)
