@@ -78,6 +78,8 @@ class Endpoint:
     paused process or a different program.
     """
     connecting: bool = False
+    is_handshaking: bool = False
+    """True while a connection attempt waits for the TCP or TLS handshake, and therefore has no sign that a node is at the other end."""
     failures: int = 0
     """The number of consecutive failed connection attempts."""
     retry_at_ms: int = 0
@@ -325,7 +327,7 @@ class Network:
         best = [each for each in self.endpoints if (self.find(each.name, None) is each if each.name in reached else not each.is_extra)]
         responsive = [str(endpoint) for endpoint in best if endpoint.is_responsive]
         silent = [f"{endpoint}: {endpoint.problem}" for endpoint in best if not endpoint.is_responsive]
-        count = len(best)
+        count = len({each.name or each.address for each in best})  # A load balancer's address has the name of the node that it last chose.
         text = f"{len(responsive)} of {count} nodes {'is' if len(responsive) == 1 else 'are'} responding"
         if responsive:
             text += f" ({', '.join(responsive)})"
@@ -364,7 +366,7 @@ class Network:
             endpoint.problem = problem
             await self._connect_to(endpoint, addresses)
         finally:
-            endpoint.connecting = False
+            endpoint.connecting = endpoint.is_handshaking = False
 
     async def _connect_to(self, endpoint: Endpoint, addresses: Sequence[Address]) -> None:
         """Connects to the resolved addresses, with a timeout."""
@@ -406,7 +408,9 @@ class Network:
             await isolation.redirect(self, connection)
             return
         connector = connector_to(endpoint.host, self.credentials)
+        endpoint.is_handshaking = True
         await (self._connect_socket if connector is None else connector.connect)(lambda: connection, addresses)
+        endpoint.is_handshaking = False
         if connector is not None and not connection.is_open:
             raise ConnectionLost
         login = self.credentials.login() if connector is not None and is_encrypted(connection.transport) else None

@@ -102,12 +102,18 @@ class Relays:
             self._network.tasks.start(self._reach(member, head_start_ms))
 
     def explore(self) -> None:
-        """Opens another connection to an address that may be a load balancer's, because the nodes that it has led to cannot help."""
+        """Opens another connection to an address that may be a load balancer's, because the nodes that it has chosen cannot help."""
         if not self.is_enabled or ANY_NODE in self._busy or self._network.is_closed:
             return
-        if balanced := [each for each in self._network.endpoints if each.is_responsive and self._may_be_balanced(each)]:
+        if balanced := [each for each in self._network.endpoints if self._may_be_balanced(each) and self._has_chosen(each)]:
             self._busy.add(ANY_NODE)
             self._network.tasks.start(self._explore(self._network.rng.choice(balanced)))
+
+    def _has_chosen(self, balanced: Endpoint) -> bool:
+        """Returns True if the address has led to a node, or may have led to a lost one. A load balancer accepts the connection in either
+        case, so the handshake hangs until its timeout. A new client with several addresses is already trying the others.
+        """
+        return balanced.is_responsive or (balanced.is_handshaking and (bool(self.members) or len(self._network.endpoints) == 1))
 
     def _may_be_balanced(self, endpoint: Endpoint) -> bool:
         """Returns True for a given address that is not one member's own, unless the caller has given an address for each member."""

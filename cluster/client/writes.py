@@ -202,7 +202,10 @@ class _Write:
 
     def _uncertain(self, error: QuorateError) -> QuorateError:
         reason = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
-        return Uncertain(f"the write may have been applied or may still be applied: {reason}; {self.requests.network.describe()}")
+        nodes = self.requests.network.describe()
+        if nodes.partition(";")[0] not in reason:  # An error of the leader search already describes the nodes.
+            reason += f"; {nodes}"
+        return Uncertain(f"the write may have been applied or may still be applied: {reason}")
 
     def _end(self) -> None:
         if self.session is not None:

@@ -1,11 +1,13 @@
 """When a client opens a relayed connection, how it leaves one, and what happens when the relay or the destination fails."""
 
 import asyncio
+import re
 from contextlib import aclosing
 
 import pytest
 
 from quorate import Lock
+from quorate.cluster.client import network
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.relays import Relays
 from quorate.cluster.kv_api import commands
@@ -182,6 +184,49 @@ def test_writes_are_applied_once_and_a_lock_is_kept_when_a_node_of_the_path_fail
         here.cluster.run_for(11 * SECOND)
 
         assert (set(), False) == (load.end()[1], grant.lost.is_set())
+
+
+@pytest.fixture
+def handshake_timeout(monkeypatch):
+    """Gives a connection attempt the timeout that it has with TLS. A balancer accepts it even if the chosen node does not respond."""
+    monkeypatch.setattr(network, "CONNECT_MS_MAX", network.CONNECT_MS_MAX + network.LOGIN_MS_MAX)
+
+
+@full
+@pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "idle"])
+@pytest.mark.parametrize(("victim", "connection_count"), [("n1", 1), ("n3", 2)], ids=["leader", "relay"])
+def test_a_client_keeps_its_lock_when_a_balancer_keeps_choosing_a_lost_node(victim, connection_count, is_busy, handshake_timeout):
+    with site() as here:
+        client = here.client(behind=[victim] * (connection_count + 2) + ["n2"] * 9)
+        grant = here.do(Lock("job", on=client, ttl=10).acquire())
+        load = Load(here, client, 0.5 if is_busy else 11)
+        here.cluster.run_for(2 * SECOND)
+        here.cut(victim, "app", *(here.cluster.hosts.keys() - {victim}))
+        here.cluster.run_for(11 * SECOND)
+
+        assert not grant.lost.is_set()
+        here.heal(victim, "app", *(here.cluster.hosts.keys() - {victim}))
+        assert set() == load.end()[1]
+
+
+@full
+def test_a_new_client_connects_although_a_balancer_first_chooses_a_lost_node(handshake_timeout):
+    with site() as here:
+        here.cut("app", "n3")
+
+        assert here.do(here.client(behind=["n3", "n3", "n1"]).put("key", "")).revision
+
+
+@full
+def test_an_error_behind_a_balancer_describes_each_node_once():
+    with site() as here:
+        client = here.client(behind=["n1"])
+        here.do(client.put("key", ""))
+        here.cut("app", "n1")
+        with pytest.raises(Uncertain) as failure:
+            here.do(client.put("key", ""))
+
+        assert ["0 of 3 nodes"] == re.findall(r"\d of \d nodes", failure.value.message)
 
 
 @full
