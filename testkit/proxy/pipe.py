@@ -139,9 +139,9 @@ class Pipe:
 
     def changed(self) -> None:
         """Called when the link's fault has changed."""
-        was_stream = self.fault.rule.stream
+        had_queue = self.fault.rule.stream or self.fault.rule.bytes_per_s or self.fault.slicer is not None
         self._take_fault()
-        if was_stream:
+        if had_queue:
             self._release_early()
         self._schedule_ends()
         self._passed_bytes = 0
@@ -165,12 +165,13 @@ class Pipe:
         self._finish_if_done()
 
     def _release_early(self) -> None:
-        """Reschedules the frames that were delayed by the link's previous fault. In stream mode, frames are delivered in order, so the
-        delayed frames would otherwise hold up all later frames.
+        """Reschedules the frames that were delayed by the link's previous fault. In stream mode, and behind a frame that arrives in
+        pieces, they would otherwise hold up all later frames.
         """
         latest_ns = self._timing.now_ns() + self.fault.rule.delay_ns
         self._heap = sorted((min(due_ns, latest_ns), order, frame_copy) for due_ns, order, frame_copy in self._heap)
         self._last_due_ns = self._heap[-1][0] if self._heap else 0
+        self._bulk_until_ns = 0
         if self.fault.slicer is None:
             self._pieces = deque((0, piece) for _, piece in self._pieces)
 

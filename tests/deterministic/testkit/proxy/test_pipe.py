@@ -331,12 +331,15 @@ def test_the_same_seed_and_frames_give_the_same_faults_again() -> None:
     assert runs[0] == runs[1] != runs[2]
 
 
-def test_frames_queued_on_a_slow_link_are_sent_when_the_rule_ends() -> None:
-    line = Line(Fault(Rule(bytes_per_s=1, stream=True)), mode=Mode.STREAM)
-    line.beats(5)
-    line.timing.pass_ms(1_000)
-    assert [] == line.sink.written
+@pytest.mark.parametrize("mode", Mode)
+@pytest.mark.parametrize(("bytes_per_s", "slicer"), [(1, None), (1_000, None), (0, Slicer(64, delay_ns=1_000 * MS))])
+def test_frames_queued_on_a_slow_link_are_sent_when_the_rule_ends(mode: Mode, bytes_per_s: int, slicer: Slicer | None) -> None:
+    line = Line(Fault(Rule(bytes_per_s=bytes_per_s, stream=mode is Mode.STREAM), slicer=slicer), mode=mode)
+    messages = [Append(1, index, 1, 0, 1, b"x" * 20_000) for index in range(4)]
+    line.send(*messages[:3])
+    line.timing.pass_ms(5_000)
+    assert line.pipe.queued_bytes > 40_000
     line.link.open()
-    line.beats(1)
+    line.send(messages[3])
 
-    assert [0, 1, 2, 3, 4, 0] == line.rounds()
+    assert b"".join(map(packed, messages)) == b"".join(data for _, data in line.sink.written)
