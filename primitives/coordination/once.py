@@ -177,10 +177,8 @@ class OncePerPeriod:
             return skipped
         if self._waits_for_period and run.called_at < period:  # The job may read the date.
             await sleep(self._timing, to_ms((period - run.called_at).total_seconds()) + TIMER_MARGIN_MS)
-        lock = Lock(self._name, on=self._backend, ttl=self._ttl, timeout=self._timeout, on_loss=on_loss)
-        lock._expects_busy = True
         try:
-            grant = await held.enter_async_context(lock)
+            grant = await self._acquire(held, self._timeout, on_loss)
         except Busy as busy:
             await self._read()  # A wait that timed out during an outage must raise an error.
             return Skipped("busy", busy.message)
@@ -190,6 +188,18 @@ class OncePerPeriod:
         await self._write(grant, [run, *others])
         held.push_async_exit(lambda kind, error, trace: self._record(error, grant, run, others))
         return grant
+
+    async def _acquire(self, held: AsyncExitStack, timeout: float | None, on_loss: OnLoss) -> Grant:
+        """Raises Busy only if the backend has reported that the lock is held."""
+        lock = Lock(self._name, on=self._backend, ttl=self._ttl, timeout=timeout, on_loss=on_loss)
+        lock._expects_busy = True
+        try:
+            return await held.enter_async_context(lock)
+        except Busy:
+            if not timeout:
+                raise
+        # A wait also times out if the backend has not responded, whereas an attempt with a timeout of 0 waits for the response.
+        return await self._acquire(held, 0, on_loss)
 
     async def _record(self, error: BaseException | None, grant: Grant, run: PeriodicRun, others: Sequence[PeriodicRun]) -> None:
         if isinstance(error, GeneratorExit):

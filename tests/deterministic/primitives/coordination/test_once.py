@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from quorate import BadRequest, InMemoryBackend, Lock, LockLost, ManualClock, OncePerPeriod, Skipped, Unavailable
+from quorate import BadRequest, Busy, InMemoryBackend, Lock, LockLost, ManualClock, OncePerPeriod, Skipped, Unavailable
 from quorate.cluster.kv_api.commands import put
 from quorate.primitives.backends.keys import job_records
 from quorate.primitives.coordination import once
@@ -154,6 +154,27 @@ async def test_an_outage_during_the_wait_is_an_error_and_not_a_skip(hosts: Hosts
         hosts.backend.store.timing.advance(1)
         with pytest.raises(Unavailable):
             await waiting
+
+
+@pytest.mark.parametrize(("is_held", "has_recovered", "expected"), [(False, True, "ran"), (True, True, "busy"), (False, False, "error")])
+async def test_a_wait_that_got_no_response_is_no_evidence_of_another_run(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch, is_held: bool, has_recovered: bool, expected: str
+) -> None:
+    """During a backup, for example, a SQL database can serve reads of the record while it blocks the writes to the lock."""
+    acquire = hosts.backend.acquire
+
+    async def blocked(wanted):
+        if wanted.timeout:
+            raise Busy("timed out after 1 s without a response")
+        if not has_recovered:
+            raise Unavailable("the database is busy")
+        return await acquire(wanted)
+
+    async with Lock("report" if is_held else "other", on=hosts.backend):
+        monkeypatch.setattr(hosts.backend, "acquire", blocked)
+        [result] = await asyncio.gather(hosts.call(timeout=1), return_exceptions=True)
+
+    assert expected == ("error" if isinstance(result, Unavailable) else result)
 
 
 async def test_a_malformed_record_is_reported_and_can_be_reset(hosts: Hosts) -> None:
