@@ -116,7 +116,7 @@ class Link:
                     database.abort()
                 self._discard(task)
         if is_silent:
-            raise Failed(Unavailable(f"{self._source} did not respond within {limit_s:.0f} s"), Failure.SILENT, is_final=False)
+            raise Failed(Unavailable(f"{self._source} did not respond"), Failure.SILENT, is_final=False)
         if (error := task.exception()) is not None:
             self._discard(task)
             raise self._explain(database, error, is_new=is_new) from error

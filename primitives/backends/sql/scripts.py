@@ -20,6 +20,8 @@ MYSQL_FAILURES = {
 }
 MYSQL_CLIENT_ERRORS = range(2000, 3000)
 MYSQL_INVALID_VALUE = 1231
+MYSQL_ROWS_MAX = 2**64 - 1
+"""The value of `sql_select_limit` that means no limit. A row that a server's default limit left out would count as deleted."""
 SQLITE_FAILURES = {
     sqlite3.SQLITE_BUSY: Failure.CONFLICT,
     sqlite3.SQLITE_LOCKED: Failure.CONFLICT,
@@ -99,7 +101,8 @@ class MySQL(ScriptedDatabase):
         self._connection = await self._open()
         # READ COMMITTED takes no gap locks, with which the contenders of different locks would deadlock.
         [[account, self._wait_timeout_s]] = await self.fetch(
-            f"SET autocommit = 1, innodb_lock_wait_timeout = {LOCK_WAIT_S}, lock_wait_timeout = {LOCK_WAIT_S}; "
+            f"SET autocommit = 1, innodb_lock_wait_timeout = {LOCK_WAIT_S}, lock_wait_timeout = {LOCK_WAIT_S}, "
+            f"sql_select_limit = {MYSQL_ROWS_MAX}; "
             "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT CURRENT_USER(), @@wait_timeout"
         )
         user, _, host = account.rpartition("@")

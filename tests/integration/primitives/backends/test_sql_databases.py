@@ -204,6 +204,16 @@ async def test_mysql_settings_that_would_break_a_lock_are_refused_even_for_an_ad
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("kind", [MariaDB, MySQL])
+async def test_a_default_limit_on_the_rows_of_a_query_loses_no_lock(kind):
+    with running(kind, "") as server:
+        url = server.url(await server.new_database(), "asyncmy")
+        await server.execute("SET GLOBAL sql_select_limit = 1")
+        async with SqlBackend(url) as backend:
+            assert 5 == len(set(await asyncio.gather(*(use(backend) for _ in range(5)))))
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("driver", PostgreSQL.drivers)
 async def test_a_lock_is_not_granted_if_an_operator_cancels_the_wait_for_the_synchronous_standby(driver):
     with running(PostgreSQL, "") as server:
