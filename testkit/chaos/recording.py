@@ -32,16 +32,24 @@ def counts(meter: OperationMeter, bands: Sequence[FaultBand], observer: ClusterM
     return Counts(len(meter), answered, failed, unknown, kinds, observer.frames)
 
 
+def without_catching_up(band: FaultBand, injection: Injection | None, began_ns: int) -> FaultBand:
+    """Removes the time for which the plan waited for the nodes after a fault, unless the nodes had to be restarted or restored.
+
+    No node of a stalled cluster is ready, so that time would excuse the stall.
+    """
+    if injection is None or injection.ended_ns is None:
+        return band
+    needs_recovery = isinstance(injection.fault, Restart) or not (injection.ends_itself or isinstance(injection.fault, Pause))
+    return band if needs_recovery else replace(band, end_ms=max(band.start_ms, _ms(injection.ended_ns, began_ns)))
+
+
 def as_observed(band: FaultBand, injection: Injection | None, began_ns: int) -> FaultBand:
     """Narrows the interval of a fault to the time in which it was in force. `began_ns` is the start of the run."""
     if injection is None:
         return band
     if injection.links or isinstance(injection.fault, DeviceFault):  # The injector may first have waited for a leader.
         band = replace(band, start_ms=_ms(injection.began_ns, began_ns))
-    # The plan then waits for the nodes to catch up. That time belongs to a fault only if the node had to be restarted or restored.
-    needs_recovery = isinstance(injection.fault, Restart) or not (injection.ends_itself or isinstance(injection.fault, Pause))
-    if injection.ended_ns is not None and not needs_recovery:
-        band = replace(band, end_ms=max(band.start_ms, _ms(injection.ended_ns, began_ns)))
+    band = without_catching_up(band, injection, began_ns)
     place_count, sentences, ends_ms = len(places_of(injection)), [], []
     for node, end in sorted(injection.early_ends.items()):
         ends_ms.append(max(band.start_ms, _ms(end.last_seen_ns, began_ns)))

@@ -357,7 +357,12 @@ class ChaosRun:
         of its own.
         """
         others = self._workload.bands
-        planned = tuple(recording.from_first_effect(band, self._observer.timelines) for band in self._fault_plan.bands)
+        planned = tuple(
+            recording.without_catching_up(
+                recording.from_first_effect(band, self._observer.timelines), self._fault_plan.injections.get(band.id), self._began_ns
+            )
+            for band in self._fault_plan.bands
+        )
         return tuple(sorted((*planned, *others), key=lambda band: band.start_ms)) if others else planned
 
     @property

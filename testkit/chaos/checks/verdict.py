@@ -125,7 +125,7 @@ def _liveness_failures(evidence: Evidence, *, near_foreign_fault: bool) -> Itera
 
     if evidence.unconverged and is_selected(*evidence.unconverged_ms):
         yield f"The cluster did not converge: {evidence.unconverged}."
-    although = "" if near_foreign_fault else ", although a majority was healthy and connected"
+    although = "" if near_foreign_fault else ", although the known faults left a majority healthy and connected"
     for start, end in evidence.stalls:
         if is_selected(start, end):
             yield (

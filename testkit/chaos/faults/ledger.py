@@ -6,7 +6,8 @@ The rule is that a fault counts only for as long as it is seen in force, and tha
   injector restarted its node or replaced it. Otherwise, something else has interfered.
 - A fault that the injector did not start is *foreign*.
 
-A place that does not respond yields no observation, so a slow machine never looks like interference.
+A place that does not respond yields no observation, so a slow machine never looks like interference. Where processes cannot be observed,
+however, a long silence is the only sign of a pause, a kill or a network failure, and counts as a foreign fault.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -28,11 +29,15 @@ from quorate.testkit.chaos.faults.kinds import (
     Pause,
     ProcessFault,
 )
+from quorate.testkit.chaos.record import CLIENT
 
 PROCESSES, DEVICES, LINKS, MEMBERS = "processes", "devices", "links", "members"
 PAUSED, KILLED, PROXY_DOWN = Pause.verb, Kill.verb, "proxy"
 DOWN = "down"
 """The kind of a node that is down although no other program stopped it. The injector has stopped it, or it has crashed."""
+
+SILENT = "silence"
+"""The kind, and the place, of a node or proxy that has stopped responding."""
 
 
 class Place(NamedTuple):
@@ -47,7 +52,7 @@ class Sighting:
     """A fault that was seen in force."""
 
     kind: str
-    """LINK, DISK, CLOCK, PAUSED, KILLED, DOWN, PROXY_DOWN, or the verb of a member fault."""
+    """LINK, DISK, CLOCK, PAUSED, KILLED, DOWN, PROXY_DOWN, SILENT, or the verb of a member fault."""
     id: str
     """The ID of the injection, or an empty string if the place does not record one."""
     text: str
@@ -137,6 +142,9 @@ class FaultLedger:
         # A pause has no ID, and neither has the stall with which a node begins a simulated power failure.
         if cause := {PAUSED: Pause, DISK: Kill}.get(sighting.kind):
             return any(isinstance(each.fault, cause) for each in self._acting_on(seen.place.node, seen.began_ns))
+        if sighting.kind == SILENT:  # The observer may reach the node through the proxy.
+            recent = (each for each in self._attempted if each.ended_ns is None or each.ended_ns >= seen.began_ns)
+            return any({CLIENT, seen.place.node} == set(link.split(">")) for each in recent for link in each.links)
         return sighting.kind == DOWN
 
     def _acting_on(self, node: str, since_ns: int) -> Iterator[Injection]:

@@ -7,11 +7,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
-from quorate.clock import BootClock
+from quorate.clock import NS_PER_S, BootClock
 from quorate.cluster.client.faults import DISK, FAULTS_METHOD, LINK, ActiveFault, FaultReport
 from quorate.cluster.client.status import decode
 from quorate.cluster.targets import Capability, Target
-from quorate.errors import QuorateError, Unavailable
+from quorate.errors import QuorateError, Unavailable, Uncertain
 from quorate.tasks import timeout_after
 from quorate.testkit.chaos.faults import claims
 from quorate.testkit.chaos.faults.devices import STOPPING, device_state
@@ -25,6 +25,7 @@ from quorate.testkit.chaos.faults.ledger import (
     PAUSED,
     PROCESSES,
     PROXY_DOWN,
+    SILENT,
     Observation,
     Place,
     Sighting,
@@ -37,12 +38,14 @@ POLL_S = 0.2
 """The interval between two observations of a place. A foreign fault that is shorter can go unnoticed."""
 RESPONSE_S = 2.0
 """How long to wait for an observation. It also bounds how much the last observation of a fault can delay the fault's end."""
+SILENCE_S = 4.0
+"""How long a node or the proxy of a remote cluster may fail to respond before that counts as a foreign fault."""
 DAMAGING = {*STOPPING, "skip_sync", "free_bytes"}
 """The disk fault settings that can stop a correct node, at once or after its next restart."""
 
 
 class FaultObserver:
-    """Passes each observation to `record`. A place that does not respond yields none."""
+    """Passes each observation to `record`. A place that does not respond yields none, except for a long silence."""
 
     def __init__(self, cluster: Target, proxy: ProxyClient | None, record: Callable[[Observation], None]) -> None:
         self._cluster = cluster
@@ -50,6 +53,9 @@ class FaultObserver:
         self._record = record
         self._clock = BootClock()
         self._connections: dict[str, NodeConnection] = {}
+        self._heard_ns: dict[str, int] = {}
+        """When each node last responded. The proxy has the empty name."""
+        self._unresponsive: set[str] = set()
         self._exits_seen = set(cluster.endings.unexpected)
         self._readers: dict[str, Callable[[str], Awaitable[list[Sighting]]]] = {
             LINKS: self._links,
@@ -78,10 +84,29 @@ class FaultObserver:
 
     async def _observe(self, place: Place) -> None:
         began_ns = self._clock.now_ns()
-        with suppress(QuorateError, TimeoutError):
+        has_responded = True
+        try:
             async with timeout_after(RESPONSE_S):
                 sightings = await self._readers[place.what](place.node)
+        except (QuorateError, TimeoutError) as error:
+            has_responded = not isinstance(error, Unavailable | Uncertain | TimeoutError)
+        else:
             self._record(Observation(place, began_ns, self._clock.now_ns(), sightings))
+        if not self._cluster.has(Capability.PROCESSES) and (place.what == DEVICES or (place.what == LINKS and self._proxy is not None)):
+            self._track_silence(place.node, began_ns, has_responded=has_responded)
+
+    def _track_silence(self, name: str, asked_ns: int, *, has_responded: bool) -> None:
+        place, now_ns = Place(SILENT, name), self._clock.now_ns()
+        heard_ns = self._heard_ns.setdefault(name, asked_ns)
+        if has_responded:
+            self._heard_ns[name] = now_ns
+            self._unresponsive.discard(name)
+            self._record(Observation(place, now_ns, now_ns, []))
+        elif name not in self._unresponsive:
+            self._unresponsive.add(name)  # One timeout can also mean that this process was held up.
+        elif now_ns - heard_ns >= SILENCE_S * NS_PER_S:
+            silence = Sighting(SILENT, "", f"{name or 'the fault proxy'} did not respond to the run", (name,) if name else ())
+            self._record(Observation(place, heard_ns, heard_ns, [silence]))
 
     async def _links(self, _: str) -> list[Sighting]:
         if self._proxy is None:

@@ -176,6 +176,20 @@ def test_slow_observations_that_overlap_the_start_or_the_end_of_a_fault_show_no_
     assert ["A foreign fault is active: pause n1."] == run.reports
 
 
+@pytest.mark.parametrize(
+    ("links", "end_at", "verdict"),
+    [(("n1>n2",), 9, INCONCLUSIVE), (("client>n2",), 9, PASSED), (("client>n1",), 9, INCONCLUSIVE), (("n2>client",), 2, INCONCLUSIVE)],
+)
+def test_a_silent_node_has_a_foreign_fault_unless_an_own_fault_affects_its_client_link(links, end_at, verdict):
+    run = Run()
+    planned, cut = run.begin("clock n1 +5s"), run.begin("cut")
+    cut.links = links
+    run.end(cut, end_at)
+    run.see(3, Place("silence", "n2"), Sighting("silence", "", "n2 did not respond to the run", ("n2",)))
+
+    assert verdict is run.verdict(planned)[0]
+
+
 def test_the_stall_and_the_exit_of_an_own_power_failure_are_not_foreign():
     run = Run()
     run.begin("kill n1 --torn-tail")

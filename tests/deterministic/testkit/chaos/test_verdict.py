@@ -68,7 +68,8 @@ def test_notes_accompany_every_verdict_without_changing_it(change: dict[str, Any
         (
             {"stalls": ((2_000.0, 14_500.0),)},
             V,
-            "No write was acknowledged for 12.5 s starting at 2.0 s, although a majority was healthy and connected. The limit is 10.0 s.",
+            "No write was acknowledged for 12.5 s starting at 2.0 s, although the known faults left a majority healthy and connected. "
+            "The limit is 10.0 s.",
         ),
         ({"elections_ms": (3_000.0, 4_000.0)}, V, "The scenario expects a stable leader. Elections: 2, starting at 3.0 s."),
         (

@@ -186,3 +186,30 @@ async def test_a_run_that_ends_early_heals_first_and_says_why(cluster: LocalClus
     assert 0 == await faults_of(cluster)
     assert all(map(cluster.is_running, cluster.names))
     await asyncio.to_thread(cluster.wait_ready)
+
+
+async def test_a_cluster_that_stalls_after_a_link_fault_has_ended_violates_the_deadline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A cut that the run cannot see stands for an engine that is slow to recover. No node is ready during it."""
+    steps = [{"at": "0s", "for": "1s", "fault": "delay 1ms"}, {"after": "0s", "for": "2s", "fault": "delay 1ms"}]
+    text = json.dumps({"name": "stall", "doc": "It stalls.", "duration": "3s", "schedule": steps, "expect": {"recover_within": 3}})
+    faults, heal, cuts = ProxyClient.faults, ProxyClient.heal, [{"links": ["*"], "cut": True}]
+
+    async def visible_faults(proxy: ProxyClient) -> list:
+        return [each for each in await faults(proxy) if each["id"] != "hidden"]
+
+    async def stall_and_heal(proxy: ProxyClient, *args, **options):
+        if cuts:
+            await proxy.put("hidden", cuts.pop(), ttl_s=10, seed=0)
+            await asyncio.sleep(3)  # The leader steps down.
+        return await heal(proxy, *args, **options)
+
+    def tell(line: str) -> None:
+        if line == "faults":
+            monkeypatch.setattr(ProxyClient, "heal", stall_and_heal)
+
+    monkeypatch.setattr(ProxyClient, "faults", visible_faults)
+    made = await run(scenario_files.from_text(text, "stall.yaml"), tmp_path, tell=tell)
+
+    assert (RunVerdict.VIOLATED, True) == (made.verdict, made.reasons[0].startswith("No write was acknowledged")), made.reasons

@@ -1,5 +1,6 @@
 """Chaos commands, runs and scripts on a cluster that they know only by its endpoints and its proxy."""
 
+import asyncio
 import signal
 import subprocess
 import sys
@@ -8,14 +9,15 @@ import pytest
 
 from quorate.cluster.targets.remote import RemoteCluster
 from quorate.sync import connect
-from quorate.testkit.chaos import record, scenario_files
+from quorate.testkit.chaos import FaultInjector, record, scenario_files
 from quorate.testkit.chaos.checks.node_failures import UNSEEN, explain_exit
 from quorate.testkit.chaos.cluster_under_test import ClusterUnderTest
+from quorate.testkit.chaos.faults.links import ProxyClient
 from tests.full.testkit.chaos.scripts import FOLDER, play
 from tests.support.cluster.processes import running_cluster
 from tests.support.runs import require_passed
 from tests.support.terminal import COMMAND, Terminal, succeeded
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 
 
 @pytest.fixture
@@ -60,6 +62,20 @@ def test_a_remote_target_does_not_claim_to_know_why_a_node_restarted(remote):
     target.endings.check("n2", target.process("n2"))
 
     assert [UNSEEN] == [explain_exit(each, []) for each in target.endings.unexpected]
+
+
+async def test_a_node_or_proxy_that_stays_silent_has_a_foreign_fault(remote, monkeypatch):
+    reports = []
+    target = RemoteCluster([remote.client_address("n1")], proxy=remote.proxy_address)
+    async with FaultInjector(target) as injector, injector.watching(reports.append):
+        with monkeypatch.context() as patch:
+            patch.setattr(ProxyClient, "faults", lambda _: asyncio.Event().wait())
+            remote.pause("n2")
+            await until(lambda: len(reports) > 1, "both are reported")
+            remote.resume("n2")
+        await until(lambda: not injector._ledger.active_foreign, "both respond again")
+
+    assert [f"A foreign fault is active: {name} did not respond to the run." for name in ("n2", "the fault proxy")] == sorted(reports)
 
 
 def test_the_proxy_of_another_cluster_is_refused(remote, quorate, tmp_path):
