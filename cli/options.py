@@ -68,7 +68,7 @@ BackendOption = Annotated[
         help="Use a SQL database, Redis or ZooKeeper instead of a cluster: `postgresql://`, `mysql://`, `mariadb://`, `sqlite:///`, "
         "`redis://`, `rediss://` or `zookeeper://`. Other users can read the command line, so pass a URL with a password as "
         "`env:VARIABLE` or `file:PATH`. Default: $QUORATE_BACKEND.",
-        rich_help_panel="Cluster selection",
+        rich_help_panel="Without a cluster",
     ),
 ]
 TimeoutOption = Annotated[
@@ -80,6 +80,19 @@ TimeoutOption = Annotated[
         max=3600,
         metavar="SECONDS",
         help="How long to wait for a leader, and then for each request.",
+        show_default=True,
+    ),
+]
+BackendTimeoutOption = Annotated[
+    float,
+    typer.Option(
+        "--timeout",
+        "-t",
+        min=0.01,
+        max=3600,
+        metavar="SECONDS",
+        help="How long to wait for the cluster or backend to respond, and then for each request to a cluster or for all requests to a "
+        "backend.",
         show_default=True,
     ),
 ]
@@ -121,7 +134,7 @@ def common_options(
         "compose": (compose, ComposeOption, False),
         "proxy": (proxy, ProxyOption, None),
         "backend": (backend, BackendOption, None),
-        "timeout": (timeout is not None, TimeoutOption, timeout or TIMEOUT_S),
+        "timeout": (timeout is not None, BackendTimeoutOption if backend else TimeoutOption, timeout or TIMEOUT_S),
         "json": (json, JsonOption, False),
     }
     kind = inspect.Parameter.POSITIONAL_OR_KEYWORD

@@ -73,13 +73,13 @@ def run(
         float, typer.Option("--check-limit", metavar="SECONDS", min=1, help="The time limit of each checker.")
     ] = CHECK_TIMEOUT_S,
 ) -> None:
-    """Inject faults into a cluster under load, heal the cluster, and check the responses that its clients received.
+    """Inject faults into a cluster under load, heal them, and check the responses that its clients received.
 
     The command starts its own cluster behind a fault proxy, unless --compose, --data, --endpoints or --proxy selects a running one.
     Environment variables alone never select one. On a running cluster, it touches only its own keys and removes them.
 
-    It applies load and injects faults according to the scenario and the seed. It then heals the cluster, waits for the nodes to converge,
-    reads every key from every node, and runs the checkers. All observations are written to the --out directory.
+    It applies load and injects faults according to the scenario and the seed. It then heals its own faults, waits for the nodes to
+    converge, reads every key from every node, and runs the checkers. All observations are written to the --out directory.
 
     The exit code is 0 if the run passed, 1 if it found a violation, and 2 if the verdict is unknown or inconclusive (which is not a pass).
     If the command or scenario is invalid, nothing is started and the exit code is 64. It is 5 if the cluster does not suit the scenario.
