@@ -41,7 +41,8 @@ class Transactions:
         """The status at which the next transaction crashes."""
         self.crash_label: str | None = None
         self._node = node
-        self._crashed: list[Transaction] = []
+        self._crashed: list[tuple[Transaction, set[BranchId]]] = []
+        """The crashed transactions, with the branches that they had at that moment. A rollback in the background removes some."""
 
     @property
     def driver(self) -> PhaseTwoDriver:
@@ -53,7 +54,8 @@ class Transactions:
         transaction = next((each for each in self.begun if each._life is life), None) if status is self.crash_at else None
         if transaction is not None and self.crash_label in (None, transaction._registrar.label):
             self.crash_at = None
-            self._crashed.append(transaction)
+            held = {BranchId(transaction.log.id, transaction.gid, branch) for branch in transaction.branches}
+            self._crashed.append((transaction, held))
             life.status = Status.IN_DOUBT
             life.scopes.advance(Stage.REVOKED)
             transaction.log.own_outcomes.pop(transaction.gid, None)
@@ -61,7 +63,7 @@ class Transactions:
                 transaction.outcome = Outcome.COMMITTED
             elif status is Status.DECIDING:
                 transaction.log.spawn(transaction.abandon())  # A database rolls back the unprepared work of a process that has died.
-            transaction.participants.finishing |= _branch_ids(transaction)  # The worker ignores the orders for these branches.
+            transaction.participants.finishing |= held  # The worker ignores the orders for these branches.
             raise SimulatedCrash(f"the test has crashed transaction {transaction.gid}")
 
     async def recover(self, timeout_s: float, advance: Callable[[int], Awaitable[None]]) -> None:
@@ -89,8 +91,8 @@ class Transactions:
     def release_branches(self) -> None:
         """Lets the workers finish the branches of the crashed transactions."""
         while self._crashed:
-            transaction = self._crashed.pop()
-            transaction.participants.finishing -= _branch_ids(transaction)
+            transaction, held = self._crashed.pop()
+            transaction.participants.finishing -= held
 
     def _unfinished_work(self, gid: str) -> Iterator[str]:
         record = self.driver.machine.unfinished.get(gid)
@@ -107,7 +109,3 @@ class Transactions:
             return "needs a running Coordinator that has declared it"
         attempts = self.driver.attempts(gid, branch.id)
         return f"failed with {attempts.error}" if attempts is not None and attempts.error else "is unfinished"
-
-
-def _branch_ids(transaction: Transaction) -> set[BranchId]:
-    return {BranchId(transaction.log.id, transaction.gid, branch) for branch in transaction.branches}

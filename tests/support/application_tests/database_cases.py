@@ -1,6 +1,7 @@
 """Transactions in a database that outlives the cluster of each test, and in a web application that runs in another thread."""
 
 import os
+import time
 
 import pytest
 from anyio.from_thread import start_blocking_portal
@@ -36,6 +37,20 @@ def test_rows_and_messages_agree_after_a_crash(quorate_cluster, declared, point,
     with database.engine.begin() as connection:
         assert [1] * count == connection.scalars(text("SELECT id FROM orders")).all() == quorate_cluster.messages("orders")
     assert [Outcome.COMMITTED if count else Outcome.ROLLED_BACK] == quorate_cluster.outcomes()
+
+
+def test_recovery_may_begin_after_the_database_has_rolled_back(quorate_cluster):
+    coordinator = Coordinator(ENDPOINTS)
+    database = coordinator.database("shop", URL, mode="local")
+    with quorate_cluster.crash_transaction("before_decision"), coordinator.begin() as transaction:
+        with database.session() as session:
+            session.execute(text("SELECT 1"))
+        transaction.send("orders", 1)
+    while "shop" in quorate_cluster._transactions.begun[0].branches:
+        time.sleep(0.01)
+    quorate_cluster.recover()
+    database.engine.dispose()
+    assert ([Outcome.ROLLED_BACK], []) == (quorate_cluster.outcomes(), quorate_cluster.messages("orders"))
 
 
 served = transactions.Coordinator(ENDPOINTS)
