@@ -20,6 +20,7 @@ from quorate.transactions.commands import RESOLVED, AlreadyDecided, ShowResult
 from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
 from quorate.transactions.records import AS_DECIDED, COMMITTED, Mode, State
 from quorate.transactions.resources import BranchId, DatabaseResource
+from quorate.transactions.status_report import REASSIGNMENT_ADVICE, PendingBranch
 
 SCAN_INTERVAL_S = 2.0
 """The interval at which a database's unfinished branches are listed, and at which an unreachable database is opened again."""
@@ -129,19 +130,32 @@ class Recovery(BackgroundService):
 
     async def _watch_for_moves(self) -> None:
         """Warns of branches that wait for a database like this process's. A move involves a restart, so the checks become rare."""
-        delay_s, participants = SCAN_INTERVAL_S, self._participants
+        delay_s = SCAN_INTERVAL_S
         while await self._pause(delay_s):
             delay_s = min(2 * delay_s, CLEANUP_INTERVAL_S)
             with suppress(QuorateError):
                 report = await self._log.unfinished_report("", EXAMINED_MAX, CALL_TIMEOUT_S)
-                names = {f"database {each.name}" for each in participants.databases if participants.is_open(each)}
-                names |= {f"action {name}" for name in participants.actions} if names else set()
                 for each in report.shown:
                     for pending in each.awaited:
-                        if pending.worker_count == 0 and pending.participant in names and _IDENTITY.search(pending.error):
+                        if pending.worker_count == 0 and self._has_other_identity(pending):
                             gid, outcome = each.transaction.gid, "committed" if each.transaction.state == COMMITTED else "rolled-back"
                             command = shlex.join(("quorate", "transactions", "resolve", gid, pending.branch, outcome, "--reason", "moved"))
                             warn_once(f"{pending.participant} has waiting branches: {pending.reason}. {MOVED}", gid=gid, command=command)
+
+    def _has_other_identity(self, pending: PendingBranch) -> bool:
+        """Returns True if the branch needs another identity than its database has here.
+
+        That no process offers the branch proves nothing, because the leader may not have heard of this process yet.
+        """
+        participants, (kind, _, name) = self._participants, pending.participant.partition(" ")
+        if kind == "action" and name in participants.actions:
+            name = participants.actions[name].database  # A saga step has none, and its unnamed service is known by all its databases.
+        elif kind != "database":
+            return False
+        databases = [each for each in participants.databases if name in ("", each.name)]
+        needed = REASSIGNMENT_ADVICE.sub("", pending.error)  # The advice names this process's identities.
+        is_comparable = _IDENTITY.search(needed) is not None and all(map(participants.is_open, databases))
+        return is_comparable and any(each.identity not in needed for each in databases)
 
     async def _keep_cleaning(self, database: DatabaseResource) -> None:
         while True:

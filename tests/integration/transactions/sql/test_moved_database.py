@@ -1,5 +1,6 @@
 """A process whose database has moved says why a rollback waits, and its advice works."""
 
+import asyncio
 import shlex
 from contextlib import nullcontext
 from pathlib import Path
@@ -11,6 +12,8 @@ from quorate import Client
 from quorate.transactions import Coordinator, Outcome
 from quorate.transactions.administration import Administration
 from quorate.transactions.client import recovery
+from quorate.transactions.client.worker import Worker
+from quorate.transactions.log import CoordinatorLog
 from tests.support.transactions.services import cluster, new_stock, only_connected, stock_of, until_ended
 from tests.support.waiting import PATIENCE_S, until
 
@@ -59,5 +62,15 @@ async def test_a_moved_database_is_reported(cluster: Client, tmp_path: Path, kin
     assert shlex.join(["quorate", "transactions", "resolve", gid, waiting.branch, "rolled-back", "--reason"]) in caplog.text
 
     new.rename(old)
+    caplog.clear()
+    with monkeypatch.context() as patch:  # The leader has not heard of the process yet, as after a restart or an election.
+        reports, report = [], CoordinatorLog.unfinished_report
+        patch.setattr("quorate.logs._warned", set())
+        patch.setattr(CoordinatorLog, "unfinished_report", lambda *arguments: reports.append(None) or report(*arguments))
+        patch.setattr(Worker, "_subscribe", lambda worker: worker.is_registered.set() or asyncio.Event().wait())
+        async with application(old)[0]:
+            await until(lambda: len(reports) > 1)
+    assert "has waiting branches" not in caplog.text
+
     async with only_connected(cluster, application(old)[0]):
         assert (Outcome.ROLLED_BACK, 10) == (await until_ended(cluster, gid), await stock_of(url))
