@@ -336,13 +336,20 @@ class SagaStep(CompensableAction[P, T]):
             branches.life.mark_last_step(self.described(args, kwargs))
         return result
 
-    async def call_once(self, args: Sequence[object], kwargs: Mapping[str, object], on_overdue: Callable[[str], object] | None = None) -> T:
+    async def call_once(
+        self,
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+        on_overdue: Callable[[str], object] | None = None,
+        *,
+        is_apart: bool = False,
+    ) -> T:
         """Calls the function within its timeout. A thread cannot be interrupted, so `on_overdue` receives the message instead.
 
         :meta private:
         """
         if (timeout_s := self._retries.timeout_s) is None:
-            return await self.function(*args, **kwargs)
+            return await self.function.call(tuple(args), dict(kwargs), is_apart=is_apart)
         message = f"{self.name} timed out after {timeout_s:g} s"
 
         def report() -> None:
@@ -353,7 +360,7 @@ class SagaStep(CompensableAction[P, T]):
 
         timer = asyncio.get_running_loop().call_later(timeout_s, report)
         try:
-            return await self.function.call(tuple(args), dict(kwargs), timeout_s=timeout_s)
+            return await self.function.call(tuple(args), dict(kwargs), timeout_s=timeout_s, is_apart=is_apart)
         except TimeoutError as error:
             if error.args or asyncio.get_running_loop().time() < timer.when():
                 raise

@@ -83,11 +83,18 @@ class Function(Generic[T]):
         """Calls the function once. A thread cannot be interrupted, so a cancellation propagates only after the thread has returned."""
         return await self.call(args, kwargs)
 
-    async def call(self, args: "tuple[object, ...] | list[object]", kwargs: dict[str, object], *, timeout_s: float | None = None) -> T:
+    async def call(
+        self,
+        args: "tuple[object, ...] | list[object]",
+        kwargs: dict[str, object],
+        *,
+        timeout_s: float | None = None,
+        is_apart: bool = False,
+    ) -> T:
         """Calls the function, and raises TimeoutError if the part of the call that runs on the event loop takes longer than `timeout_s`.
 
         The timeout does not apply to time spent in a worker thread. A thread cannot be interrupted, so a timeout would only discard the
-        result and cause the function to be called again.
+        result and cause the function to be called again. With `is_apart`, the part on the event loop has a task of its own.
         """
         if self._refusal:
             raise BadRequest(self._refusal)
@@ -96,6 +103,7 @@ class Function(Generic[T]):
             result: object = call() if self._runs_on_loop else await self._call_in_thread(call)
             if inspect.isawaitable(result):
                 self._runs_on_loop = True
+                result = _await_apart(result) if is_apart else result
                 if timeout_s is None:
                     return cast(T, await result)
                 async with timeout_after(timeout_s):
@@ -142,6 +150,29 @@ class Function(Generic[T]):
             f"{self._role} receives an AsyncSession, but {self.name} is a synchronous function; declare it with `async def` and await the "
             f"session's methods, or call synchronous ORM code from it with `await session.run_sync(...)`"
         )
+
+
+async def _await_apart(work: Awaitable[T]) -> T:
+    """Awaits the work in another task, so that only a cancellation from outside raises the caller's `cancellation_count()`.
+
+    Before Python 3.13, a TaskGroup that has failed leaves that count raised, and a timeout would then look like a request to stop.
+    """
+
+    async def outcome() -> tuple[T | None, BaseException | None]:
+        try:
+            return await work, None
+        except BaseException as error:  # A task's SystemExit would end the event loop.
+            return None, error
+
+    try:
+        result, error = await asyncio.create_task(outcome())
+    except asyncio.CancelledError:
+        if inspect.iscoroutine(work):  # It may not have begun.
+            work.close()
+        raise
+    if error is not None:
+        raise error
+    return cast(T, result)
 
 
 def as_function(function: Callable[..., Awaitable[T]] | Callable[..., T], *, role: str, takes_session: bool = False) -> Function[T]:

@@ -187,7 +187,7 @@ class ExternalAttempt(ActionAttempt):
             self._journal.unreported = self._branch
         try:
             with self._life.work_span("action", self._action.name, "saga"), with_branch_key(self._id), running_step(self._writes):
-                value = self._encode(await self._action.call_once(args, kwargs, self._on_overdue))
+                value = self._encode(await self._action.call_once(args, kwargs, self._on_overdue, is_apart=True))
         finally:
             if self._abandoning is not None:
                 await cancel_all(self._abandoning)

@@ -88,6 +88,9 @@ POPULATIONS = {
         engine="fastpaxos"
     ),
     "a run becomes stuck in the overdraft": STUCK_IN_OVERDRAFT,
+    "a step hangs after it has caught the failure of a TaskGroup": orders(
+        QUICK._replace(attempts=2, timeout_s=1), count=1, first=flawed(Flaw.HANGS)._replace(flaw_count=9)
+    ),
     "an old worker declines a run that kills the new ones": with_releases(
         orders(QUICK, count=0, first=flawed(Flaw.KILLS), slots=(1, 1)), Release.NEW, Release.DEFECTIVE
     ),

@@ -1,6 +1,7 @@
 """Only the application's own refusal rolls a durable saga back. An open circuit breaker or an overloaded node is an ordinary failure."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -8,7 +9,7 @@ from quorate.errors import BadRequest, Forbidden, Overloaded, from_wire, own_ref
 from quorate.primitives.errors import LOCAL_REJECTIONS, Busy
 from quorate.transactions import Closed, DuplicateTransaction, Refused, RolledBack, RollingBack, detached
 from quorate.transactions.actions.failures import Failure, failure_of
-from tests.deterministic.transactions.sagas.service import fail, in_turn, reached, shop, with_runner
+from tests.deterministic.transactions.sagas.service import fail, in_turn, reached, shop, with_runner, with_steps
 
 __all__ = ["shop"]
 
@@ -166,6 +167,33 @@ async def test_a_step_that_awaits_a_cancelled_task_has_failed_and_is_retried(sho
             await shop.book()
 
     assert ["book", "book"] == shop.calls
+
+
+async def catch_a_failed_task_group():
+    """Before Python 3.13, this leaves the task with a cancellation that was never withdrawn."""
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail(OSError("down")))
+
+
+async def cancel_own_task():
+    asyncio.current_task().cancel()
+    await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize(
+    ("ending", "text"),
+    [(lambda: asyncio.sleep(60), "timed out after 2 s"), (await_a_cancelled_task, "CancelledError"), (cancel_own_task, "CancelledError")],
+    ids=["hangs", "awaits a cancelled task", "cancels itself"],
+)
+@with_steps(attempts=2, timeout=2)
+async def test_a_cancellation_inside_a_durable_step_is_not_taken_for_a_shutdown(shop, ending, text):
+    shop.step = in_turn(lambda _: catch_a_failed_task_group(), lambda _: ending())
+
+    with pytest.raises(RolledBack, match=text):
+        await (await shop.start(lambda _: shop.book())).result(timeout=10)
+
+    assert ["book", "book", "cancel None"] == shop.calls
 
 
 @with_runner

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -44,6 +45,17 @@ def signal_names(step: Step, step_index: int, round_index: int) -> list[str]:
     if step.kind is Kind.WAIT:
         return [f"approved {step_index}.{round_index}"]
     return [f"{('paid', 'returned')[(round_index + index) % 2]} {step_index}" for index in range(RECEIVED_COUNT)]
+
+
+async def _catch_a_failed_task_group() -> None:
+    """Before Python 3.13, this leaves the task with a cancellation that was never withdrawn."""
+
+    async def fail() -> None:
+        raise OSError("down")
+
+    with suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
 
 
 class Member(ServiceProcess):
@@ -153,6 +165,8 @@ class Member(ServiceProcess):
         try:
             if flaw is not Flaw.REFUSES:
                 self.record(run, position, What.EFFECT, value)
+            if flaw is Flaw.HANGS and step.attempts:
+                await _catch_a_failed_task_group()
             await asyncio.sleep(FOR_EVER_S if flaw is Flaw.HANGS else step.seconds)
             if flaw in (Flaw.CRASHES, Flaw.KILLS):
                 await self._world.crash(self, run, position)
