@@ -102,7 +102,10 @@ class FaultObserver:
             self._heard_ns[name] = now_ns
             self._unresponsive.discard(name)
             self._record(Observation(place, now_ns, now_ns, []))
-        elif name not in self._unresponsive:
+            return
+        if name in self._connections:
+            self._connections[name].close()  # TCP's backoff would keep this connection silent long after the network has recovered.
+        if name not in self._unresponsive:
             self._unresponsive.add(name)  # One timeout can also mean that this process was held up.
         elif now_ns - heard_ns >= SILENCE_S * NS_PER_S:
             silence = Sighting(SILENT, "", f"{name or 'the fault proxy'} did not respond to the run", (name,) if name else ())
