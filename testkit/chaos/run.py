@@ -357,12 +357,7 @@ class ChaosRun:
         of its own.
         """
         others = self._workload.bands
-        planned = tuple(
-            recording.without_catching_up(
-                recording.from_first_effect(band, self._observer.timelines), self._fault_plan.injections.get(band.id), self._began_ns
-            )
-            for band in self._fault_plan.bands
-        )
+        planned = tuple(recording.from_first_effect(band, self._observer.timelines) for band in self._fault_plan.bands)
         return tuple(sorted((*planned, *others), key=lambda band: band.start_ms)) if others else planned
 
     @property
@@ -380,6 +375,7 @@ class ChaosRun:
         # The recovery from a fault is part of the test, but the time after an early end is not.
         tested = [seen if seen.planned_end_ms else band for band, seen in zip(bands, observed, strict=True)]
         during = responsive_fault_intervals(names, tested, self._fault_plan.severing, self._phase_interval("faults"))
+        excused = [recording.without_catching_up(band, self._fault_plan.injections.get(band.id), self._began_ns) for band in bands]
         expect = self._options.scenario.expect
         deadline_ms = expect.recover_within * self._cluster.election_timeout_ms
         writes = [seen for seen in meter if seen.is_write]
@@ -399,7 +395,7 @@ class ChaosRun:
             majority_ms=sum(end - start for start, end in during),
             acknowledged_after=meter.acknowledged_within([self._phase_interval("after")]),
             hot_key=self._options.scenario.load.hot > 0,
-            stalls=tuple(stalls(asked, answered, required_intervals(names, bands, phases), deadline_ms)),
+            stalls=tuple(stalls(asked, answered, required_intervals(names, excused, phases), deadline_ms)),
             deadline_ms=deadline_ms,
             elections_ms=tuple(elections(recording.roles(self._observer), faulty)) if expect.stable_leader else (),
             # Other workloads have operations that may fail on a healthy cluster, and an interruption cancels the writes in progress.
