@@ -14,7 +14,7 @@ from quorate.protocols.engines import ENGINES
 from quorate.testkit.chaos import record
 from tests.full.docker.compose import TEST_S, Compose, missing, remove_image
 from tests.support.documentation.pages import blocks, page
-from tests.support.older_release import extract_older_release
+from tests.support.older_release import LATEST_RELEASE, RELEASE_0_4, extract_older_release
 from tests.support.paths import ROOT
 from tests.support.runs import require_passed
 
@@ -117,8 +117,9 @@ def test_a_user_with_only_docker_can_run_chaos(compose, tmp_path):
     assert "--proxy proxy:8474" in compose.shell("docker compose exec -T n1 quorate chaos heal", code=2)
 
 
-def test_volumes_of_release_0_4_open_and_each_engine_keeps_its_data(project, tmp_path):
-    extract_older_release(tmp_path, commit="7f293b63")
+@pytest.mark.parametrize("commit", [LATEST_RELEASE, pytest.param(RELEASE_0_4, marks=pytest.mark.exhaustive)])
+def test_volumes_of_an_older_release_open_and_each_engine_keeps_its_data(project, tmp_path, commit):
+    extract_older_release(tmp_path, commit=commit)
     older = f"{project.project}:older"
     try:
         project.shell(f"QUORATE_IMAGE={older} docker compose --file {tmp_path}/docker-compose.yml up --build --detach")
