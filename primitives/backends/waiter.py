@@ -28,7 +28,8 @@ SETTLED_MS = 1_000
 A lock that is released sooner avoids the cost of both the write and the watch.
 """
 CLOSED = "was still held when its client or backend was closed"
-FORCE_RELEASED = "was force-released by an operator"
+FORCE_RELEASED = "was force-released by an operator, or its lease ended early"
+"""A holder cannot tell the two apart. A lease ends early if it is revoked, or if the leader's clock jumps forward."""
 
 DESCRIPTION_START = b'{"who": '
 """The prefix of every contender's JSON description."""

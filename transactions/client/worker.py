@@ -202,7 +202,8 @@ class Worker:
                 state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit, is_own=False)
                 span.end("heuristic" if state is BranchState.HEURISTIC else None)
         except Exception as error:
-            application_logger().warning("could not finish a branch yet", gid=gid, branch=branch.id, reason=error_text(error))
-            await self._log.failed(gid, branch.id, f"{type(error).__name__}: {error_text(error)}")
+            reason = f"{type(error).__name__}: {error_text(error)}"
+            application_logger().warning("could not finish a branch yet", gid=gid, branch=branch.id, reason=reason)
+            await self._log.failed(gid, branch.id, reason)
         else:
             await self._log.report(gid, branch, state, note, commit=commit)

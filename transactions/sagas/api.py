@@ -260,7 +260,8 @@ class SagaRun(Generic[T]):
                 raise TimeoutError(f"run {run.key} did not end within {timeout:g} s, and is {state}{advice}") from None
         if run.is_mixed:
             cause = "was ended by an operator" if run.decision == COMMITTED else "was rolled back, but not all of its actions were undone"
-            raise Mixed(f"run {run.key} {cause}: {run.reason or 'an action was not confirmed'}", gid=run.gid)
+            advice = "" if run.state == RunState.ENDED else f"; see `quorate transactions show {run.gid}`"
+            raise Mixed(f"run {run.key} {cause}: {run.reason or 'an action was not confirmed'}{advice}", gid=run.gid)
         if run.decision != COMMITTED:
             raise RolledBack(f"run {run.key} was rolled back: {run.reason}", gid=run.gid)
         result: T = decode(run.result)

@@ -1,5 +1,6 @@
 """The tutorial's programs run in order, as a reader types them, and print what the page shows."""
 
+import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -12,8 +13,8 @@ from tests.support.waiting import wait_until
 
 __all__ = ["tour"]
 
-OBSERVATIONS = ("sleep ", "quorate transactions")
-"""The commands that show the result of background work begin like this. The test repeats them instead of sleeping."""
+SLEEP = re.compile(r"^sleep \d+; ")
+"""A command that shows the result of background work begins with a sleep. The test repeats the command instead."""
 SIGNALS = {"kill $!": signal.SIGTERM, "kill -9 $!": signal.SIGKILL}
 
 
@@ -35,7 +36,7 @@ def run(step: Step, tour: Tour, jobs: list[subprocess.Popen]) -> str:
         jobs[-1].send_signal(SIGNALS[step.command])
         jobs[-1].wait(COMMAND_S)
         return ""
-    command = step.command.removeprefix("sleep 5; ")
+    command = SLEEP.sub("", step.command)
     if "wait $!" in command:
         command = command.replace("wait $!", f"(exit {jobs[-1].wait(COMMAND_S)})")
     return tour.run(f"exec 2>>errors.log; {command}")
@@ -48,7 +49,7 @@ def test_every_step_of_the_tutorial_prints_what_the_page_shows(tour: Tour, jobs:
             (tour.folder / step.command).write_text(step.program, "utf-8")
             continue
         compared = shape if step.varies else str
-        if step.command.startswith(OBSERVATIONS):
+        if SLEEP.match(step.command):
             wait_until(lambda: compared(step.output) == compared(run(step, tour, jobs)), step.output)  # noqa: B023
             continue
         output = run(step, tour, jobs)

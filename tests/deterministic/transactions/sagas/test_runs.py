@@ -9,7 +9,7 @@ import pytest
 from quorate.errors import Unavailable
 from quorate.transactions import Closed, Mixed, Outcome, Refused, RolledBack, UnknownRun
 from quorate.transactions.coordinator.sagas import summary
-from quorate.transactions.records import GROUP
+from quorate.transactions.records import GROUP, State
 from quorate.transactions.sagas.commands import Intervention
 from tests.deterministic.transactions.sagas.service import Service, fail, in_turn, reached, shop, with_runner
 from tests.support.tracing import recording
@@ -151,8 +151,10 @@ async def test_an_operator_grants_new_attempts_or_ends_a_committed_run_as_mixed(
 async def test_rolling_back_a_step_without_a_compensation_is_mixed(shop):
     run = await shop.start(in_turn(lambda _: shop.book(1), lambda _: shop.ship(), lambda _: fail(Refused("too late"))))
 
-    with pytest.raises(Mixed, match="not all of its actions were undone: too late"):
+    with pytest.raises(Mixed, match="not all of its actions were undone: too late; see `quorate transactions show ") as mixed:
         await run.result()
+    shown = await shop.log.log.show(mixed.value.details["gid"])
+    assert ["ship.2"] == [branch.id for branch in shown.branches if branch.contradicts(State.ROLLED_BACK)]
     assert ["book", "ship", "cancel 1"] == shop.calls
 
 
