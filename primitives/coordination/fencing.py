@@ -28,7 +28,8 @@ NO_TRANSACTION = "claim_token needs an open transaction, because the rows must s
 _CLAIM = "quorate_claim"
 """The execution option that marks the query of a claim."""
 _ROUTINES = (
-    "SELECT routine_name, routine_definition FROM information_schema.routines WHERE routine_name IN ({}) AND routine_schema <> 'sys'"
+    "SELECT routine_schema, routine_schema = DATABASE(), routine_name, routine_definition FROM information_schema.routines "
+    "WHERE routine_name IN ({}) AND routine_schema <> 'sys'"
 )
 
 
@@ -83,17 +84,21 @@ def claim(rows: Any, token: int, on: Any, column: str) -> None:
 def _wait_in_innodb(sql: str, parameters: object, run: Callable[[str, Any], Sequence[Any]]) -> None:
     """Acquires the locks of a SELECT ... FOR UPDATE without a snapshot. `run` runs a statement with parameters and returns its rows."""
     run(f"SET @quorate_claimed = (SELECT COUNT(*) FROM ({sql}\n) AS claimed)", parameters)
-    code, known = sql, set[str]()  # In MySQL, the query for routines fixes the snapshot too, so it comes second.
-    while names := tuple(set(re.findall(r"([\w$]+)`?\s*\(", code)) - known):
-        known.update(names)
-        routines = run(_ROUTINES.format(", ".join(["%s"] * len(names))), names)
+    code, known = sql, set[tuple[str, str]]()  # In MySQL, the query for routines fixes the snapshot too, so it comes second.
+    while names := tuple(set(re.findall(r"([\w$]+)`?\s*\(", code))):
+        found = run(_ROUTINES.format(", ".join(["%s"] * len(names))), names)
+        # A routine of another database can be called only if the query, or a routine that it calls, names that database.
+        routines = {(name, definition) for schema, is_own, name, definition in found if is_own or schema.lower() in code.lower()} - known
+        if not routines:
+            return
+        known |= routines
         for name, definition in routines:
             if not definition or re.search(r"(?i)\bSELECT\b", definition):
                 raise BadRequest(
                     f"rows calls the stored routine {name}, which may read tables and would hide the commits that the claim waits for; "
                     "select the rows by their keys or with a subquery"
                 )
-        code = " ".join(definition for _, definition in routines)
+        code = " ".join([code, *(definition for _, definition in routines)])
 
 
 class _DjangoRows:

@@ -121,9 +121,7 @@ class Call(Generic[T]):
                 self.runtime.loop.wait_until_blocked()
         except BaseException as interruption:
             if not self.runtime.is_inherited:
-                if on_interrupt is not None:
-                    self.runtime.loop.call_soon_threadsafe(on_interrupt, interruption)
-                self.runtime.loop.call_soon_threadsafe(self._abandon)
+                self.runtime.loop.call_soon_threadsafe(self._abandon, on_interrupt, interruption)
                 self.wait_briefly()
             raise
         if self._error is None:
@@ -168,8 +166,10 @@ class Call(Generic[T]):
         self._task, self._is_done = None, True
         self._finish()
 
-    def _abandon(self) -> None:
-        self._is_abandoned = True
+    def _abandon(self, on_interrupt: OnInterrupt, interruption: BaseException) -> None:
+        self._is_abandoned = True  # The rollback that `on_interrupt` starts must not offer its handlers to the thread that has left.
+        if on_interrupt is not None:
+            on_interrupt(interruption)
         if self._callback is not None:
             self._callback.finish(error=Unavailable("the function was interrupted in the thread that called it"))
         if self._is_done or not self._is_served:  # The thread may have been interrupted before it could start the call.

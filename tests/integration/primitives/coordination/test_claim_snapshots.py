@@ -140,6 +140,24 @@ async def test_a_stored_function_is_refused_only_if_it_can_read_a_table(request,
     await engine.dispose()
 
 
+@pytest.mark.parametrize("kind", ["mariadb", pytest.param("mysql", marks=pytest.mark.full)])
+async def test_a_stored_function_of_another_database_counts_only_if_the_query_can_call_it(request, kind):
+    engine, other = [await new_engine(request.getfixturevalue(kind)) for _ in range(2)]
+    async with other.begin() as db:
+        await db.exec_driver_sql("CREATE FUNCTION owner_id() RETURNS INT DETERMINISTIC RETURN (SELECT MIN(account_id) FROM line)")
+        await db.exec_driver_sql("CREATE FUNCTION delegate() RETURNS INT DETERMINISTIC RETURN owner_id()")
+    async with engine.begin() as db:
+        await db.exec_driver_sql("CREATE FUNCTION owner_id() RETURNS INT DETERMINISTIC RETURN 1")
+        await db.exec_driver_sql(f"CREATE FUNCTION abroad() RETURNS INT DETERMINISTIC RETURN owner_id() * {other.url.database}.delegate()")
+    async with engine.begin() as db:
+        await claim_token(ALL.where(Account.id == sa.func.owner_id()), token=TOKEN, on=db)
+        for function in getattr(sa.func, other.url.database).owner_id(), sa.func.owner_id() * sa.func.abroad():
+            with pytest.raises(BadRequest, match="stored routine owner_id"):
+                await claim_token(ALL.where(Account.id == function), token=TOKEN, on=db)
+    await engine.dispose()
+    await other.dispose()
+
+
 @on("mariadb:at", "mariadb:xa,local,action mysql postgresql sqlite:local,action,at")
 async def test_a_claim_works_in_the_session_of_every_mode(ledger, way):
     await ledger.execute("ALTER TABLE account ADD fence BIGINT")

@@ -9,13 +9,15 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
 from quorate import transactions
 from quorate.interruptions import _WatchedHandler
-from quorate.sync.bridge.calls import Channel, call_in_thread, shared_channel
+from quorate.sync.bridge.calls import Call, Channel, call_in_thread, shared_channel
+from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions import Coordinator, Outcome
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.current import current
@@ -289,3 +291,31 @@ def test_an_exit_method_that_was_never_called_does_not_end_a_transaction(coordin
     tx.__exit__(None, None, None)
 
     assert Outcome.COMMITTED == tx.outcome
+
+
+def test_an_interrupted_thread_is_offered_no_function_however_long_it_is_descheduled() -> None:
+    runtime, is_interrupted, threads, errors = current_runtime(), asyncio.Event(), [], [KeyboardInterrupt()]
+
+    async def roll_back() -> None:
+        with suppress(asyncio.CancelledError):
+            await is_interrupted.wait()
+        await call_in_thread(lambda: threads.append(threading.current_thread()))
+
+    async def run_other_tasks() -> None:
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+    def post_and_wait(*callback) -> None:
+        runtime.loop.call_soon_threadsafe(*callback)
+        asyncio.run_coroutine_threadsafe(run_other_tasks(), runtime.loop).result()
+        if errors:
+            raise errors.pop()
+
+    runtime.prepare_call()
+    call = Call(runtime, roll_back)
+    loop = SimpleNamespace(call_soon_threadsafe=post_and_wait)
+    call.runtime = SimpleNamespace(loop=loop, is_inherited=False, spawn=runtime.spawn)
+    with pytest.raises(KeyboardInterrupt):
+        call.wait(Call.start_task, on_interrupt=lambda _: is_interrupted.set())
+
+    wait_until(lambda: threads, "a worker thread runs the function")
