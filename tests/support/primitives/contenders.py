@@ -18,7 +18,7 @@ from typing import NamedTuple
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from quorate import Busy, Election, Grant, Lock, LockLost, OncePerPeriod, Semaphore, SqlBackend, Unavailable, claim_token
+from quorate import Busy, Election, Grant, Lock, LockLost, OncePerPeriod, Semaphore, SqlBackend, Unavailable, Uncertain, claim_token
 from quorate.primitives.backends.sql.wait_queue import Entry
 from quorate.sql_engines import make_engine
 
@@ -230,7 +230,10 @@ class _Program:
         async def job() -> None:
             self.log("ran", name, number)
 
-        await job()
+        try:
+            await job()
+        except Uncertain as error:  # The server was away until the lock expired, so the record was not confirmed.
+            self.log("failed", name, str(error))
 
 
 async def open_accounts(url: str) -> AsyncEngine:
