@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import NullPool
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from quorate import Busy, Lock, LockRequest, Semaphore, SqlBackend, Unavailable
+from quorate import Busy, Lock, LockRequest, Semaphore, SqlBackend, Unavailable, Uncertain
 from quorate.primitives.backends.sql import dispatcher, lane, wait_queue
 from quorate.primitives.backends.sql.link import DATABASES
 from quorate.primitives.backends.sql.tables import counter_of, key_of
@@ -126,6 +126,20 @@ async def test_the_record_of_a_job_is_written_after_a_restart_that_its_lock_surv
 
     assert await writing
     assert {name: "succeeded"} == await records.read(name)
+    await hold.release()
+
+
+@on("postgresql-psycopg", only=SERVERS)
+async def test_the_record_of_a_job_is_uncertain_after_an_outage_that_outlasts_its_lock(sql_world, name, monkeypatch):
+    backend = await connected(sql_world)
+    hold, [relay] = await backend.acquire(lock(name)), sql_world.relays[backend]
+    port, relay.target = relay.target, reserved_port()
+    relay.lose(Lost.REQUEST, "quorate_runs")
+
+    with monkeypatch.context() as patch, pytest.raises(Uncertain, match="did not confirm the record"):
+        patch.setattr(type(hold), "_left_ms", 100)
+        await backend._job_records().write(name, "succeeded", hold)
+    relay.target = port
     await hold.release()
 
 
