@@ -21,8 +21,6 @@ from tests.support.redis_topologies import command
 
 __all__ = ["own_redis", "postgresql", "redis_server", "url"]
 
-pytestmark = pytest.mark.extras
-
 CENTURY = "5200w"
 LINES = ["lock a -- true", "lock a --once-per 1d -- true", "elect a -- true", "elect a --watch", "locks", "locks --break a", "runs"]
 
