@@ -30,17 +30,16 @@ async def dead_letters(shop: Connections) -> list[bytes]:
 @pytest.mark.parametrize(("key", "attempts"), [(None, 3), ("one", 3), (None, 1), ("one", 1)])
 async def test_an_outage_with_an_unknown_error_makes_no_dead_letters(shop: Connections, key: str | None, attempts: int) -> None:
     async def answer(body: object) -> None:
-        if is_down:
+        # The outage ends with an attempt of the oldest message. If it ended during a lookahead, the messages that had just failed could not
+        # be told from bad ones (see `FailureClassifier.take_lookahead`).
+        if body != "before" and receiver.attempts[0] <= 2 * attempts + 1:
             raise RuntimeError("503 Service Unavailable")
 
-    is_down, receiver = False, Receiver(answer)
+    receiver = Receiver(answer)
     async with relaying(shop, receiver, RelaySettings(attempts, lease_s=60, backoff_s_max=0.01)) as outbox:
         await send(outbox, shop, "before")
         await receiver.until_received("before")
-        is_down = True
         await send(outbox, shop, *range(10), key=key)
-        await until(lambda: receiver.attempts[0] > 2 * attempts)
-        is_down = False
         await until_empty(shop)
 
     assert [] == await dead_letters(shop)
