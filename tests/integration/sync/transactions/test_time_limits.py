@@ -115,7 +115,8 @@ def test_a_limit_that_expires_before_the_decision_rolls_back(coordinator: Coordi
     async def prepare_slowly(context: Branches) -> None:
         await prepare(context)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGVTALRM)
-        await until(lambda: context.failure is not None, "the thread is interrupted")
+        await until(lambda: context.life.scopes.failure is not None, "the thread is interrupted")
+        calls.append("prepared")  # An error in this function would cause a rollback too.
 
     @coordinator.action
     def charge() -> None: ...
@@ -126,7 +127,7 @@ def test_a_limit_that_expires_before_the_decision_rolls_back(coordinator: Coordi
         charge()
 
     wait_until(lambda: tx.outcome is Outcome.ROLLED_BACK, "the transaction is rolled back")
-    assert ["refund"] == calls
+    assert ["prepared", "refund"] == calls
 
 
 @pytest.mark.full
