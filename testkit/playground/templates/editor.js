@@ -1,13 +1,24 @@
 // The controls of the live page. Each one turns into a scenario command, which the server runs.
 
+const ATTEMPTS_MAX = 10;
+const RETRY_MS = 100;
 const {protocols, order, lessons} = data.catalogue;
 const engineOf = (variant) => variant.split(":")[0];
 const option = (value, label, attributes = {}) => html("option", {value, ...attributes}, label);
 const scriptOf = (steps) => ({title: recording.title, variants: recording.variants, steps: steps.map(({commands, caption}) => ({commands, caption}))});
 
+// Chromium aborts requests whenever a network interface changes, as when a container starts. Every request can safely be repeated.
+async function send(path, options) {
+  for (let attempt = 0; attempt < ATTEMPTS_MAX; attempt++) {
+    const response = await fetch(path, options).catch(() => sleep(RETRY_MS));
+    if (response) return response;
+  }
+  throw new Error("The playground has stopped. Run `quorate playground` again.");
+}
+
 async function post(path, body) {
   const options = {method: "POST", headers: {"Content-Type": "application/json"}, body: JSON.stringify(body), referrerPolicy: "same-origin"};
-  const response = await fetch(path, options).catch(() => { throw new Error("The playground has stopped. Run `quorate playground` again."); });
+  const response = await send(path, options);
   if (!response.ok) throw new Error(await response.text());
   return response;
 }

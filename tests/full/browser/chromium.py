@@ -14,6 +14,8 @@ from pathlib import Path
 from shutil import which
 from typing import Any, NamedTuple
 
+from tests.support.waiting import wait_until
+
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 OPEN_S = 120
 """Far longer than opening a page takes on a busy machine."""
@@ -126,6 +128,14 @@ class Phone:
                 break
         assert "errorText" not in answer, answer
         self.evaluate('new Promise((done) => document.readyState === "complete" ? done() : addEventListener("load", () => done()))')
+
+    def reload(self) -> None:
+        for _ in range(ATTEMPTS_MAX):
+            self.evaluate("window.isOld = true")
+            self.call("Page.reload")
+            wait_until(lambda: self.evaluate('!window.isOld && document.readyState === "complete"'), "the page is reloaded")
+            if self.evaluate("location.protocol") != "chrome-error:":
+                break
 
     def evaluate(self, script: str) -> Any:
         answer = self.call("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)

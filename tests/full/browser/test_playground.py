@@ -277,10 +277,21 @@ def test_a_run_is_saved_reopened_and_replayed_offline_with_its_values_as_text(pa
 def test_a_reload_continues_the_run_and_another_engine_does_not_inherit_a_lesson(page):
     page.choose("lesson", "2pc-blocking")
     page.press("ArrowRight", "ArrowRight")
-    page.evaluate("window.isOld = true")
-    page.tab.call("Page.reload")
-    wait_until(lambda: page.evaluate("!window.isOld && document.getElementById('counter')?.textContent.startsWith('Step 2 of')"))
+    page.tab.reload()
+    page.settle()
+    assert page.texts("#counter")[0].startswith("Step 2 of")
     assert ["ready"] * 8 == page.roles()
 
     page.choose("engine-1", "3pc-majority")
     assert ["Step 0 of 0"] == page.texts("#counter")
+
+
+def test_an_aborted_request_is_repeated_and_a_stopped_server_is_reported(page):
+    with command("--no-browser", "--json") as process:
+        page.tab.open(json.loads(process.stdout.readline())["url"])
+        page.evaluate("const original = fetch; fetch = async () => { fetch = original; throw new TypeError('Failed to fetch'); }; 0")
+        page.press("ArrowRight")
+        assert (["Step 1 of 1"], []) == (page.texts("#counter"), page.texts("#error:not([hidden])"))
+    page.press("ArrowRight")
+
+    assert ["The playground has stopped. Run `quorate playground` again."] == page.texts("#error:not([hidden])")
