@@ -97,7 +97,8 @@ class Tour:
         if done.returncode in (Exit.UNAVAILABLE, Exit.UNCERTAIN) and done.returncode not in codes:
             raise TimedOut(f"{command} gave up: {done.stdout}{done.stderr}")
         assert done.returncode in codes, f"{command}: exit {done.returncode}\n{done.stdout}{done.stderr}"
-        return "\n".join(line.rstrip() for line in (done.stdout + done.stderr).strip("\n").splitlines())
+        errors = re.sub(r"(?m)^waiting for .*\n", "", done.stderr)  # A slow machine causes these notices.
+        return "\n".join(line.rstrip() for line in (done.stdout + errors).strip("\n").splitlines())
 
     def follow(self, name: str) -> None:
         """Runs every step of the page `name` and compares the output with what the page shows."""
