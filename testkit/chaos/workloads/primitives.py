@@ -216,11 +216,14 @@ class QueuesWorkload(PrimitivesWorkload):
         process = self._recorder.client()
         for number in range(self._load.keys):
             try:
-                async with timeout_after(timeout_s):
-                    while await self._take(self._backends[name], number, process):
-                        pass
+                while True:
+                    async with timeout_after(timeout_s):
+                        if not await self._take(self._backends[name], number, process):
+                            break
             except TimeoutError:
-                raise Unavailable(f"the final read through {name} could not drain queue {number} within {timeout_s:g} s") from None
+                raise Unavailable(
+                    f"the final read through {name} could not take a job from queue {number} within {timeout_s:g} s"
+                ) from None
 
     async def _take(self, on: Client | Backend, number: int, process: RecordedProcess) -> bool:
         """Takes and completes one job. Returns False if the queue was empty."""
