@@ -17,7 +17,7 @@ import uvloop
 
 from quorate.clock import perf_counter, sleep_blocking
 from quorate.cluster.local import LocalCluster
-from quorate.errors import QuorateError
+from quorate.errors import QuorateError, Unavailable
 from quorate.quantiles import quantile
 from quorate.testkit.chaos.workloads.workload import Workload
 from quorate.testkit.closed_loop import LoadDriver, longest_gap_ms
@@ -38,7 +38,8 @@ recorded as its failover time.
 FAILOVER_S = BEFORE_KILL_S + AFTER_KILL_S + 2.0
 """The estimated duration of a failover trial, including the restart of the killed node."""
 START_S = 3.0
-HTTP_S = 5.0
+HTTP_S = 30.0
+"""The timeout for a node's metrics. The first request waits until the node has imported its HTTP libraries."""
 COUNTERS = {
     "messages": "quorate_peer_messages_sent_total",
     "bytes": "quorate_peer_bytes_sent_total",
@@ -70,8 +71,11 @@ def counters(cluster: LocalCluster) -> dict[str, float]:
     """Returns the value of each of the COUNTERS, summed over all nodes."""
     sums = dict.fromkeys(COUNTERS, 0.0)
     for name in cluster.names:
-        with urllib.request.urlopen(f"http://{cluster.http_address(name)}/metrics", timeout=HTTP_S) as answer:
-            text = answer.read().decode()
+        try:
+            with urllib.request.urlopen(f"http://{cluster.http_address(name)}/metrics", timeout=HTTP_S) as answer:
+                text = answer.read().decode()
+        except OSError as error:
+            raise Unavailable(f"cannot read the metrics of {name}: {error}") from None
         for key, metric in COUNTERS.items():
             sums[key] += sum(float(value) for value in re.findall(rf"^{metric}(?:{{[^}}]*}})? (\S+)$", text, re.MULTILINE))
     return sums

@@ -1,20 +1,27 @@
 """`quorate compare` on real nodes: they are driven, killed and measured, and none is left behind."""
 
 import json
+import signal
 import subprocess
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from threading import Timer
 from typing import Any
 
 import pytest
 
+from quorate.cluster.local import LocalCluster
+from quorate.errors import Unavailable
+from quorate.testkit.comparison import live
 from quorate.testkit.databases.servers import PostgreSQL
 from tests.support.paths import ROOT
 
 RUN_WITHIN_S = 540.0
 ONCE = ("--rounds", "1", "--trials", "1", "--seconds", "2")
 """An engine that finishes nothing in that time is left out, so it is longer than a pause of a busy disk."""
+SLOW_IMPORT_S = 6
+"""How long a node on an overloaded machine may need to import its HTTP libraries."""
 
 
 def compared(folder: Path, *words: str) -> dict[str, Any]:
@@ -53,6 +60,19 @@ def test_live_nodes_are_measured_under_the_workload_of_a_service(tmp_path: Path)
     for in_flight in (1, 16, 64, 256):
         assert rows[f"workload.rate.{in_flight}"]["engines"]["raft"]["median"] > 0
     assert rows["workload.gap"]["engines"]["raft"]["median"] > 0
+
+
+def test_a_node_that_is_slow_to_serve_its_metrics_is_awaited_and_a_silent_one_is_named(tmp_path, monkeypatch):
+    with LocalCluster.create(tmp_path / "cluster") as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        cluster.signal("n1", signal.SIGSTOP)
+        with monkeypatch.context() as patch, pytest.raises(Unavailable, match="cannot read the metrics of n1: timed out"):
+            patch.setattr(live, "HTTP_S", 0.1)
+            live.counters(cluster)
+
+        Timer(SLOW_IMPORT_S, cluster.signal, ("n1", signal.SIGCONT)).start()
+        assert live.counters(cluster)["fsyncs"] > 0
 
 
 @pytest.mark.skipif(PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql")
