@@ -202,7 +202,7 @@ def restart_on_compiled_build(arguments: Sequence[str]) -> NoReturn:
         sys.exit("scripts/test: the compiled build failed")
     tree = built.stdout.strip()
     python = f"{tree}/environment/bin/python"
-    os.execve(python, [python, __file__, *arguments], os.environ | {"TEST_COMPILED_TREE": tree})
+    os.execve(python, [python, __file__, *arguments], os.environ | {"TEST_COMPILED_TREE": tree, "TEST_RESULTS": str(RESULTS)})
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -178,6 +178,24 @@ def test_a_marker_keeps_the_most_varied_cases(run, tmp_path, options, cases):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("options", [[], ["--compiled"]])
+def test_a_run_with_its_own_results_folder_keeps_the_results_of_others(run, tmp_path, options):
+    (tmp_path / "tests/support").unlink()
+    python = tmp_path / "tree/environment/bin/python"
+    earlier = tmp_path / "build/test-results/full.failures"
+    for path, text in {python: f'#!/bin/sh\nexec "{sys.executable}" "$@"', earlier: "a failure"}.items():
+        path.parent.mkdir(parents=True)
+        path.write_text(text)
+    python.chmod(0o755)
+    build = {"__init__.py": "", "support/__init__.py": "", "support/builds.py": f"print({str(tmp_path / 'tree')!r})"}
+
+    _, summary = run(build, *options, "tests/smoke", TEST_RESULTS="build/test-results/own")
+
+    assert "is in build/test-results/own." in summary
+    assert "a failure" == earlier.read_text()
+
+
+@pytest.mark.full
 def test_a_failure_can_be_read_before_its_stage_ends(run):
     tests = """
         from pathlib import Path
