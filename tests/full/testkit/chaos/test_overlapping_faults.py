@@ -17,6 +17,16 @@ from quorate.testkit.chaos.faults.vocabulary import parse
 from tests.support.waiting import until
 
 
+async def wait_ready_without(cluster: LocalCluster, absent: str) -> None:
+    """Waits until the other nodes lead every group. They can still report being ready just after they have lost their leader."""
+
+    def have_new_leaders() -> bool:
+        others = [status for name, status in cluster.statuses().items() if name != absent]
+        return all(each and each.ready and all(group.leader != absent for group in each.groups.values()) for each in others)
+
+    await until(have_new_leaders, "the other nodes are ready", blocking=True)
+
+
 async def test_only_one_of_two_simultaneous_faults_damages_the_same_disk(injector: FaultInjector) -> None:
     texts = "wipe-disk n2", "roll-back-disk n2"
     results = await asyncio.gather(*(injector.begin(parse(text)) for text in texts), return_exceptions=True)
@@ -42,7 +52,7 @@ async def test_a_fault_counts_the_faults_of_other_injectors_until_the_cluster_is
 
 async def test_the_disk_of_a_removed_node_can_be_wiped_but_not_copied(cluster: LocalCluster, injector: FaultInjector) -> None:
     await injector.begin(parse("remove n3"))
-    await asyncio.to_thread(cluster.wait_ready, "n1", "n2")  # The removed node may have been the leader.
+    await wait_ready_without(cluster, "n3")
 
     with pytest.raises(NotAFault, match="`remove n3` is still active"):
         await injector.begin(parse("clone n3"))
@@ -81,12 +91,8 @@ async def test_a_transfer_whose_new_leader_is_lost_at_once_names_no_node(cluster
 async def test_a_node_without_a_log_cannot_have_it_shortened(cluster: LocalCluster, injector: FaultInjector) -> None:
     [follower] = (await injector.begin(parse("kill one-follower"))).nodes
     await asyncio.to_thread(cluster.wipe, follower)
+    await wait_ready_without(cluster, follower)  # The follower may have led another group.
 
-    def have_new_leaders() -> bool:  # The follower may have led another group.
-        others = [status for name, status in cluster.statuses().items() if name != follower]
-        return all(each and each.ready and all(group.leader != follower for group in each.groups.values()) for each in others)
-
-    await until(have_new_leaders, "the other nodes are ready", blocking=True)
     with pytest.raises(NotAFault, match="has not created one yet"):
         await injector.begin(parse(f"shorten-log {follower}"))
 
@@ -103,7 +109,7 @@ async def test_the_end_of_a_kill_waits_until_a_disk_fault_has_copied_the_node(cl
 
     monkeypatch.setattr(shutil, "copytree", copy_slowly)
     kill = await injector.begin(parse("kill n2"))
-    await asyncio.to_thread(cluster.wait_ready, "n1", "n3")  # The killed node may have been the leader.
+    await wait_ready_without(cluster, "n2")
     rollback = asyncio.create_task(injector.begin(parse("roll-back-disk n2")))
     await until(lambda: copying.is_set() or (rollback.done() and rollback.result()))
     await injector.end(kill)
