@@ -56,7 +56,7 @@ def test_concurrent_runs_keep_their_guarantees_under_random_faults(seed: int) ->
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", campaign_seeds(range(40, 240), 15))
+@pytest.mark.parametrize("seed", campaign_seeds(range(40, 240), 10))
 def test_further_seeds_keep_the_guarantees_on_every_engine(seed: int) -> None:
     require_no_violation([run(generate(seed))])
 

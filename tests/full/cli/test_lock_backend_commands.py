@@ -51,6 +51,7 @@ def test_holders_exclude_others_and_are_listed_and_force_released(shell: Termina
     assert (0, "no locks are held\n", "") == shell("locks")
 
 
+@pytest.mark.exhaustive(keep=2)
 @on_each_backend
 def test_each_job_runs_once_and_is_listed(shell: Terminal) -> None:
     names = ["a", "b", "c", "d"]  # Redis Cluster stores them on several nodes.
@@ -60,6 +61,7 @@ def test_each_job_runs_once_and_is_listed(shell: Terminal) -> None:
     assert names == [run["name"] for run in shell.json("runs")["runs"]]
 
 
+@pytest.mark.exhaustive(keep=2)
 @on_each_backend
 def test_deadlocked_scripts_are_shown(shell: Terminal, tmp_path: Path) -> None:
     script = f"echo in $QUORATE_FENCE; until test -e {tmp_path}/go; do sleep 0.05; done; {' '.join(COMMAND)} lock {{}} -- true"
@@ -75,6 +77,7 @@ def test_deadlocked_scripts_are_shown(shell: Terminal, tmp_path: Path) -> None:
     assert [] == shell.json("locks")["locks"]
 
 
+@pytest.mark.exhaustive(keep=2)
 @on_each_backend
 def test_the_next_candidate_leads_when_the_leader_dies(shell: Terminal) -> None:
     watching = shell.begin("elect", "scheduler", "--watch")

@@ -17,7 +17,7 @@ VARIANTS = [
 ]
 
 
-@pytest.mark.exhaustive(keep=12)
+@pytest.mark.exhaustive(keep=8)
 @pytest.mark.parametrize(("seed", "scale", "is_secure"), VARIANTS)
 @pytest.mark.parametrize(("load", "port"), RUNS)
 async def test_a_load_causes_no_long_step_and_leaves_a_light_client_served(tmp_path, load, port, seed, scale, is_secure):

@@ -84,6 +84,7 @@ async def load_from(build: str, cluster: LocalCluster) -> AsyncIterator[None]:
         await program.wait()
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.every_engine
 @pytest.mark.parametrize(("most", "other"), [BUILDS, BUILDS[::-1]])
 async def test_snapshots_and_data_directories_pass_from_one_build_to_the_other_under_load(tmp_path, engine, most, other):
@@ -112,6 +113,7 @@ async def test_snapshots_and_data_directories_pass_from_one_build_to_the_other_u
                 await start_and_compare(name)
 
 
+@pytest.mark.exhaustive(keep=1)
 @pytest.mark.every_engine
 async def test_killing_the_leaders_of_a_mixed_cluster_loses_no_acknowledged_write(tmp_path, engine):
     """The third node changes its build at every start. The run ends with the nodes' own comparison of their state hashes."""

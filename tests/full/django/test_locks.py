@@ -145,6 +145,7 @@ with lock:
     assert project.python(JOB + source).endswith("busy\nbusy\n")
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.parametrize("runner", ["django", "pytest"])
 def test_tests_leave_the_real_database_alone(project: Project, runner: str) -> None:
     project.manage("migrate")

@@ -38,6 +38,7 @@ async def compose(shared):
         yield shared
 
 
+@pytest.mark.exhaustive(keep=6)
 @pytest.mark.parametrize(("text", "action"), ENDED_EARLY)
 async def test_a_fault_that_another_program_ends_is_noticed(compose, text, action):
     await interference.check_early_end(ComposeCluster(), ComposeCluster(), text, action, lambda: compose.run("restart", "proxy"))
@@ -48,6 +49,7 @@ async def test_a_foreign_fault_is_noticed_and_is_not_healed(compose, text, descr
     await interference.check_foreign(ComposeCluster(), ComposeCluster(), text, description)
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.parametrize(("first", "second"), LEGITIMATE)
 async def test_faults_of_one_injector_do_not_interfere_with_each_other(compose, first, second):
     await interference.check_legitimate(ComposeCluster(), first, second)

@@ -39,6 +39,7 @@ def take_turns():
 """
 
 
+@pytest.mark.exhaustive(keep=18)
 @EVERY_SERVER
 @pytest.mark.parametrize("holder", HOLDERS)
 def test_exit_releases_a_lock_silently(site: Site, start: Start, name: str, holder: str) -> None:

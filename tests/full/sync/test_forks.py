@@ -206,6 +206,7 @@ def test_the_death_of_a_parent_frees_its_lock_although_its_child_lives(site: Sit
     assert "True" == program.hear()
 
 
+@pytest.mark.exhaustive(keep=6)
 @EVERY_SERVER
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_a_process_of_multiprocessing_releases_its_locks_after_its_threads_have_ended(

@@ -114,6 +114,7 @@ async def test_the_demo_commits_and_rolls_back_in_every_mode_and_leaves_nothing(
     assert {"quorate-demo/mine": "kept"} == await shell.keys()
 
 
+@pytest.mark.exhaustive(keep=2)
 @pytest.mark.parametrize(
     ("fault", "code", "balances"),
     [

@@ -184,6 +184,7 @@ def test_a_follower_behind_a_thin_link_gets_each_chunk_of_a_snapshot_once(engine
         assert ceil(snapshot.size / CHUNK_BYTES) == sent_count
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.full
 @pytest.mark.parametrize("engine", CONSENSUS)
 def test_a_new_leader_is_elected_while_a_large_entry_must_cross_thin_links(engine):

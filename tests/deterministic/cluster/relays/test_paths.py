@@ -169,6 +169,7 @@ def test_an_ordinary_failover_opens_no_relay(failure, seed, monkeypatch):
         assert (set(), []) == (load.end()[1], asked)
 
 
+@pytest.mark.exhaustive(keep=8)
 @full
 @pytest.mark.parametrize("failure", FAILURES)
 @pytest.mark.parametrize("victim", ["relay", "destination"])

@@ -78,7 +78,7 @@ def test_a_counter_is_linearizable() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("kind", RUNS)
-@pytest.mark.parametrize("seed", campaign_seeds(range(100, 120)))
+@pytest.mark.parametrize("seed", campaign_seeds(range(100, 120), 1))
 def test_the_guarantees_hold_in_long_runs(seed: int, kind: str) -> None:
     assert RUNS[kind](seed, 40).done_count > 30
 

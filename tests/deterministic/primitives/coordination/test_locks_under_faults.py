@@ -20,6 +20,7 @@ def test_holders_never_exceed_the_permits(seed: int, permits: int) -> None:
     assert world.entered_count > 10
 
 
+@pytest.mark.exhaustive(keep=3)
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 10))])
 def test_holders_never_exceed_the_permits_when_tasks_share_a_client(seed: int) -> None:
     assert run_locks(seed, 1, faults=20, tasks=4).entered_count > 10

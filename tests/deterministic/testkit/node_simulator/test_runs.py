@@ -145,6 +145,7 @@ def test_the_runs_cover_all_faults_and_recovery_paths(results: list[Result]) -> 
     assert sum(result.lives for result in results) > 2 * sum(result.settings.nodes for result in results)
 
 
+@pytest.mark.exhaustive(keep=8)
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize("seed", SEEDS_OF_OTHERS)
 @pytest.mark.parametrize("engine", first_in_gate([engine for engine in CONSENSUS if engine != "raft"], 2))

@@ -49,6 +49,7 @@ def played_at_random(engine, seed, count=60):
     return done
 
 
+@pytest.mark.exhaustive(keep=30)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 8))])
 @pytest.mark.parametrize("engine", PROTOCOLS)
 def test_a_random_run_keeps_the_invariants_and_survives_saving(engine, seed):
