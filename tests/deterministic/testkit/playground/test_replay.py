@@ -10,6 +10,7 @@ from quorate.testkit.playground.protocols import LOG, PROTOCOLS
 from quorate.testkit.playground.replay import replay
 from quorate.testkit.playground.script import STEPS_MAX, Script, Step, for_variants, fresh, parse, scenario_file
 from tests.support.paths import ROOT
+from tests.support.seeds import campaign_seeds, first_in_gate
 
 ACTIONS = (
     *["step"] * 12,
@@ -49,8 +50,7 @@ def played_at_random(engine, seed, count=60):
     return done
 
 
-@pytest.mark.exhaustive(keep=30)
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 8))])
+@pytest.mark.parametrize("seed", [*first_in_gate(range(3)), *campaign_seeds(range(3, 8), 0)])
 @pytest.mark.parametrize("engine", PROTOCOLS)
 def test_a_random_run_keeps_the_invariants_and_survives_saving(engine, seed):
     done = played_at_random(engine, seed)
