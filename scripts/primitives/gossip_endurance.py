@@ -20,13 +20,14 @@ DEATH_S = 60.0
 """The timeout for all members to detect the killed process."""
 
 MEMBER = """
-import asyncio, json, sys, time
+import asyncio, json, os, sys, time
 from quorate import Gossip, PeerJoined
 
 def say(**what):
     print(json.dumps(what), flush=True)
 
 async def main(name, count, *join):
+    asyncio.get_running_loop().add_reader(sys.stdin, os._exit, 0)  # The pipe closes when the parent process ends, even by a signal.
     async with Gossip(name, listen="127.0.0.1:0", join=join) as gossip:
         say(address=gossip.address)
         async for event in gossip.events():
@@ -52,7 +53,8 @@ class Member:
         self.process: Process | None = None
 
     async def start(self, count: int, *join: str) -> None:
-        self.process = await asyncio.create_subprocess_exec(sys.executable, "-c", MEMBER, self.name, str(count), *join, stdout=PIPE)
+        command = [sys.executable, "-c", MEMBER, self.name, str(count), *join]
+        self.process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
         assert self.process.stdout is not None
         self.address = json.loads(await self.process.stdout.readline())["address"]
 
