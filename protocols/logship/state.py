@@ -114,21 +114,21 @@ class LogshipState(LogState[Primary]):
     def truncate(self, index: int) -> None:
         """Removes the entries above `index`, which conflict with the primary's log.
 
-        Even committed entries are removed, so acknowledged writes can be lost.
+        Even committed entries are removed, so acknowledged writes can be lost. Any entry may have been acknowledged, because the commit
+        index lags on a replica and is forgotten at a restart.
         """
         log, commit = self.log, self.commit
         snapshot_index = self.snapshot.index if self.snapshot else 0
         if index < snapshot_index:
             self.start_over()
             return
-        errant = commit > index
-        self.note("errant_truncated" if errant else "truncated", index=index, last=log.last, committed=commit)
+        self.note("errant_truncated", index=index, last=log.last, committed=commit)
         self.blobs.clear()
         if index < log.written:
             self.out.truncate = index if self.out.truncate is None else min(self.out.truncate, index)
         log.truncate(index)
         self.read_configurations()
-        if errant:
+        if commit > index:
             self._roll_back(self.snapshot)
 
     def start_over(self) -> None:

@@ -74,7 +74,7 @@ EVENTS = {
     "follows without a leader": "became a replica",
     "promoted_by_hand": "was promoted by an operator",
     "retired": "retired in favour of {heir}",
-    "errant_truncated": "discarded the committed entries after index {index}, which the new primary lacks",
+    "errant_truncated": "discarded the errant entries after index {index}, which the new primary lacks",
     "started_over": "discarded all data to copy the new primary",
     "semisync_on": "began to wait for replicas before committing",
     "semisync_off": "stopped waiting for replicas before committing",

@@ -52,7 +52,7 @@ EVIDENCE = {
     "Log repair in Raft and ZAB": ("n3 rejected the append", "TRUNC", "n3 removed the entries", "n3 removed the entries"),
     "Raft's commit rule": (r"n3 wrote \[x\]", "VIOLATION", "n5 became the leader", "n2 and n3 removed the entries"),
     "KRaft": (r"answered the fetch of n2 and n3 with \[x\]", "for the records after offset 2", r"n1 committed \[x\]"),
-    "Log shipping": ('n1 acknowledged "x"', "x pending", "x lost", "x unknown", "discarded the committed entries"),
+    "Log shipping": ('n1 acknowledged "x"', "x pending", "x lost", "x unknown", "discarded the errant entries"),
     "ZAB against Raft": (f"^Claims: {SOME} confirmed", "CONFIRMED .* raft .* zab "),
     "MySQL-style replication": (f"isolated {SOME} {SOME}$", f"manually {SOME} 0$", "^INVALID"),
     "2PC": ("prepare alice yes", "prepare bob yes", "decision commit", "commit bob done", *TRANSFERRED),

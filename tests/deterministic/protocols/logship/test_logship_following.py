@@ -2,9 +2,11 @@
 
 from random import Random
 
+import pytest
+
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, ForcePrimary, Kind, Member, Reason, Snapshot, origin
 from quorate.protocols.logship import Logship, LogshipOptions, logship
-from quorate.protocols.logship.messages import Heartbeat, HeartbeatReply, Mismatch, Ship, Shipped
+from quorate.protocols.logship.messages import Heartbeat, HeartbeatReply, Mismatch, Ship, Shipped, Tenure
 from quorate.protocols.shared.log import pack
 from tests.contracts.bench import Bench
 
@@ -38,6 +40,18 @@ def test_a_snapshot_from_the_current_generation_is_accepted() -> None:
 
     assert effects is not None
     assert snapshot == effects.snapshot
+    assert not effects.rollback
+
+
+@pytest.mark.parametrize("node", ["n1", "n3"], ids=["former primary", "replica"])
+def test_a_restarted_node_reports_the_writes_that_it_discards_although_it_has_forgotten_their_commit(node: str) -> None:
+    entries = [Entry(index, 1001, NO_ORIGIN, Kind.NOOP, b"") for index in (1, 2, 3)]
+    core = Logship(node, MEMBERS, LogshipOptions(), Random(0), 2, Tenure(1001, "n1", ""), None, entries)
+    core.receive("n2", Ship(2002, 1, 1001, 2, 1, pack([Entry(2, 2002, NO_ORIGIN, Kind.NOOP, b"")])))
+    effects = core.take()
+
+    assert effects is not None
+    assert [(1, 3)] == [(note.fields["index"], note.fields["last"]) for note in effects.notes if note.kind == "errant_truncated"]
     assert not effects.rollback
 
 

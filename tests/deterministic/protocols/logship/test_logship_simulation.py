@@ -26,7 +26,7 @@ def test_the_sample_reaches_every_branch_of_the_engine() -> None:
         for name, count in Campaign(LOGSHIP, seed).run(4_000, liveness=False).sometimes.items():
             seen[name] = seen.get(name, 0) + count
     branches = (
-        "became_primary promoted_by_hand follows stepped_down truncated errant_truncated started_over semisync_off semisync_on ship_lost "
+        "became_primary promoted_by_hand follows stepped_down errant_truncated started_over semisync_off semisync_on ship_lost "
         "snapshot_transfer snapshot_installed compacted configuration_appended configuration_committed transfer_started retired"
     )
 
