@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from quorate import waits
 from quorate.cli import global_options, output
@@ -36,7 +36,6 @@ OTHER_TARGETS = (
     "select a Compose project with --compose; `chaos` also takes --endpoints and --proxy, but never QUORATE_ENDPOINTS without --proxy"
 )
 
-T = TypeVar("T")
 Connector = Callable[[str, float, bool, "Credentials"], "AbstractAsyncContextManager[Client]"]
 """A function that opens a client.
 
@@ -355,7 +354,7 @@ class Invocation:
             return ""
         return f"QUORATE_ENDPOINTS is {named!r}, which is not the local cluster; run `unset QUORATE_ENDPOINTS` to use that cluster"
 
-    def with_client(self, work: "Callable[[Client], Awaitable[T]]", *, heavy: bool = False, only_named: bool = False) -> T:
+    def with_client[T](self, work: "Callable[[Client], Awaitable[T]]", *, heavy: bool = False, only_named: bool = False) -> T:
         """Connects a client, calls `work` with the client, closes the client, and returns the result of `work`.
 
         If `heavy` is true, the call runs on uvloop where that exists. It is faster than asyncio's event loop but slow to import. If

@@ -21,7 +21,7 @@ from enum import Enum
 from functools import partial
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import typer
 from typer.core import TyperGroup
@@ -34,7 +34,6 @@ from quorate.inputs.files import expand_path
 from quorate.text import escape_controls
 from quorate.units import parse_duration, parse_number, parse_size, parse_whole_duration, parse_whole_number
 
-Command = TypeVar("Command")
 ValueParser = Callable[[str], object]
 
 SIZE_UNITS = {"BYTES": "B", "MIB": "MiB"}
@@ -67,7 +66,7 @@ def _escaping_usage_errors() -> Iterator[None]:
         raise
 
 
-def with_value_parsers(command: Command) -> Command:
+def with_value_parsers[Command](command: Command) -> Command:
     """Installs the value parsers and the check of global options in a built command and its subcommands. Returns the command."""
     built: Any = command
     for parameter in built.params:

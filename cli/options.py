@@ -1,10 +1,9 @@
 """Options that several commands share."""
 
 import inspect
-import sys
 from collections.abc import Callable
 from functools import wraps
-from typing import Annotated, Any, Concatenate, ParamSpec
+from typing import Annotated, Any, Concatenate, cast
 
 import typer
 
@@ -13,7 +12,6 @@ from quorate.cli.invocation import TIMEOUT_S, Invocation
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError, Unavailable
 
-P = ParamSpec("P")
 CONSISTENCIES = {"linearizable": Consistency.LINEARIZABLE, "leader": Consistency.LEADER, "local": Consistency.LOCAL}
 
 EndpointsOption = Annotated[
@@ -110,7 +108,7 @@ ConsistencyOption = Annotated[
 ]
 
 
-def common_options(
+def common_options[**P](
     *,
     endpoints: bool = True,
     data: bool = True,
@@ -166,8 +164,8 @@ def common_options(
         parameters = [inspect.Parameter("context", kind, annotation=typer.Context), *own, *added]
         vars(command)["__signature__"] = inspect.Signature(parameters)
         annotations = command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-        if sys.version_info >= (3, 14):  # Typer wraps the command with `functools.wraps`, which copies only this attribute (PEP 749).
-            command.__annotate__ = lambda _: annotations
+        # Typer wraps the command with `functools.wraps`, which copies only this attribute (PEP 749).
+        cast(Any, command).__annotate__ = lambda _: annotations
         return command
 
     return decorate

@@ -13,7 +13,6 @@ from dataclasses import replace
 from os import PathLike
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 from quorate import isolation, logs
 from quorate.clock import unfrozen
@@ -59,7 +58,6 @@ TIMER_TICKS = 10
 """The interval of the node's timer, in ticks. It equals a tenth of a second. The timer can be this slow because the node has no peers, so
 only leases and other deadlines depend on it.
 """
-T = TypeVar("T")
 
 
 def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_once: bool = True, quota_mib: int | None = None) -> Client:

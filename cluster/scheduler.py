@@ -15,14 +15,13 @@ from contextlib import closing
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from mypy_extensions import mypyc_attr
 
 from quorate.clock import perf_counter
 from quorate.steps import Steps
 
-T = TypeVar("T")
 Job = Callable[[], object]
 
 STEP_S: Final = 0.00025
@@ -155,7 +154,7 @@ class Scheduler:
             self.add(partial(self.start, steps, owner), owner)
             break
 
-    async def run(self, steps: Steps[T], owner: Hashable = None) -> T:
+    async def run[T](self, steps: Steps[T], owner: Hashable = None) -> T:
         """Runs each step of a computation as a job, and returns its result. Cancellation closes the generator."""
         outcome: Outcome[T] = Outcome()
         with closing(steps), closing(outcome.of(steps)) as reporting:
@@ -344,7 +343,7 @@ class Scheduler:
         return used_s
 
 
-class Outcome(Generic[T]):
+class Outcome[T]:
     """Passes the result of a computation to a task. Unlike a future, it leaves no reference cycle when the computation raises."""
 
     def __init__(self) -> None:

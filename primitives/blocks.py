@@ -23,15 +23,13 @@ from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from opcode import opmap, opname
 from threading import get_ident
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from quorate.backoff import Backoff
 from quorate.clock import Timing, to_ms
 from quorate.errors import BadRequest
 from quorate.loops import running_loop
 from quorate.primitives.streams import StreamWatch
-
-T = TypeVar("T")
 
 DELEGATING = frozenset({"__enter__", "__exit__", "__aenter__", "__aexit__", "enter_context", "enter_async_context"})
 """Functions that enter or leave a context manager on behalf of their caller."""
@@ -44,7 +42,7 @@ EXIT_STACKS = contextlib.ExitStack, contextlib.AsyncExitStack
 _CONTEXTLIB = vars(contextlib)
 
 
-class Blocks(Generic[T]):
+class Blocks[T]:
     """Stores the state of each open `with` block of one context manager. This class is thread-safe.
 
     Call `begin` from `__enter__` or `__aenter__`, and `end` from `__exit__` or `__aexit__`. For `with` statements, exit stacks and

@@ -16,15 +16,13 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, Asyn
 from enum import Enum
 from functools import cached_property, partial, wraps
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
-from typing import Any, Generic, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
 from quorate.loops import running_loop, runs_coroutines
 from quorate.primitives.blocks import Blocks, resumed
 from quorate.primitives.endings import Stop
 
-P = ParamSpec("P")
-R = TypeVar("R")
 Function = Callable[..., Any]
 
 
@@ -66,7 +64,7 @@ class Policy(ABC):
     _needs_result = False
     """True if the policy acts on the result of a call, and so cannot cover an iteration or a `with` block."""
 
-    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
+    def __call__[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         """Returns `function` wrapped in this policy, with the same kind and signature.
 
         Args:
@@ -96,10 +94,10 @@ class Policy(ABC):
         """Returns the context manager for one call. Raises BadRequest if the policy can be used only as a decorator."""
 
     @abstractmethod
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]: ...
+    def _around_async[**P, R](self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]: ...
 
     @abstractmethod
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+    def _around_sync[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         """Wraps a synchronous function. Raises BadRequest if the policy needs an event loop."""
 
     def _around_generator(self, function: Function) -> Function:
@@ -130,14 +128,14 @@ class BlockPolicy(Policy):
             )
         return lambda: self
 
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
+    def _around_async[**P, R](self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         async def protected(*args: P.args, **kwargs: P.kwargs) -> R:
             async with self._block():
                 return await function(*args, **kwargs)
 
         return protected
 
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+    def _around_sync[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         block = self._sync_blocks(function)
 
         def protected(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -185,7 +183,7 @@ class PerCallPolicy(Policy):
         return _forwarding_async(_starting_async(self._wrap(lambda policy: policy._around_async_generator(function))), nullcontext)
 
 
-class AsyncBlockFactory(BlockPolicy, Generic[R]):
+class AsyncBlockFactory[R](BlockPolicy):
     """An async context manager and decorator whose function `enter` fills an exit stack for each `async with` block.
 
     Use it instead of `@asynccontextmanager` around an application's code, because that decorator fails on immutable exceptions.
@@ -199,7 +197,7 @@ class AsyncBlockFactory(BlockPolicy, Generic[R]):
     def __repr__(self) -> str:
         return self._name
 
-    __enter__ = NEEDS_ASYNC_WITH
+    __enter__ = __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> R:
         async with AsyncExitStack() as entered:

@@ -3,7 +3,6 @@
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
-from typing import Generic, TypeVar
 
 from quorate.errors import Overloaded
 from quorate.loops import running_loop
@@ -11,10 +10,8 @@ from quorate.loops import running_loop
 UNREAD_MAX = 1_000
 """The maximum number of unread events per reader. A reader that falls further behind gets Overloaded, which bounds memory use."""
 
-E = TypeVar("E")
 
-
-class Reader(Generic[E]):
+class Reader[E]:
     """The state of one consumer that is iterating over the events."""
 
     def __init__(self, first: Iterable[E]) -> None:
@@ -24,7 +21,7 @@ class Reader(Generic[E]):
         self.loop = asyncio.get_running_loop()
 
 
-class Events(Generic[E]):
+class Events[E]:
     """A stream of events. Events can be published from any thread and read from any event loop."""
 
     def __init__(self) -> None:

@@ -10,11 +10,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from random import SystemRandom
 from threading import RLock
-from typing import TypeVar
 
 from quorate.forks import register_at_fork
-
-T = TypeVar("T")
 
 STATE_LOCK = RLock()
 
@@ -35,7 +32,7 @@ class ForkSafeRandom(SystemRandom):
         return ForkSafeRandom, ()
 
 
-def drained(items: deque[T]) -> Iterator[T]:
+def drained[T](items: deque[T]) -> Iterator[T]:
     """Removes and yields the items of a deque, oldest first. Several threads can drain the same deque at once without holding
     STATE_LOCK.
     """

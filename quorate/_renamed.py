@@ -10,10 +10,7 @@ from functools import reduce, wraps
 from importlib import import_module
 from itertools import takewhile
 from operator import attrgetter
-from typing import Any, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any
 
 _MEMBERSHIP_CHANGES = {
     "Change": "MembershipChange",
@@ -156,7 +153,7 @@ def forwarded_method(function: Callable[..., Any], path: str) -> Any:
     return wraps(function, assigned=("__name__",))(method)
 
 
-def renamed_arguments(function: Callable[P, T]) -> Callable[P, T]:
+def renamed_arguments[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Makes a function accept the old keyword arguments that ARGUMENTS lists for it. A constructor is listed under its class name."""
     name = function.__qualname__.removesuffix(".__init__")
     renamed = ARGUMENTS[name]

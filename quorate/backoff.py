@@ -6,7 +6,6 @@ integers, and the caller supplies the random generator.
 
 from dataclasses import dataclass
 from random import Random
-from typing import Generic, TypeVar
 
 DOUBLINGS_MAX = 64
 """The maximum number of times that a delay is doubled.
@@ -14,11 +13,9 @@ DOUBLINGS_MAX = 64
 A delay reaches any practical cap in fewer doublings, and a float would overflow after about 1,024 doublings.
 """
 
-Delay = TypeVar("Delay", int, float)
-
 
 @dataclass(frozen=True, slots=True)
-class Backoff(Generic[Delay]):
+class Backoff[Delay: (int, float)]:
     """A sequence of delays, each twice as long as the previous one. `first` is the initial delay and `longest` is the maximum. All delays
     are in the same unit as these two fields.
     """

@@ -24,10 +24,9 @@ in another module also carries the code of its nearest base class above, for cli
 
 from collections.abc import Mapping
 from math import ceil
-from typing import ClassVar, NoReturn, TypeVar
+from typing import ClassVar, NoReturn
 
 Detail = str | int | float | bytes | bool | None
-E = TypeVar("E", bound="QuorateError")
 REGISTRY: dict[str, type["QuorateError"]] = {}
 
 
@@ -190,7 +189,7 @@ def recreated(error: QuorateError, message: str = "") -> QuorateError:
     return _marked(type(error)(message or error.message, **error.details), is_own=error._is_own)
 
 
-def _marked(error: E, *, is_own: bool) -> E:
+def _marked[E: QuorateError](error: E, *, is_own: bool) -> E:
     vars(error)["_is_own"] = is_own
     return error
 
@@ -224,7 +223,7 @@ def from_wire(body: object) -> QuorateError:
 
 
 class WrongStatement:
-    """A stand-in for the `__enter__` or `__aenter__` method that a class lacks. It explains the mistake instead of Python's TypeError.
+    """A stand-in for a method of `with` or `async with` that a class lacks. It explains the mistake instead of Python's TypeError.
 
     The method still does not exist for `hasattr`, because the error is also an AttributeError.
     """

@@ -5,10 +5,8 @@ Invariant: outside tests, no hook is called and nothing reads the registry, whic
 
 from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakValueDictionary
-
-T = TypeVar("T")
 
 redirect: Callable[[Any, Any], Awaitable[None]] | None = None
 """If set, clients open no connection themselves. They call this function with their `Network` and the `Connection` to open."""
@@ -37,7 +35,7 @@ def track(instance: object) -> None:
     _tracked[next(_numbers)] = instance
 
 
-def tracked(kind: type[T]) -> list[T]:
+def tracked[T](kind: type[T]) -> list[T]:
     """Returns the registered objects of a class, oldest first."""
     return [instance for reference in _tracked.valuerefs() if isinstance(instance := reference(), kind) and instance is not None]
 

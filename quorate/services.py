@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from quorate import _renamed
 from quorate.cluster.http.samples import Distribution, Sample
@@ -44,10 +44,8 @@ __all__ = [
     "with_client",
 ]
 
-T = TypeVar("T")
 
-
-def with_client(context: "Context", work: "Callable[[Client], Awaitable[T]]", *, timeout: float = 5.0) -> T:
+def with_client[T](context: "Context", work: "Callable[[Client], Awaitable[T]]", *, timeout: float = 5.0) -> T:
     """Runs a coroutine function with a connected client, on behalf of a subcommand of `quorate`.
 
     The client connects to the cluster and group that the command line selects, and is closed afterwards. If connecting or `work` raises a

@@ -136,7 +136,7 @@ def _explaining(package: str) -> Iterator[None]:
     """Translates the errors from creating an engine. `package` provides the engine's driver."""
     try:
         yield
-    except (ImportError, NoSuchModuleError):
+    except ImportError, NoSuchModuleError:
         raise BadRequest(f'the database driver is not installed; run pip install "{package}"') from None
     except (ArgumentError, ValueError) as error:
         raise BadRequest(f"the URL has an invalid parameter: {error}") from None
@@ -152,7 +152,7 @@ def _parse(database: object) -> URL:
         raise BadRequest(f"the database must be given as a URL, an AsyncEngine or an async_sessionmaker, got {type(database).__name__}")
     try:
         url = _parse_text(database.strip()) if isinstance(database, str) else database
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         raise BadRequest(
             'the URL cannot be parsed. The format is "postgresql://user:password@host:5432/name". '
             "In the password, write @ as %40 and / as %2F"

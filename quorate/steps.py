@@ -1,10 +1,9 @@
 """Long computations, written as generators that yield whenever other work should run."""
 
 from collections.abc import Generator
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 """A computation that does less than a millisecond of work between two yields, and returns its result."""
 
 
@@ -13,7 +12,7 @@ def is_steps(started: object) -> TypeGuard[Steps[Any]]:
     return isinstance(started, Generator)
 
 
-def run_at_once(steps: Generator[object, None, T]) -> T:
+def run_at_once[T](steps: Generator[object, None, T]) -> T:
     """Runs a computation without pausing, and returns its result."""
     try:
         while True:

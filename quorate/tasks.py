@@ -4,59 +4,22 @@ Invariant: every background task has an owner that holds a strong reference to i
 """
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import partial
-from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any
 
 from quorate.loops import running_loop
 
-T = TypeVar("T")
-
 task_variables: list[ContextVar[Any]] = []
 """The context variables that describe the task that runs some work, rather than the code that requested it. Each has a default."""
-
-
-class _Timeout(asyncio.Timeout):  # type: ignore[misc]
-    """Corrects the timeouts of Python 3.11.0 to 3.11.2, which is Debian 12's version.
-
-    They raise CancelledError instead of TimeoutError in a task that was cancelled earlier, for example in cleanup code or after a failed
-    TaskGroup.
-    """
-
-    @classmethod
-    def after(cls, delay: float | None) -> asyncio.Timeout:
-        return cls(None if delay is None else asyncio.get_running_loop().time() + delay)
-
-    @classmethod
-    def at(cls, when: float | None) -> asyncio.Timeout:
-        return cls(when)
-
-    async def __aenter__(self) -> Self:
-        self._earlier_count = cancellation_count()
-        await super().__aenter__()
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        with suppress(TimeoutError):  # It would lack its cause.
-            await super().__aexit__(kind, error, trace)
-        if kind is asyncio.CancelledError and self.expired() and cancellation_count() <= self._earlier_count:
-            raise TimeoutError from error
 
 
 def cancellation_count() -> int:
     """Returns the number of requests to cancel the current task, or 0 outside a task."""
     task = asyncio.current_task() if running_loop() else None
     return task.cancelling() if task is not None else 0
-
-
-if sys.version_info[:3] >= (3, 11, 3):
-    timeout_after, timeout_at = asyncio.timeout, asyncio.timeout_at  # noqa: TID251
-else:
-    timeout_after, timeout_at = _Timeout.after, _Timeout.at
 
 
 class BackgroundTasks:
@@ -70,7 +33,7 @@ class BackgroundTasks:
         """A live view of the tasks, in the order in which they were started."""
         return self._tasks.keys()
 
-    def spawn(self, work: Coroutine[object, object, T], name: str | None = None) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[object, object, T], name: str | None = None) -> asyncio.Task[T]:
         """Starts a task whose result or error is left for the caller to retrieve."""
         task = asyncio.create_task(work, name=name)
         self._tasks[task] = None
@@ -111,7 +74,7 @@ async def cancel_all(*tasks: asyncio.Task[object]) -> None:
 async def wait_until_set(event: asyncio.Event, timeout_s: float | None) -> None:
     """Waits until the event is set or the timeout has expired."""
     with suppress(TimeoutError):
-        async with timeout_after(timeout_s):
+        async with asyncio.timeout(timeout_s):
             await event.wait()
 
 
@@ -130,7 +93,7 @@ async def gather_all(works: Sequence[Awaitable[object]]) -> None:
             raise result
 
 
-async def run_in_context(context: Context, work: Coroutine[object, object, T]) -> T:
+async def run_in_context[T](context: Context, work: Coroutine[object, object, T]) -> T:
     """Runs postponed work in a copy of the context in which it was requested, but with the current values of `task_variables`."""
     context = context.copy()
     for variable in task_variables:
@@ -154,7 +117,7 @@ async def run_to_completion(work: Coroutine[object, object, None]) -> None:
     await task
 
 
-async def wait_until_done(task: asyncio.Task[T]) -> None:
+async def wait_until_done[T](task: asyncio.Task[T]) -> None:
     """Waits for a task to finish even if the caller is cancelled. The cancellation is raised afterwards."""
     cancelled: asyncio.CancelledError | None = None
     while not task.done():

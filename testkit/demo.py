@@ -8,13 +8,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from quorate.cluster.local import LocalCluster
 from quorate.errors import QuorateError, Unavailable
-from quorate.tasks import timeout_after
 
-T = TypeVar("T")
 INTERRUPTED_EXIT_CODE = 130
 WAIT_S_MAX = 120.0
 """Far longer than any step of a demonstration takes, even on a busy machine."""
@@ -48,11 +46,11 @@ def argument_parser(description: str | None, **defaults: float) -> argparse.Argu
     return parser
 
 
-def run(program: Coroutine[object, object, T], *, error_exit_code: int = 1) -> T:
+def run[T](program: Coroutine[object, object, T], *, error_exit_code: int = 1) -> T:
     """Runs the program and returns its result. On Ctrl-C or a QuorateError, the process exits without a traceback."""
     try:
         return asyncio.run(program)
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         sys.exit(INTERRUPTED_EXIT_CODE)
     except QuorateError as error:
         sys.stderr.write(f"error: {error.message}\n")
@@ -62,7 +60,7 @@ def run(program: Coroutine[object, object, T], *, error_exit_code: int = 1) -> T
 async def until(condition: Callable[[], bool | Awaitable[bool]], what: str) -> None:
     """Polls `condition` until it holds. After `WAIT_S_MAX`, raises `Unavailable` with a message that ends in "waiting for `what`"."""
     try:
-        async with timeout_after(WAIT_S_MAX):
+        async with asyncio.timeout(WAIT_S_MAX):
             while True:
                 result = condition()
                 if await result if isinstance(result, Awaitable) else result:

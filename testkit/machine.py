@@ -49,6 +49,6 @@ def commit(dirty_suffix: str = "-dirty") -> str | None:
     command = ["git", "describe", "--always", "--exclude=*", f"--dirty={dirty_suffix}", "--abbrev=12"]
     try:
         done = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=GIT_S, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return done.stdout.strip()

@@ -15,7 +15,7 @@ from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from multiprocessing.resource_tracker import ensure_running
 from types import TracebackType
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 from quorate.errors import QuorateError
 
@@ -29,13 +29,7 @@ class WorkerDied(QuorateError):
     definite = False
 
 
-Task = TypeVar("Task")
-TaskResult = TypeVar("TaskResult")
-TaskIn = TypeVar("TaskIn", contravariant=True)
-ResultOut = TypeVar("ResultOut", covariant=True)
-
-
-class Work(Protocol[TaskIn, ResultOut]):
+class Work[TaskIn, ResultOut](Protocol):
     """Defines how a worker process sets itself up and runs each task. This object, the tasks and the results are all sent between
     processes.
     """
@@ -55,7 +49,7 @@ class TaskFailure:
     has_died: bool = False
 
 
-class WorkerPool(Generic[Task, TaskResult]):
+class WorkerPool[Task, TaskResult]:
     """A context manager that runs `count` worker processes."""
 
     def __init__(self, work: Work[Task, TaskResult], count: int) -> None:
@@ -142,7 +136,7 @@ class WorkerPool(Generic[Task, TaskResult]):
     def _receive(self, channel: Connection, task: Task) -> TaskResult | TaskFailure:
         try:
             result: TaskResult | TaskFailure = channel.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             (process := self._workers[channel]).join(STOP_S)
             return TaskFailure(
                 f"the worker process that ran {self._work.describe(task)} died (exit code {process.exitcode})", has_died=True
@@ -150,7 +144,7 @@ class WorkerPool(Generic[Task, TaskResult]):
         return result
 
 
-def serve(channel: Connection, work: Work[Task, TaskResult]) -> None:
+def serve[Task, TaskResult](channel: Connection, work: Work[Task, TaskResult]) -> None:
     """The main loop of a worker. It runs tasks until the parent closes the pipe."""
     do = work.begin()
     try:
@@ -161,5 +155,5 @@ def serve(channel: Connection, work: Work[Task, TaskResult]) -> None:
             except Exception:
                 result = TaskFailure(traceback.format_exc())
             channel.send(result)
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         return

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Siz
 from dataclasses import dataclass, fields
 from enum import IntEnum
 from operator import attrgetter
-from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeAlias, TypeVar, cast, dataclass_transform, get_args
+from typing import Any, ClassVar, NamedTuple, Self, cast, dataclass_transform, get_args
 
 from msgpack import unpackb
 from msgpack.exceptions import UnpackException
@@ -25,10 +25,6 @@ SMALL_BYTES_MAX = 16_384
 STEP_ITEMS = 200
 """The number of keys, acknowledgements or similar items in one step of a long command or query."""
 
-T = TypeVar("T")
-R = TypeVar("R", bound="Record")
-N = TypeVar("N", bound=NamedTuple)
-
 
 class Refusal(Exception):
     """Raised by a handler to reject a command without changing anything. Its message is returned in a `Rejected` result."""
@@ -40,7 +36,7 @@ class Unchecked:
     """
 
 
-Item: TypeAlias = T | Unchecked
+type Item[T] = T | Unchecked
 """The type of a value nested in a command. The caller passes a `T`, and the handler must validate it, for example with `row_reader`."""
 
 
@@ -110,7 +106,7 @@ class Rejected(Record, tag=ResultTag.REFUSED):
     message: str
 
 
-class Request(Record, Generic[R]):
+class Request[R: Record](Record):
     """A command or query whose result has the type `R`."""
 
     _results: ClassVar[Mapping[int, type[Any]]]
@@ -156,11 +152,11 @@ def check_shape(data: bytes, problem: str, *, arrays_max: int, elements_max: int
         raise BadRequest(f"the request is malformed or too large: {problem}") from None
 
 
-def slices(items: Sequence[T]) -> Iterator[Sequence[T]]:
+def slices[T](items: Sequence[T]) -> Iterator[Sequence[T]]:
     return (items[start : start + STEP_ITEMS] for start in range(0, len(items), STEP_ITEMS))
 
 
-def page_of(items: Iterable[T], size_of: Callable[[T], int], bytes_max: int) -> Iterator[T]:
+def page_of[T](items: Iterable[T], size_of: Callable[[T], int], bytes_max: int) -> Iterator[T]:
     """Yields the leading items that fit into `bytes_max`, but at least one."""
     for index, item in enumerate(items):
         if (bytes_max := bytes_max - size_of(item)) < 0 and index:
@@ -168,7 +164,7 @@ def page_of(items: Iterable[T], size_of: Callable[[T], int], bytes_max: int) -> 
         yield item
 
 
-def read_query(kinds: Mapping[int, type[R]], data: bytes) -> R | None:
+def read_query[R: Record](kinds: Mapping[int, type[R]], data: bytes) -> R | None:
     """Decodes a query, or returns None if it matches none of `kinds`."""
     check_shape(data, "a query has at most one list", arrays_max=2, elements_max=len(data))
     match unpackb(data):
@@ -178,7 +174,7 @@ def read_query(kinds: Mapping[int, type[R]], data: bytes) -> R | None:
     return None
 
 
-def row_reader(kind: type[N], field_count: int | None = None) -> Callable[[object], N]:
+def row_reader[N: NamedTuple](kind: type[N], field_count: int | None = None) -> Callable[[object], N]:
     """Returns a function that converts an array nested in a command into a named tuple. That function raises Refusal if a field has the
     wrong type.
 

@@ -45,7 +45,7 @@ from quorate.transactions.commands import (
     Start,
     StoreResult,
 )
-from quorate.transactions.encoding import Forgotten, R, Request, ResultTag, Unknown
+from quorate.transactions.encoding import Forgotten, Record, Request, ResultTag, Unknown
 from quorate.transactions.errors import Closed, DuplicateTransaction, Outcome
 from quorate.transactions.owners import Claims
 from quorate.transactions.records import (
@@ -370,7 +370,7 @@ class CoordinatorLog:
         if not isinstance(result := await self.write(command, timeout, opening), Registered):
             raise _closed(command.gid, result)
 
-    async def write(self, command: Request[R], timeout: float, opening: Opening | None = None) -> R:
+    async def write[R: Record](self, command: Request[R], timeout: float, opening: Opening | None = None) -> R:
         """Replicates a command and returns its result. Raises BadRequest if the coordinator rejects it."""
         if timeout > TIMEOUT_S_MAX:  # A transaction may last longer than a request.
             timeout = TIMEOUT_S_MAX
@@ -390,7 +390,7 @@ class CoordinatorLog:
         row: list[Any] = unpackb(reply[1:])
         return row
 
-    async def ask(self, query: Request[R], timeout: float) -> R:
+    async def ask[R: Record](self, query: Request[R], timeout: float) -> R:
         return query.result(unpackb(await self._client.query(pack(query.row), timeout=timeout)))
 
 

@@ -11,12 +11,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Container, Mapping
 from enum import Enum
 from hashlib import blake2b
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from quorate.errors import BadRequest
 from quorate.transactions.records import Mode
-
-T = TypeVar("T")
 
 BRANCH_LENGTH_MAX = 64
 """The maximum length of a branch name, which is MariaDB's limit for one part of an XID."""
@@ -225,7 +223,7 @@ class LocalResource(ABC):
     """A database that runs TCC actions. Each phase runs in one local transaction, which commits immediately."""
 
     @abstractmethod
-    async def run(self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
+    async def run[T](self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
         """Calls the function (`work`) with a session, at most once. A barrier row, written in the same database transaction, records that
         the operation ran.
 

@@ -6,7 +6,7 @@ already been changed.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from quorate.cli.exits import HintedError, Unfinished
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -20,10 +20,8 @@ if TYPE_CHECKING:
 PROGRESS_CHECK_TIMEOUT_S = 3.0
 """The timeout of the query that checks whether a failed change was partly applied. It is much longer than an election takes."""
 
-T = TypeVar("T")
 
-
-async def in_every_group(
+async def in_every_group[T](
     client: "Client", only: str, change: "Callable[[Client], Awaitable[T]]", is_done: "Callable[[Client], Awaitable[bool]]"
 ) -> T:
     """Applies a change to every replication group that still needs it, according to `is_done`.

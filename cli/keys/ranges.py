@@ -146,7 +146,7 @@ class RangeQuery:
     filters: RevisionFilters
 
 
-async def pages(client: "Client", query: RangeQuery) -> "AsyncGenerator[RangeResult, None]":
+async def pages(client: "Client", query: RangeQuery) -> "AsyncGenerator[RangeResult]":
     """Yields the result of the query page by page. All pages are read at the revision of the first page."""
     while True:
         page = await client.range(

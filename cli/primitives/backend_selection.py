@@ -8,7 +8,7 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from quorate.cli.exits import HintedError, UsageError
 from quorate.cli.invocation import BACKEND_VARIABLE, Invocation
@@ -20,9 +20,6 @@ if TYPE_CHECKING:
     from quorate.primitives.backends.interface import Backend
 
 BACKEND_URL = re.compile(r"(postgres|mysql|mariadb|sqlite|redis|zookeeper)[\w+]*://", re.IGNORECASE)
-
-T = TypeVar("T")
-Step = TypeVar("Step")
 
 
 class Use(Enum):
@@ -68,12 +65,12 @@ def selected_backend(invocation: Invocation) -> Selected | None:
     return Selected(parse_url(read_source(environment, kind, where, "the backend") if kind in SOURCES else text, source), source)
 
 
-def with_backend(invocation: Invocation, work: "Callable[[Backend], Awaitable[T]]", use: Use) -> T:
+def with_backend[T](invocation: Invocation, work: "Callable[[Backend], Awaitable[T]]", use: Use) -> T:
     """Opens the selected backend, calls `work` with it, closes it, and returns the result of `work`."""
     return run_on(selected_backend(invocation), invocation, work, use, timeout_s=invocation.timeout)
 
 
-def run_on(
+def run_on[T](
     selected: Selected | None, invocation: Invocation, work: "Callable[[Backend], Awaitable[T]]", use: Use, *, timeout_s: float
 ) -> T:
     """Does the work of `with_backend`. The server of a selected backend has `timeout_s` to respond for the first time."""
@@ -87,7 +84,7 @@ def run_on(
         raise HintedError(error, _hint(error, selected.source)) from None
 
 
-def _on_cluster(invocation: Invocation, work: "Callable[[Backend], Awaitable[T]]") -> T:
+def _on_cluster[T](invocation: Invocation, work: "Callable[[Backend], Awaitable[T]]") -> T:
     async def working(client: "Client") -> T:
         from quorate.primitives.backends.keys.backend import KeyBackend
         from quorate.primitives.backends.keys.store import ClientStore
@@ -106,13 +103,14 @@ def _on_cluster(invocation: Invocation, work: "Callable[[Backend], Awaitable[T]]
         raise HintedError(error, "to keep locks in a SQL database, Redis or ZooKeeper instead, give its URL with --backend") from None
 
 
-async def _on_server(url: "BackendUrl", work: "Callable[[Backend], Awaitable[T]]", use: Use, timeout_s: float) -> T:
-    from quorate.cli.primitives.backend_urls import prepare_backend
-    from quorate.tasks import timeout_after
+async def _on_server[T](url: "BackendUrl", work: "Callable[[Backend], Awaitable[T]]", use: Use, timeout_s: float) -> T:
+    import asyncio
 
-    async def in_time(step: Awaitable[Step], kind: type[QuorateError]) -> Step:
+    from quorate.cli.primitives.backend_urls import prepare_backend
+
+    async def in_time[Step](step: Awaitable[Step], kind: type[QuorateError]) -> Step:
         try:
-            async with timeout_after(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 return await step
         except TimeoutError as error:
             if isinstance(error, QuorateError):

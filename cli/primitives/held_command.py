@@ -19,7 +19,6 @@ from typing import NamedTuple
 from quorate.clock import BootClock
 from quorate.cluster.local.process import is_paused
 from quorate.primitives.backends.interface import LockHandle
-from quorate.tasks import timeout_after
 
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 GRACE_SHARE = 1 / 4
@@ -139,7 +138,7 @@ async def _wait_for_group(command: "subprocess.Popen[bytes]", hold: LockHandle, 
     code = await asyncio.to_thread(command.wait)
     if signals.is_stopping or code < 0 or code - 128 in (signal.SIGINT, signal.SIGTERM):
         with suppress(ProcessLookupError, PermissionError, TimeoutError):
-            async with timeout_after(ttl):
+            async with asyncio.timeout(ttl):
                 while hold.is_valid:
                     os.killpg(command.pid, 0)
                     await asyncio.sleep(POLL_S)

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -18,7 +18,6 @@ from quorate.units import format_duration
 if TYPE_CHECKING:
     from quorate.primitives.coordination.queue import DeadLetter, Queue
 
-T = TypeVar("T")
 
 SHOWN_LENGTH = 60
 """The maximum number of characters that a table shows of a job's value or error message."""
@@ -115,7 +114,7 @@ def drop(invocation: Invocation, name: NameArgument, numbers: NumbersArgument = 
     _report(count, numbers, "dropped", json=invocation.json)
 
 
-def _with_queue(invocation: Invocation, name: str, work: "Callable[[Queue], Awaitable[T]]") -> T:
+def _with_queue[T](invocation: Invocation, name: str, work: "Callable[[Queue], Awaitable[T]]") -> T:
     from quorate.primitives.coordination.queue import Queue
 
     return invocation.with_client(lambda client: work(Queue(name, on=client)))

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from getpass import getpass
 from io import BytesIO
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from quorate.cluster.client import Client
     from quorate.cluster.client.access import AccessAdministration, NodeResponses, UserInfo
 
-T = TypeVar("T")
 
 USER_HELP = """Add and remove users, and manage their roles, tokens, passwords and limits.
 
@@ -86,7 +85,7 @@ GroupOption = Annotated[
 ]
 
 
-def _administer(invocation: Invocation, work: "Callable[[AccessAdministration], Awaitable[T]]") -> T:
+def _administer[T](invocation: Invocation, work: "Callable[[AccessAdministration], Awaitable[T]]") -> T:
     from quorate.cluster.client.access import AccessAdministration
 
     async def working(client: "Client") -> T:
@@ -222,7 +221,7 @@ def _read_password(name: str) -> str:
         typed, again = getpass(f"Password for {name}: "), getpass("Again: ")
     except InputTooLarge as error:
         raise UsageError(f"cannot read the password from standard input: {error}") from None
-    except (ValueError, EOFError):
+    except ValueError, EOFError:
         raise UsageError("the password must be one line of UTF-8 text") from None
     if typed != again:
         raise UsageError("the two passwords differ; nothing was changed")

@@ -4,7 +4,7 @@ Invariant: the program can still open its data directory afterwards.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
@@ -13,10 +13,8 @@ from quorate.platforms import is_own_file
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
 
-T = TypeVar("T")
 
-
-def with_coordinator(invocation: Invocation, work: "Callable[[Client], Awaitable[T]]") -> T:
+def with_coordinator[T](invocation: Invocation, work: "Callable[[Client], Awaitable[T]]") -> T:
     """Like `Invocation.with_client`, but --data can also be the directory of an embedded node."""
     if not invocation.data or not (identity_file := invocation.directory() / "identity.json").exists():
         return invocation.with_client(work)

@@ -1,7 +1,7 @@
 """`quorate transactions messages`: shows and manages topics, consumer groups, dead letters, and messages whose transaction is undecided."""
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 PERIOD_YEARS_MAX = 3_000
 """The longest duration that --for and --since accept. It is large enough for `999999d`, which users write to mean "forever"."""
-T = TypeVar("T")
 
 SHOWN_LENGTH = 60
 """The maximum number of characters of a message body that a table shows."""
@@ -208,7 +207,7 @@ def forget(
     invocation.report({"topic": topic, "group": group or None}, "removed")
 
 
-def _with_topics(invocation: Invocation, work: "Callable[[TopicsAdministration], Awaitable[T]]") -> T:
+def _with_topics[T](invocation: Invocation, work: "Callable[[TopicsAdministration], Awaitable[T]]") -> T:
     from secrets import token_hex
 
     from quorate.transactions.topics.client.administration import TopicsAdministration
@@ -280,7 +279,7 @@ def _body_repr(letter: "FailedMessage") -> str:
 
     try:
         return repr(decode_body(letter.message.body))
-    except (UndecodableBody, RecursionError):
+    except UndecodableBody, RecursionError:
         return repr(letter.message.body)
 
 

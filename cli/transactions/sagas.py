@@ -4,7 +4,7 @@ import json
 import sys
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from quorate.transactions.sagas.log import SagaLog
     from quorate.transactions.sagas.records import Run
 
-T = TypeVar("T")
 
 RETRIES_AT_ONCE = 100
 """The number of concurrent retries. They share log entries, and leave room for the commands of applications."""
@@ -119,7 +118,7 @@ def signal(
 
     try:
         parsed = json.loads(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise UsageError(f"the value must be JSON, got {value!r:.100}; a string needs double quotes, as in '\"text\"'") from None
     _with_log(invocation, lambda log: log.signal(signal_command(run, name, parsed, id), is_equal), run)
     invocation.report({"run": run, "signal": name}, f"run {run} has received the signal {name!r}")
@@ -254,7 +253,7 @@ def forget(
     invocation.report({"runs": count}, f"deleted {counted(count, 'ended run')}")
 
 
-def _with_log(invocation: Invocation, work: "Callable[[SagaLog], Awaitable[T]]", run: str | None = None) -> T:
+def _with_log[T](invocation: Invocation, work: "Callable[[SagaLog], Awaitable[T]]", run: str | None = None) -> T:
     from quorate.transactions.log import CoordinatorLog
     from quorate.transactions.records import is_gid
     from quorate.transactions.sagas.log import SagaLog

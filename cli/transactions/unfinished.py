@@ -1,7 +1,7 @@
 """`quorate transactions`: lists unfinished transactions, and lets an operator retry, roll back or resolve them."""
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from quorate.transactions.sagas.records import Run
     from quorate.transactions.status_report import StatusReport
 
-T = TypeVar("T")
 
 LIMIT = 100
 LIMIT_MAX = 1_000
@@ -349,7 +348,7 @@ transactions_app.command("outbox")(outbox)
 transactions_app.add_typer(messages_app, name="messages")
 
 
-def _with_log(invocation: Invocation, work: "Callable[[Administration], Awaitable[T]]") -> T:
+def _with_log[T](invocation: Invocation, work: "Callable[[Administration], Awaitable[T]]") -> T:
     from quorate.transactions.administration import Administration
 
     return with_coordinator(invocation, lambda client: work(Administration(client)))

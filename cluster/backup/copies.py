@@ -52,7 +52,7 @@ class Source:
     def names(self) -> list[str]:
         try:
             return self.files.list(self.path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
 
 

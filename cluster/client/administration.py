@@ -182,7 +182,7 @@ class Administration:
         """Removes a member. In a service group, which follows the default group, it is no error if the member is gone already."""
         try:
             await self.reconfigure(RemoveMember(name), deadline_ms)
-        except (ChangeRefused, Uncertain):  # The connection to a leader that removes itself can close before the response.
+        except ChangeRefused, Uncertain:  # The connection to a leader that removes itself can close before the response.
             if self._requests.group.startswith(OWN_GROUP) and self._requests.timing.now_ms() < deadline_ms:
                 with suppress(QuorateError):
                     if all(each.name != name for each in await self.members(deadline_ms)):

@@ -29,7 +29,7 @@ from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded, Unavailable
 from quorate.forks import call_in_forked_child, detect_fork
 from quorate.inputs.arguments import check_instance, flag
 from quorate.isolation import track
-from quorate.tasks import BackgroundTasks, run_to_completion, timeout_after
+from quorate.tasks import BackgroundTasks, run_to_completion
 
 TIMEOUT_S = 5.0
 """The default timeout of an operation. A healthy cluster responds in milliseconds and fails over in well under a second. Five seconds is
@@ -54,7 +54,7 @@ class AwaitableClient:
     def __await__(self) -> Generator[object, None, "Client"]:
         return self._client.start().__await__()
 
-    __enter__ = NEEDS_ASYNC_WITH
+    __enter__ = __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> "Client":
         return await self._client.start()
@@ -269,7 +269,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
         is_reachable = self._leader.is_known and not self._network.is_closed
         if is_reachable and self.at_close:
             with suppress(TimeoutError):
-                async with timeout_after(CLOSE_MS_MAX / 1000):
+                async with asyncio.timeout(CLOSE_MS_MAX / 1000):
                     await asyncio.gather(*(close() for close in self.at_close))
         await self._sessions.close(self._now_ms() + CLOSE_MS_MAX if is_reachable else 0)
 

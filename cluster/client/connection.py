@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from quorate.cluster.client.attempts import ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.batches import PLAIN_PUT, OpenBatch, WritingSession
@@ -64,8 +64,6 @@ IGNORED_ID: Final = 0
 """The ID that is given to requests whose response is ignored. Pings use this ID, because the client needs only to receive some data to know
 that the node is alive. Other request IDs start at 1.
 """
-
-T = TypeVar("T")
 
 
 class Connection(Stream):
@@ -445,7 +443,7 @@ def _request_frame(request_id: int, method: str, params: tuple[object, ...]) -> 
     return frame
 
 
-def _expire(pending: dict[int, tuple["asyncio.Future[T]", int]], now_ms: int) -> list[int]:
+def _expire[T](pending: dict[int, tuple["asyncio.Future[T]", int]], now_ms: int) -> list[int]:
     gone = [key for key, (future, deadline_ms) in pending.items() if deadline_ms <= now_ms or future.done()]
     for key in gone:
         future, _ = pending.pop(key)

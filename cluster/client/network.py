@@ -266,7 +266,7 @@ class Network:
     def _find_at(self, address: str, name: str | None) -> Endpoint | None:
         try:
             [(host, port)] = parse([address])
-        except (BadRequest, ValueError):
+        except BadRequest, ValueError:
             return None
         for endpoint in self.endpoints:
             if (endpoint.host, endpoint.port) == (host, port) and not endpoint.is_extra:

@@ -63,7 +63,7 @@ def call(
             if login is not None:
                 try:
                     _request(connection, "login", login, deadline)
-                except (EOFError, ConnectionError, ssl.SSLError):
+                except EOFError, ConnectionError, ssl.SSLError:
                     raise Unavailable(f"{address} {CLOSED_AFTER_HANDSHAKE}") from None
             return _request(connection, method, params, deadline)
     except EOFError:

@@ -171,5 +171,5 @@ class Renewal:
             if not ownership:
                 raise
             return await self._ask_leader()  # A node of an earlier release takes no serial number and nonce.
-        except (DeadlinePassed, ConnectionLost, NotSent):
+        except DeadlinePassed, ConnectionLost, NotSent:
             raise requests.timeout_error() from None

@@ -88,7 +88,7 @@ class Requests:
                 await self.prepare_retry(failure, connection, attempt, deadline_ms)
             # These errors describe only the latest attempt. An earlier attempt might have succeeded before the permission was revoked, the
             # storage filled up or the leader was lost.
-            except (Forbidden, Overloaded, Unavailable, NotLeader, Superseded):
+            except Forbidden, Overloaded, Unavailable, NotLeader, Superseded:
                 if is_uncertain and (may_write or isinstance(failure, Forbidden | Overloaded)):
                     raise Uncertain(f"{method} may have been executed before this error occurred: {failure.message}") from None
                 raise
@@ -152,7 +152,7 @@ class Requests:
                 retry = self.prepare_retry(error, connection, attempt, deadline_ms)
             try:
                 await retry
-            except (Uncertain, NotSent):
+            except Uncertain, NotSent:
                 raise self.timeout_error() from None
             attempt += 1
 

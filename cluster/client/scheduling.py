@@ -7,7 +7,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from random import Random
-from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from quorate.backoff import Backoff
@@ -34,7 +33,6 @@ WAKE_UPS_MAX = 128
 objects start a garbage collection. Waking 10,000 tasks at once would start 20 collections, which cost half as much again as the tasks.
 """
 
-T = TypeVar("T")
 
 _wake_ups: "WeakValueDictionary[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]]" = WeakValueDictionary()
 """The futures that `wake` has yet to resolve, for each event loop. Only the scheduled callback keeps a queue alive."""
@@ -75,7 +73,7 @@ def _wake_some(queue: "deque[asyncio.Future[None]]", loop: asyncio.AbstractEvent
         loop.call_soon(_wake_some, queue, loop)
 
 
-class Waiters(Generic[T]):
+class Waiters[T]:
     """A bounded list of futures that wait for the same event, in order of arrival."""
 
     def __init__(self, what: str) -> None:

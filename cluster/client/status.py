@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
 from quorate.errors import ProtocolError
 
@@ -240,15 +240,12 @@ class NodeIdentity:
     """The oldest protocol version that the node accepts from its peers, or 0 if its release does not report it."""
 
 
-T = TypeVar("T")
-
-
 def decode_status(body: object) -> NodeStatus:
     """Decodes the response to `status`. Raises ProtocolError if the response is invalid."""
     return decode(NodeStatus, body)
 
 
-def decode(kind: type[T], body: object) -> T:
+def decode[T](kind: type[T], body: object) -> T:
     """Converts a response to an instance of the given dataclass (`kind`). A nil value is treated as a missing field. A value of the wrong
     type raises ProtocolError.
     """

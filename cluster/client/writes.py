@@ -4,8 +4,6 @@ Every attempt of a write carries the same session ID and sequence number, so the
 error is definite only if no earlier attempt had an unknown outcome. First attempts are sent in batches, and each retry is sent on its own.
 """
 
-from mypy_extensions import mypyc_attr
-
 from quorate.backoff import Backoff
 from quorate.clock import sleep
 from quorate.cluster.client.attempts import DeadlinePassed
@@ -27,7 +25,6 @@ do not retry at the same time.
 """
 
 
-@mypyc_attr(native_class=False)
 class _ResultEvicted(Uncertain):
     """The write was applied, but no retry can return its result."""
 

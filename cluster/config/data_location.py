@@ -128,6 +128,6 @@ class DataLocation:
     def _is_own(self, directory: Path) -> bool:
         try:
             identity = json.loads(read_text(directory / IDENTITY))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         return isinstance(identity, dict) and (identity.get("cluster"), identity.get("node")) == (self._config.cluster, self._config.node)

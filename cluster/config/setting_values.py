@@ -13,7 +13,7 @@ from contextlib import suppress
 from enum import Enum
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Literal, Union, get_args, get_origin
 
 from pydantic import BaseModel, BeforeValidator, PlainValidator, ValidationError, WrapValidator
 from pydantic_core import ErrorDetails
@@ -30,7 +30,6 @@ _STRING_OR_SPACE = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 
-Model = TypeVar("Model", bound=BaseModel)
 Location = tuple[int | str, ...]
 
 
@@ -85,7 +84,7 @@ def _advice(text: str, problem: str) -> str:
     return ""
 
 
-def load_values(model: type[Model], given: Mapping[str, object]) -> Model:
+def load_values[Model: BaseModel](model: type[Model], given: Mapping[str, object]) -> Model:
     """Converts and validates the settings from one source. Raises a ValueError that lists every invalid setting."""
     converter = Converter()
     try:
@@ -230,7 +229,7 @@ def _passes_pydantic(value: object) -> bool:
         float(value)  # type: ignore[arg-type]
     except OverflowError:
         return True
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return str(value).startswith("~")
     return True
 

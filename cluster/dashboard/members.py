@@ -20,7 +20,7 @@ from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, NotResolved
 from quorate.errors import QuorateError, Unavailable
 from quorate.protocols.core import Member
-from quorate.tasks import cancel_all, timeout_after
+from quorate.tasks import cancel_all
 
 Call = Callable[[str], Awaitable[object]]
 """Calls a method without parameters on one member."""
@@ -36,7 +36,7 @@ async def query_members(node: HostingNode, members: Iterable[Member]) -> tuple[V
         view = views[member.name] = NodeView(member.name, member.client_address, None)
         with ExitStack() as connections:
             try:
-                async with timeout_after(STATUS_TIMEOUT_S):
+                async with asyncio.timeout(STATUS_TIMEOUT_S):
                     call = await _first_to_connect(_ways(node, member, connections))
                 view.reported = await asyncio.to_thread(decode_status, await call("status"))  # Many groups take long to decode.
             except (OSError, QuorateError) as error:

@@ -25,7 +25,6 @@ from quorate.cluster.etcd.messages import METHODS, Message, Method, pb
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.security.tls.contexts import TlsFiles, reason_of
 from quorate.cluster.wire import tcp
-from quorate.tasks import timeout_at
 
 RESPONSE_BYTES_MAX = 64 * 1_048_576
 """The maximum size of one response. A larger response is refused as soon as its length is known."""
@@ -123,7 +122,7 @@ class EtcdClient:
         read_count = connection.read_count
         with connection.open(method, [*self._headers_of(method), (b"grpc-timeout", b"%dm" % left_ms)]) as stream:
             try:
-                async with timeout_at(deadline_s):
+                async with asyncio.timeout_at(deadline_s):
                     await stream.send(request, is_last=True)
                     response = await stream.receive()
                     if response is None or await stream.receive() is not None:
@@ -137,7 +136,7 @@ class EtcdClient:
     async def _prepare(self, deadline_s: float) -> "_Connection":
         """Returns an open connection, after logging in if necessary."""
         try:
-            async with timeout_at(deadline_s), self._preparing:
+            async with asyncio.timeout_at(deadline_s), self._preparing:
                 if self._connection is None or self._connection.closed_because:
                     self._connection = await self._connect()
                 if self._login is not None and self._token is None:

@@ -50,7 +50,7 @@ from quorate.logs import logger
 from quorate.protocols.core import HearsPrimary
 from quorate.protocols.shared.sessions import plain
 from quorate.steps import Steps, is_steps, run_at_once
-from quorate.tasks import BackgroundTasks, timeout_after
+from quorate.tasks import BackgroundTasks
 
 REQUEST_S: Final = 7.0
 """How long a request waits for a leader and for its result. etcd has the same limit by default."""
@@ -235,7 +235,7 @@ class Group:
         waiter = revision, next(self._waiter_numbers), applied
         heappush(self._waiters, waiter)
         try:
-            async with timeout_after(REQUEST_S):
+            async with asyncio.timeout(REQUEST_S):
                 await applied
         except TimeoutError:
             self._waiters = sorted(each for each in self._waiters if not each[2].done())

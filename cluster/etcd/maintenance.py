@@ -29,7 +29,6 @@ from quorate.cluster.wire.budgets import SMALL_BYTES
 from quorate.cluster.wire.permissions import OPERATOR, Verb, audited
 from quorate.errors import QuorateError
 from quorate.steps import Steps
-from quorate.tasks import timeout_after
 
 STALL_S = 60.0
 """How long a snapshot waits for a client that does not read. The node keeps overwritten data in memory meanwhile."""
@@ -73,7 +72,7 @@ class Maintenance:
             for at in range(0, len(data), SMALL_BYTES):
                 # The size is not known in advance, and some clients stop reading when no bytes remain.
                 call.send(pb.SnapshotResponse(header=self._group.header(), remaining_bytes=1, blob=data[at : at + SMALL_BYTES]))
-                async with timeout_after(STALL_S):
+                async with asyncio.timeout(STALL_S):
                     await room(call)
 
         # A node serves one backup on each connection, and releases the frozen state when the connection closes.

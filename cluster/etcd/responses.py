@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.messages import Message
@@ -11,8 +11,6 @@ from quorate.cluster.etcd.transport.resources import response_dropped
 from quorate.cluster.scheduler import Scheduler
 from quorate.cluster.wire.budgets import SMALL_BYTES
 from quorate.steps import Steps
-
-T = TypeVar("T")
 
 ITEM_BYTES = 128
 """The memory of one item of a list in a message, in addition to its data."""
@@ -26,7 +24,7 @@ class Draft(NamedTuple):
     filling: Steps[None]
 
 
-def each_in_steps(items: Sequence[T], add: Callable[[T], int]) -> Steps[None]:
+def each_in_steps[T](items: Sequence[T], add: Callable[[T], int]) -> Steps[None]:
     """Adds items to a response. `add` returns the size of an item's data, and a step copies as much as a small response has."""
     size_bytes = 0
     for item in items:

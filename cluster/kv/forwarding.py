@@ -23,7 +23,6 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.rpc import CLIENT_ELEMENTS_MAX, unexpected_failure
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.protocols.shared.sessions import plain
-from quorate.tasks import timeout_after
 
 if TYPE_CHECKING:  # See quorate.cluster.node.services.
     from quorate.cluster.replica.reading import Responder
@@ -142,9 +141,9 @@ class Forwarder:
                 failure_count = 0
             else:
                 try:
-                    async with timeout_after(None) as self._rounds[replica]:
+                    async with asyncio.timeout(None) as self._rounds[replica]:
                         answered_count, failure_count = await self._send_round(replica, leader, waiting), 0
-                except (QuorateError, OSError):  # The callers get an error if no later round succeeds.
+                except QuorateError, OSError:  # The callers get an error if no later round succeeds.
                     failure_count += 1
                 except Exception as error:  # Nothing else would answer the waiting requests.
                     failure_count += 1
@@ -170,11 +169,11 @@ class Forwarder:
             return sum(self._deliver(batch, (), waiting) for batch in batches)
         responses = [tunnel.call("keep_all_alive", self._parameters(replica, leader, batch)) for batch in batches]
         try:
-            async with timeout_after(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 for batch, response in zip(batches, responses, strict=True):
                     try:
                         results = await response
-                    except (BadRequest, Forbidden):  # An ordinary keep-alive needs neither this method nor a node's permissions.
+                    except BadRequest, Forbidden:  # An ordinary keep-alive needs neither this method nor a node's permissions.
                         results = ()
                     answered_count += self._deliver(batch, results, waiting)
         except TimeoutError:

@@ -15,7 +15,7 @@ from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.work import OPERATION_EFFORT, Work, batches
@@ -87,8 +87,6 @@ class Branch(NamedTuple):
 
 Holders = dict[str, None]
 """An ordered set of branch IDs, in order of arrival."""
-Lockable = TypeVar("Lockable", bytes, int)
-"""The type of a lockable item, which is either a key or a lease ID."""
 
 
 class Locks:
@@ -271,7 +269,7 @@ class Outcomes:
         self.rolled_back.update(rolled_back)
 
 
-def _release(locks: dict[Lockable, Holders], what: Lockable, id: str) -> None:
+def _release[Lockable: (bytes, int)](locks: dict[Lockable, Holders], what: Lockable, id: str) -> None:
     holders = locks.get(what)
     if holders is not None:
         holders.pop(id, None)

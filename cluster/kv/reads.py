@@ -4,7 +4,7 @@ A read sees the state of the store as of its first step. A read that fits in one
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.cluster.kv import operations as op
 from quorate.cluster.kv.decoder import UNKNOWN_QUERY, decode_read
@@ -20,8 +20,6 @@ from quorate.steps import Steps
 
 __all__ = ["Branch", "Selected", "answer", "on_view", "read_in_slices"]
 
-T = TypeVar("T")
-
 
 def read_in_slices(store: Store, operation: object, bytes_max: int) -> Steps[Selected | Branch]:
     """Executes a SELECT, or an EXTENDED_TXN whose operations are selections and nested transactions, however many keys they examine.
@@ -31,7 +29,7 @@ def read_in_slices(store: Store, operation: object, bytes_max: int) -> Steps[Sel
     return on_view(store, lambda view: read(Reader(view, bytes_max, limits_scans=False), decode_read(operation)))
 
 
-def on_view(store: Store, work: Callable[[View], Work[T]]) -> Steps[T]:
+def on_view[T](store: Store, work: Callable[[View], Work[T]]) -> Steps[T]:
     """Runs work on a view that is frozen before the first pause. Closing the generator releases what it holds in the store."""
     view = View(store)
     try:

@@ -1,15 +1,13 @@
 """The slices of a store's snapshot, which are msgpack arrays of a bounded size. snapshot.py defines their contents."""
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from msgpack import Unpacker
 from msgpack.exceptions import UnpackException
 
 from quorate.cluster.kv.store import pack
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-
-Row = TypeVar("Row", bound=tuple[object, ...])
 
 SLICE_BYTES: Final = 262_144
 """The target size of each array in a snapshot. This size and SLICE_ITEMS keep the time to encode or restore one array well below 2 ms."""
@@ -23,7 +21,7 @@ array can take the array over that target size.
 """
 
 
-def slices_of(kind: int, rows: Iterable[Row], size_of: Callable[[Row], int]) -> Iterator[bytes]:
+def slices_of[Row: tuple[object, ...]](kind: int, rows: Iterable[Row], size_of: Callable[[Row], int]) -> Iterator[bytes]:
     """Encodes rows as flat arrays. They are split by size and not by index chunk, so that every node produces the same bytes."""
     items: list[object] = []
     size = 0

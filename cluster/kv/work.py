@@ -6,7 +6,6 @@ and batch sizes only decide when to pause. They never affect a result, so they c
 
 from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
 
 from quorate.steps import Steps
 
@@ -18,18 +17,17 @@ BYTES_PER_EFFORT = 2_048
 BATCH_KEYS = 250
 """The number of keys or changes in one piece of work."""
 
-T = TypeVar("T")
-Work = Generator[int, None, T]
+type Work[T] = Generator[int, None, T]
 """A computation that yields the effort of each piece, and returns its result."""
 
 
-def batches(items: Iterable[T], size: int = 0) -> Iterator[list[T]]:
+def batches[T](items: Iterable[T], size: int = 0) -> Iterator[list[T]]:
     remaining = iter(items)
     while batch := list(islice(remaining, size or BATCH_KEYS)):
         yield batch
 
 
-def one_step(work: Work[T]) -> T | None:
+def one_step[T](work: Work[T]) -> T | None:
     """Advances a computation by one step. Returns its result, or None if it has more to do."""
     effort = 0
     try:
@@ -41,7 +39,7 @@ def one_step(work: Work[T]) -> T | None:
     return None
 
 
-def in_steps(work: Work[T], before_pause: Callable[[], None] = lambda: None) -> Steps[T]:
+def in_steps[T](work: Work[T], before_pause: Callable[[], None] = lambda: None) -> Steps[T]:
     while (result := one_step(work)) is None:
         before_pause()
         yield

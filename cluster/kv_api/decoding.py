@@ -5,7 +5,7 @@ compiled build would enforce any other annotation.
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgpack import unpackb
 
@@ -153,10 +153,7 @@ def decode_finish(data: bytes) -> results.FinishResult:
     return results.FinishResult(results.BranchOutcome(outcome), revision)
 
 
-Plain = TypeVar("Plain", bound=NamedTuple)
-
-
-def _decoder(kind: type[Plain]) -> Callable[[bytes], Plain]:
+def _decoder[Plain: NamedTuple](kind: type[Plain]) -> Callable[[bytes], Plain]:
     """Returns a decoder for a result whose fields are encoded in the same order as the fields of `kind`."""
     return lambda data: kind(*_array(data)[1 : len(kind._fields) + 1])
 

@@ -12,7 +12,6 @@ from typing import Final
 
 from msgpack import unpackb
 from msgpack.exceptions import UnpackException
-from mypy_extensions import mypyc_attr
 
 from quorate.cluster.kv_api.codes import BAD_REQUEST, COMPACTED, FUTURE_REVISION, TOO_LARGE, refusal
 from quorate.cluster.wire.stored_messages import StoredMessage
@@ -151,7 +150,6 @@ MALFORMED: Final = (ValueError, TypeError, UnpackException)
 """The exceptions that the decoder raises for invalid msgpack."""
 
 
-@mypyc_attr(native_class=False)
 class Refusal(Exception):
     """Raised to reject a command with an error result, leaving the state unchanged."""
 

@@ -210,7 +210,7 @@ class Directory:
     def read(self) -> ClusterRecord:
         try:
             values = json.loads(self.record_path.read_text("utf-8"))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise NoLocalCluster(f"no local cluster in {self.path}; start one with `quorate up`") from None
         except OSError as error:
             raise LocalError(f"{self.record_path}: {error.strerror}") from None
@@ -281,7 +281,7 @@ class Directory:
             )
         try:
             self.path.mkdir(parents=True, exist_ok=True)
-        except (FileExistsError, NotADirectoryError):
+        except FileExistsError, NotADirectoryError:
             raise LocalError(f"{self.path} or one of its parents is not a directory; specify a directory with --data") from None
         except OSError as error:
             raise LocalError(f"{error.filename}: {error.strerror}; choose another directory with --data") from None
@@ -296,7 +296,7 @@ class Directory:
     def locked(self) -> Iterator[None]:
         try:
             handle = os.open(self.lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise NoLocalCluster(f"no local cluster in {self.path}; start one with `quorate up`") from None
         except OSError as error:
             raise LocalError(f"{self.path}: {error.strerror}; choose another directory with --data") from None
@@ -332,7 +332,7 @@ class Directory:
         """
         try:
             return int((self.path / "up.lock").read_text("ascii"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
 
     def is_up_lock_held(self) -> bool:

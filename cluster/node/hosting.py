@@ -37,7 +37,6 @@ from quorate.logs import logger
 from quorate.protocols.core import COUNTER_MAX, Configuration, InvalidMessage, Message, NodeId, Recovered
 from quorate.protocols.shared.leader_based import LeaderBasedCore, NodeCore
 from quorate.protocols.shared.sleeping import SleepReport, SleepReports
-from quorate.tasks import timeout_after
 
 TRANSFERS_MAX = 64
 """The number of leaderships that a stopping node transfers at a time. A thousand at once would make the nodes unresponsive to clients."""
@@ -301,5 +300,5 @@ class GroupHost:
                 await replica.hand_over(timeout_s, self._network.is_up)
 
         with suppress(TimeoutError):
-            async with timeout_after(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await asyncio.gather(*(take_turns() for _ in range(min(len(self._groups), TRANSFERS_MAX))))

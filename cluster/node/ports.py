@@ -25,9 +25,8 @@ from quorate.cluster.security.tls.node import Listening, handshake_count, listen
 from quorate.cluster.wire.draining import GRACE_S, HANDSHAKES_S, STOPPING, wait_while
 from quorate.cluster.wire.meters import RequestMeters
 from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, ServerConnection, StreamFlusher, closing_frame
-from quorate.cluster.wire.tcp import Address, AnyProtocol, descriptor, hosts_to_listen_on, join_address, split_address
+from quorate.cluster.wire.tcp import Address, descriptor, hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest, Forbidden, Unavailable
-from quorate.tasks import timeout_after
 
 if TYPE_CHECKING:
     from aiohttp.web import RouteDef
@@ -106,7 +105,7 @@ class Ports:
     async def drain_services(self, hand_over: Callable[[], Awaitable[None]], timeout_s: float) -> None:
         """Stops accepting work on the HTTP port and the ports of services, awaits `hand_over`, and closes each port when it is idle."""
         try:
-            async with timeout_after(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 for listener, (service, make_protocol) in zip(self._service_listeners, self._service_protocols.items(), strict=True):
                     service.announce_stop()
                     await stop_accepting(listener, make_protocol)
@@ -232,7 +231,7 @@ class Ports:
         """Serves the client at the other end of this socket."""
         await asyncio.get_running_loop().connect_accepted_socket(partial(self._new_connection, self._on_attached), connected)
 
-    async def connect_in_process(
+    async def connect_in_process[AnyProtocol: asyncio.BaseProtocol](
         self, make_protocol: Callable[[], AnyProtocol], _: Sequence[Address]
     ) -> tuple[asyncio.Transport, AnyProtocol]:
         """Connects a client in the node's own process, which has all permissions. Such a client uses `resolve_in_process`."""

@@ -29,7 +29,6 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.logs import logger
 from quorate.protocols.core import AddLearner, Configuration, Member, MembershipChange, NodeId
 from quorate.protocols.core.values import RetireStorage
-from quorate.tasks import timeout_after
 
 CONFIRM_TIMEOUT_S = 10.0
 """How long the leader may take to reach a suspended node at its recorded address, and then a majority."""
@@ -59,7 +58,7 @@ class MemberRepair:
         member = default.core.configuration.get(name)
         is_replaced = member is not None and member.storage == hello.storage  # An operator has added this very process.
         try:
-            async with timeout_after(CONFIRM_TIMEOUT_S):
+            async with asyncio.timeout(CONFIRM_TIMEOUT_S):
                 # Followers check the address too, because a clone of the leader does not dial the leader.
                 is_in_place = member is not None and (is_replaced or await self._is_at_recorded_address(member, hello))
                 if not default.is_leader:
@@ -79,7 +78,7 @@ class MemberRepair:
                 await default.barrier(timeout=CONFIRM_TIMEOUT_S)
         except BadRequest:
             raise
-        except (QuorateError, TimeoutError):
+        except QuorateError, TimeoutError:
             return ""
         return member.storage
 
@@ -93,7 +92,7 @@ class MemberRepair:
         network, address = self._network, self._network.route_to(member.name, member.peer_address)
         try:
             stream, found = await say_hello(network.identity, ANY_NODE, address, resolve=network.resolve)
-        except (OSError, ValueError, QuorateError):
+        except OSError, ValueError, QuorateError:
             return False
         stream.close("query complete")
         if found.storage == member.storage:

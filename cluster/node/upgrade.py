@@ -11,6 +11,7 @@ The format of the data directory records the command version that the cluster ha
 not finished an earlier upgrade therefore keeps its earlier version, and a single marker finishes all of them.
 """
 
+import asyncio
 from collections.abc import Iterator
 
 from quorate.cluster.node.services import HostingNode, StatusLine
@@ -25,7 +26,6 @@ from quorate.cluster.wire.permissions import audited
 from quorate.cluster.wire.rpc import Method
 from quorate.errors import ChangeRefused, Uncertain
 from quorate.logs import logger
-from quorate.tasks import timeout_after
 
 FINISH_TIMEOUT_S = 10.0
 """The timeout for committing and applying the version marker."""
@@ -106,7 +106,7 @@ class Upgrade:
 async def wait_for_marker(replica: Replica) -> None:
     """Waits until the replica has applied the version marker of this release. Raises `Uncertain` after `FINISH_TIMEOUT_S`."""
     try:
-        async with timeout_after(FINISH_TIMEOUT_S):
+        async with asyncio.timeout(FINISH_TIMEOUT_S):
             async for _ in replica.changes():
                 if _machine_of(replica).version == COMMANDS_VERSION:
                     return

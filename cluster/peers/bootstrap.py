@@ -31,7 +31,6 @@ from quorate.cluster.wire.tcp import Resolve, resolve
 from quorate.errors import QuorateError
 from quorate.logs import logger
 from quorate.protocols.core import Configuration
-from quorate.tasks import timeout_after
 
 ROUND_S = 0.1
 """The interval between attempts to query all initial members."""
@@ -136,9 +135,9 @@ class Bootstrapper:
         """
         address = self._config.members[name].peer
         try:
-            async with timeout_after(RESPONSE_S_MAX):
+            async with asyncio.timeout(RESPONSE_S_MAX):
                 stream, welcome = await say_hello(self._identity, name, self._config.routes.get(name, address), resolve=self._resolve)
-        except (OSError, TimeoutError, ValueError):  # ValueError means that the host name is invalid.
+        except OSError, TimeoutError, ValueError:  # ValueError means that the host name is invalid.
             return name, address
         except QuorateError as refusal:
             if refusal.message != self._refusal:

@@ -18,7 +18,6 @@ from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, REQUEST, Stre
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Connect, Resolve, connect, resolve, set_keepalive, split_address
 from quorate.errors import ProtocolError, from_wire
 from quorate.protocols.core import NodeId
-from quorate.tasks import timeout_after
 
 HELLO_S_MAX: Final = 2.0
 """The timeout for connecting to a peer and receiving its response to the `Hello` message."""
@@ -122,7 +121,7 @@ async def say_hello(
     """
     addresses = await resolve(*split_address(address))
     dial: Connect[PeerOutbound] = connect if identity.tls is None else partial(identity.tls.connect, destination)
-    async with timeout_after(HELLO_S_MAX + wait_s + NEXT_ADDRESS_S * (len(addresses) - 1)):
+    async with asyncio.timeout(HELLO_S_MAX + wait_s + NEXT_ADDRESS_S * (len(addresses) - 1)):
         _, stream = await dial(lambda: PeerOutbound(identity, destination, outbox, history, method), addresses)
         try:
             return stream, await stream.welcomed

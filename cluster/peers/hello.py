@@ -6,7 +6,7 @@ unknown fields.
 
 import dataclasses
 from dataclasses import dataclass
-from typing import TypeVar, get_origin
+from typing import get_origin
 
 from quorate.cluster.replicated_log import COMMANDS_VERSION, FORMATS
 from quorate.errors import ProtocolError
@@ -118,15 +118,12 @@ class Welcome:
     """In the leader's response to a suspended node, the storage id that the node may replace (node/suspension.py)."""
 
 
-T = TypeVar("T", Hello, Welcome)
-
-
 def to_row(message: Hello | Welcome) -> list[object]:
     """Returns the message as a list of field values."""
     return [getattr(message, field.name) for field in dataclasses.fields(message)]
 
 
-def from_row(kind: type[T], row: list[object]) -> T:
+def from_row[T: (Hello, Welcome)](kind: type[T], row: list[object]) -> T:
     """Decodes a `Hello` or `Welcome` message. Raises `ProtocolError` if a field is missing or has the wrong type."""
     fields = dataclasses.fields(kind)
     is_whole = not any(map(_is_required, fields[len(row) :]))

@@ -38,7 +38,6 @@ from quorate.cluster.wire.tcp import Resolve, hosts_to_listen_on, join_address, 
 from quorate.errors import BadRequest, QuorateError, to_wire
 from quorate.logs import logger
 from quorate.protocols.core import Configuration, Message, NodeId
-from quorate.tasks import timeout_after
 
 LINK_QUEUE_MAX: Final = 32 << 20
 """The maximum number of unsent bytes on a link. Further messages are dropped.
@@ -141,7 +140,7 @@ class PeerLink:
     async def query(self) -> bool:
         try:
             stream, _ = await say_hello(self._network.identity, ANY_NODE, self.address, resolve=self._network.resolve)
-        except (OSError, QuorateError):
+        except OSError, QuorateError:
             return False
         stream.abort("query complete")
         return True
@@ -183,7 +182,7 @@ class PeerLink:
                 await asyncio.sleep(STUCK_BACKOFF_S + self._network.identity.lease_ms / 1000)
             self._dial_now.clear()
             try:
-                async with timeout_after(REDIAL_BACKOFF_S.jittered(backoff, self._network.rng)):
+                async with asyncio.timeout(REDIAL_BACKOFF_S.jittered(backoff, self._network.rng)):
                     await self._dial_now.wait()
             except TimeoutError:
                 pass
@@ -199,7 +198,7 @@ class PeerLink:
             try:
                 await self._connect_once()
                 return REDIAL_BACKOFF_S.first
-            except (OSError, TimeoutError):
+            except OSError, TimeoutError:
                 continue
             except (QuorateError, ValueError) as error:
                 # ValueError means that the address is invalid. If it were not caught, it would end this task and the link permanently.

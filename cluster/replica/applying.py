@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from itertools import takewhile
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from quorate.clock import perf_counter
 from quorate.cluster.replica.reading import Read, ReadQueue, Waiter, fail_in_steps
@@ -19,8 +19,6 @@ from quorate.errors import QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapshot, StateMachine, Token
 from quorate.protocols.core.machine import hooks_of
 from quorate.steps import Steps, is_steps
-
-T = TypeVar("T")
 
 SLICE_S = 0.002
 ENTRY_BYTES: Final = 230
@@ -164,7 +162,7 @@ class Applier:
         self._steps = None
         self._between_entries.set()
 
-    def capture(self, index: int, read: Callable[[], T]) -> "asyncio.Future[T] | None":
+    def capture[T](self, index: int, read: Callable[[], T]) -> "asyncio.Future[T] | None":
         """Calls `read` when the state is exactly that of `index`, and returns its future result, or None if that moment has passed.
 
         The caller must cancel the future after a timeout, because a snapshot can skip the index.

@@ -23,8 +23,6 @@ from itertools import chain
 from struct import Struct
 from typing import ClassVar, Final
 
-from mypy_extensions import mypyc_attr
-
 from quorate.cluster.replicated_log import COMMANDS_VERSION, version_of_group
 from quorate.cluster.wire.batches import (
     BATCH,
@@ -74,7 +72,6 @@ _HEADER: Final = Struct("<III")
 _ROW: Final = Struct("<BI")
 
 
-@mypyc_attr(native_class=False)
 class UnknownCommands(QuorateError):
     """The log contains commands that this node does not support. The node must run the same release as the other nodes."""
 

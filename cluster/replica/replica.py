@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from typing import TypeVar
 
 from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.reading import Responder
@@ -14,9 +13,6 @@ from quorate.errors import BadRequest, QuorateError, SessionExpired, Uncertain
 from quorate.inputs.arguments import as_bytes
 from quorate.protocols.core import MembershipChange, NodeId
 from quorate.protocols.shared import sessions
-from quorate.tasks import timeout_after
-
-T = TypeVar("T")
 
 TRANSFER_POLL_S = 0.1
 """How often a node that is transferring leadership checks that its successor is still connected."""
@@ -154,7 +150,7 @@ class Replica(RequestHandler):
         self._is_leaving = True
         attempts = Counter[NodeId]()
         with contextlib.suppress(TimeoutError):
-            async with timeout_after(timeout):
+            async with asyncio.timeout(timeout):
                 while self.is_leader and (connected := list(filter(is_up, self._successors()))):
                     successor = min(connected, key=lambda name: attempts[name])
                     attempts[successor] += 1
@@ -202,7 +198,7 @@ class Replica(RequestHandler):
         return _observe(self.on_leadership, lambda: self.current_leadership)
 
 
-async def _observe(callbacks: list[Callable[[], object]], value: Callable[[], T]) -> AsyncIterator[T]:
+async def _observe[T](callbacks: list[Callable[[], object]], value: Callable[[], T]) -> AsyncIterator[T]:
     """Yields `value()` immediately, and again each time that the functions in `callbacks` are called.
 
     The generator's cleanup does not await anything, because it might run after the event loop has been closed.
@@ -225,7 +221,7 @@ async def call_locally(timeout: float, start: Callable[[Responder, int], None]) 
     """
     call = _LocalCall()
     try:
-        async with timeout_after(timeout):
+        async with asyncio.timeout(timeout):
             start(call, 0)
             return await call.answer
     except TimeoutError:

@@ -10,9 +10,6 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from threading import get_ident
-from typing import TypeVar
-
-T = TypeVar("T")
 
 CANCEL_WAIT_S = 1.0
 """How long a cancelled caller waits for its operation, so that a node with a working disk does not touch its files after it has stopped."""
@@ -25,7 +22,7 @@ class DiskQueue:
         self._in_background = in_background
         self._jobs: deque[Callable[[], None]] = deque()
 
-    def submit(self, work: Callable[[], T], done: Callable[[T], object], failed: Callable[[Exception], object]) -> None:
+    def submit[T](self, work: Callable[[], T], done: Callable[[T], object], failed: Callable[[Exception], object]) -> None:
         """Runs `work`, and then calls `done` with its result or `failed` with its exception, in the event loop."""
         loop, loop_thread, context = asyncio.get_running_loop(), get_ident(), copy_context()
 
@@ -52,7 +49,7 @@ class DiskQueue:
             if self._jobs:
                 self._in_background(self._jobs[0])
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Runs `work`, and returns its result or raises its exception."""
         outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self.submit(work, outcome.set_result, outcome.set_exception)

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from hashlib import sha256
 from struct import Struct
-from typing import TypeVar
 from zlib import crc32
 
 from xxhash import xxh3_64_intdigest, xxh3_128
@@ -32,8 +31,6 @@ FRAME_BYTES_MAX = 1 << 20
 SECTOR_BYTES = 512
 
 HEADER, GROUP, STATE, GROUP_END, END = range(1, 6)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,13 +196,13 @@ class BackupReader:
     def damaged(self, what: str) -> DamagedBackup:
         return DamagedBackup(self._name, what)
 
-    def _expect(self, kind: type[T], number: int) -> T:
+    def _expect[T](self, kind: type[T], number: int) -> T:
         found, body = self._frame()
         if found != number:
             raise self.damaged(f"expected a frame of type {number}, got a frame of type {found}")
         return self._value(kind, body)
 
-    def _value(self, kind: type[T], body: bytes) -> T:
+    def _value[T](self, kind: type[T], body: bytes) -> T:
         try:
             return unpack_value(kind, body)
         except ValueError as problem:

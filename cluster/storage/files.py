@@ -184,7 +184,7 @@ def _file_system(fd: int) -> str:
             mount = next(line.split()[1] for line in lines if line.startswith("mnt_id:"))
         with open("/proc/self/mountinfo", errors="surrogateescape") as lines:
             return next(line.partition(" - ")[2].split()[0] for line in lines if line.startswith(f"{mount} "))
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         return ""
 
 

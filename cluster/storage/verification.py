@@ -16,7 +16,7 @@ from quorate.cluster.storage.files import File
 from quorate.cluster.storage.segments import HEADER_BYTES, SegmentHeader, Segments
 from quorate.cluster.storage.wal import BATCH_HEADER, HEAD, MARKER, LogPosition, aligned, batch_checksum
 
-Steps = Generator[int, None, None]
+Steps = Generator[int]
 """A verification that yields the cost of each step in bytes, and raises `StorageError` or `OSError` if the file is damaged."""
 
 STEP_BYTES = 512 << 10
@@ -74,7 +74,7 @@ class TailGuard:
                 return
             try:
                 stamp = self._segments.files.stamp(self._file.path)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 raise LogReplaced("the file was deleted, renamed or unmounted while the node was running") from None
             first = self._stamp = self._stamp or stamp
             if stamp and first and (stamp.identity != first.identity or stamp.size < first.size):

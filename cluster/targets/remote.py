@@ -145,6 +145,6 @@ class RemoteCluster(Target):
         except OSError as error:
             reason = error.strerror or error
             raise Unavailable(f"the fault proxy at {self._proxy} is not responding ({reason}); start it, or check its address") from None
-        except (HTTPException, ValueError):
+        except HTTPException, ValueError:
             pass
         raise BadRequest(f"{self._proxy} is not a fault proxy of this release; specify the control address that `quorate proxy` prints")

@@ -16,10 +16,9 @@ from functools import cache
 from itertools import product
 from operator import attrgetter
 from types import NoneType, UnionType
-from typing import Final, Generic, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import Final, Union, cast, get_args, get_origin, get_type_hints
 
 from msgpack import Packer, unpackb
-from mypy_extensions import mypyc_attr
 
 from quorate.protocols.core import TAGS, Message
 
@@ -34,7 +33,6 @@ prevents a whole batch of log entries from being quoted.
 
 PLAIN_TYPES: tuple[type, ...] = (int, bool, str, bytes, NoneType)
 
-T = TypeVar("T")
 
 _pack: Callable[[object], bytes] = Packer(use_bin_type=True).pack
 
@@ -67,7 +65,7 @@ def pack_value(value: object) -> bytes:
     return _pack(schema_of(type(value)).row(value))
 
 
-def unpack_value(kind: type[T], data: bytes) -> T:
+def unpack_value[T](kind: type[T], data: bytes) -> T:
     """Decodes and validates the output of `pack_value`. Raises ValueError if the data is not a valid encoding of `kind`."""
     try:
         row = unpackb(data, use_list=False, raw=False)
@@ -205,7 +203,6 @@ class NestedDataclass(FieldType):
         return schema_of(self.kind).row(value)
 
 
-@mypyc_attr(native_class=False)
 class _Mismatch(ValueError):
     """A value has the wrong type. `expected` describes the correct type."""
 
@@ -214,7 +211,7 @@ class _Mismatch(ValueError):
         self.expected = expected
 
 
-class Schema(Generic[T]):
+class Schema[T]:
     """Converts between instances of one class and tuples of plain field values. `schema_of` creates one schema per class."""
 
     __slots__ = ("accepted", "field_types", "kind", "late", "names", "row")
@@ -285,7 +282,7 @@ def _schema_of(kind: type) -> Schema[object]:
     return Schema(kind)
 
 
-def schema_of(kind: type[T]) -> Schema[T]:
+def schema_of[T](kind: type[T]) -> Schema[T]:
     """Returns the schema of a message or value class. Raises TypeError if a field's type cannot be encoded."""
     return cast(Schema[T], _schema_of(cast(type, kind)))
 

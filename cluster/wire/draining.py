@@ -4,8 +4,6 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from quorate.tasks import timeout_after
-
 STOPPING = "this node is shutting down"
 GRACE_S = 0.5
 """How long an idle connection stays open after the node has announced its stop, because a request may already be on its way."""
@@ -20,6 +18,6 @@ POLL_S = 0.01
 async def wait_while(condition: Callable[[], object], timeout_s: float | None = None) -> None:
     """Waits until the condition is false or the timeout has expired."""
     with suppress(TimeoutError):
-        async with timeout_after(timeout_s):
+        async with asyncio.timeout(timeout_s):
             while condition():  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)

@@ -8,7 +8,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sized
 from functools import partial
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 import msgpack
 from mypy_extensions import mypyc_attr
@@ -18,8 +18,6 @@ from quorate.cluster.wire.budgets import Account, Budgets
 from quorate.cluster.wire.request_limits import too_large
 from quorate.cluster.wire.stream import BUSY_ID, DECODER_BYTES, INVALID_DATA, WRITE_HIGH_WATER, Stream, StreamFlusher
 from quorate.errors import Overloaded, QuorateError, TooLarge
-
-T = TypeVar("T")
 
 CLIENT_ELEMENTS_MAX: Final = 256
 """The maximum number of elements in an array or map in a client frame. Methods have few parameters, and commands are bytes.
@@ -175,7 +173,7 @@ class PacedStream(Stream):
             self._deferred.append(work)
             self._schedule()
 
-    def in_turn(self, answer: Callable[[T], None], requests: Iterator[T]) -> None:
+    def in_turn[T](self, answer: Callable[[T], None], requests: Iterator[T]) -> None:
         """Answers requests in this connection's share of time. `answer` may send small responses even if the node has no room.
 
         :meta private:

@@ -15,13 +15,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from aiohappyeyeballs import start_connection
 
 from quorate.clock import monotonic
 from quorate.forks import call_in_forked_child
-from quorate.tasks import timeout_after
 
 NEXT_ADDRESS_S = 0.25
 """The delay before trying a host's next address while the previous attempt is still pending (RFC 8305, section 8)."""
@@ -54,9 +53,9 @@ SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 Address = tuple[socket.AddressFamily, socket.SocketKind, int, str, SocketAddress]
 """An entry in the result of `socket.getaddrinfo`."""
 Resolve = Callable[[str, int], Awaitable[Sequence[Address]]]
-T = TypeVar("T")
-AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.BaseProtocol)
-Connect = Callable[[Callable[[], AnyProtocol], Sequence[Address]], Awaitable[tuple[asyncio.Transport, AnyProtocol]]]
+type Connect[AnyProtocol: asyncio.BaseProtocol] = Callable[
+    [Callable[[], AnyProtocol], Sequence[Address]], Awaitable[tuple[asyncio.Transport, AnyProtocol]]
+]
 """The signature of `connect`. A function with this signature can replace `connect`, for example to connect a client to its nodes without
 TCP.
 """
@@ -145,7 +144,7 @@ async def resolve(host: str, port: int) -> Sequence[Address]:
     if numeric := _numeric(host, port):
         return numeric
     try:
-        async with timeout_after(LOOKUP_S_MAX):
+        async with asyncio.timeout(LOOKUP_S_MAX):
             return _with_port(await asyncio.wrap_future(_lookups.begin(host)), port)
     except TimeoutError:
         raise NotResolved(DNS_TIMEOUT) from None
@@ -157,7 +156,9 @@ async def hosts_to_listen_on(host: str, resolve: Resolve = resolve) -> list[str]
     return list(dict.fromkeys(_host_of(address) for address in addresses))
 
 
-async def connect(make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]) -> tuple[asyncio.Transport, AnyProtocol]:
+async def connect[AnyProtocol: asyncio.BaseProtocol](
+    make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
+) -> tuple[asyncio.Transport, AnyProtocol]:
     """Connects to the first address that accepts a connection. Raises OSError if none does. The caller must apply a timeout."""
     loop = asyncio.get_running_loop()
     if len(addresses) != 1:
@@ -168,7 +169,7 @@ async def connect(make_protocol: Callable[[], AnyProtocol], addresses: Sequence[
     return made[0]
 
 
-class _FirstConnection(asyncio.Protocol, Generic[AnyProtocol]):
+class _FirstConnection[AnyProtocol: asyncio.BaseProtocol](asyncio.Protocol):
     """Passes the first of several concurrent connections to the real protocol, and closes the others."""
 
     def __init__(self, make_protocol: Callable[[], AnyProtocol], made: list[tuple[asyncio.Transport, AnyProtocol]]) -> None:
@@ -193,7 +194,7 @@ async def connect_socket(addresses: Sequence[Address]) -> socket.socket:
         raise OSError(str(error)) from None
 
 
-async def _first_attempt_to_end(attempt: Callable[[], Coroutine[object, object, T]], discard: Callable[[T], None]) -> T:
+async def _first_attempt_to_end[T](attempt: Callable[[], Coroutine[object, object, T]], discard: Callable[[T], None]) -> T:
     """Starts an attempt every NEXT_ATTEMPT_S, and returns the outcome of the first one that ends. `discard` closes any other result."""
 
     def on_abandoned(task: "asyncio.Task[T]") -> None:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, overload
 
 from django.db import DEFAULT_DB_ALIAS, Error, InternalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -38,9 +38,6 @@ from quorate.transactions.sql.postgresql import Unacknowledged
 from quorate.transactions.sql.tables import Mark, Row, row
 from quorate.transactions.sql.urls import DIALECTS
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 POSTGRESQL_TIMEOUTS = "SELECT set_config('lock_timeout', %(ms)s, true), set_config('idle_in_transaction_session_timeout', %(ms)s, true)"
 """The statement that keeps a paused process from blocking the cancel phase of its branch forever."""
 LOST_CALLBACK = (
@@ -51,11 +48,11 @@ WRITTEN_BY = "SELECT operation FROM quorate_branches WHERE gid = %s AND branch =
 
 
 @overload
-def action(function: Callable[P, T], /) -> Action[P, T]: ...
+def action[**P, T](function: Callable[P, T], /) -> Action[P, T]: ...
 
 
 @overload
-def action(*, using: str = DEFAULT_DB_ALIAS) -> Callable[[Callable[P, T]], Action[P, T]]: ...
+def action[**P, T](*, using: str = DEFAULT_DB_ALIAS) -> Callable[[Callable[P, T]], Action[P, T]]: ...
 
 
 def action(function: Callable[..., Any] | None = None, /, *, using: str = DEFAULT_DB_ALIAS) -> object:
@@ -90,7 +87,7 @@ def action(function: Callable[..., Any] | None = None, /, *, using: str = DEFAUL
     return partial(_OrmAction, alias=using) if function is None else _OrmAction(function, using)
 
 
-class _OrmAction(Action[P, T]):
+class _OrmAction[**P, T](Action[P, T]):
     def __init__(self, function: Callable[P, T], alias: str) -> None:
         self._alias = alias
         super().__init__(lifetime, function, self._declare, _run_phase)
@@ -144,10 +141,10 @@ class _Database(LocalResource):
             adopt(alias, resource.connections)
             participants.add_resource(resource)
 
-    async def run(self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
+    async def run[T](self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
         return await self._run(_Phase(self._alias, branch, operation), work)
 
-    async def _run(self, phase: _Phase, work: Callable[[Any], Awaitable[T]]) -> T:
+    async def _run[T](self, phase: _Phase, work: Callable[[Any], Awaitable[T]]) -> T:
         if (resource := self._participants.resources.get(self.name)) is not None:
             await self._participants.open(resource, phase.branch.coordinator)
         return await work(phase)
@@ -167,7 +164,7 @@ _in_memory_lock = threading.RLock()
 """Makes phases take turns in an in-memory SQLite database, where a second writer fails instead of waiting."""
 
 
-def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kwargs: object) -> T | bytes | None:
+def _run_phase[T](function: Callable[..., T], phase: _Phase, /, *args: object, **kwargs: object) -> T | bytes | None:
     """Calls the function in an atomic block, unless the barrier shows that it must not run."""
     connection, own = connections[phase.alias], row(phase.branch, Mark(phase.operation.value))
     if is_in_transaction(connection):

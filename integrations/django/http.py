@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from functools import partial, wraps
 from inspect import isawaitable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, sync_to_async
 
@@ -17,8 +17,6 @@ from quorate.primitives.ratelimit.shared import Key
 from quorate.sync.limiters import DistributedRateLimiter, RateLimiter
 from quorate.sync.transactions.serving import RequestTransaction
 from quorate.transactions.header import HEADER
-
-View = TypeVar("View", bound=Callable[..., HttpResponseBase | Awaitable[HttpResponseBase]])
 
 
 class TransactionMiddleware:
@@ -49,7 +47,7 @@ def _client_host(request: HttpRequest) -> str:
     return host_key(request.META.get("REMOTE_ADDR") or "")
 
 
-def rate_limit(
+def rate_limit[View: Callable[..., HttpResponseBase | Awaitable[HttpResponseBase]]](
     limiter: RateLimiter | DistributedRateLimiter, *, key: Callable[[HttpRequest], Key | Awaitable[Key | None] | None] = _client_host
 ) -> Callable[[View], View]:
     """Returns a decorator that applies a rate limit to a view. A rejected request gets status 429 with a Retry-After header.

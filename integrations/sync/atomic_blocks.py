@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from functools import partial
 from random import SystemRandom
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.errors import QuorateError
 from quorate.logs import warn_once
@@ -26,8 +26,6 @@ from quorate.primitives.errors import LockLost
 from quorate.sync.bridge.calls import run_release
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.django_internals import is_under_test_case
-
-T = TypeVar("T")
 
 READ = re.compile(r'SELECT [^;]* FROM ["`][^;]*|(RELEASE |ROLLBACK TO )?SAVEPOINT \S+')
 """The statements that are known not to write. The ORM quotes its tables, whereas handwritten SQL might call a function that writes."""
@@ -60,7 +58,7 @@ def note_write(connection: Any) -> None:
         transaction._write_count += 1
 
 
-async def acquire_for(transactions: list["_Transaction"], acquisition: Awaitable[T]) -> T:
+async def acquire_for[T](transactions: list["_Transaction"], acquisition: Awaitable[T]) -> T:
     """Awaits an acquisition, and ties its locks to the transactions."""
     if not transactions:
         return await acquisition
@@ -71,7 +69,7 @@ async def acquire_for(transactions: list["_Transaction"], acquisition: Awaitable
         acquiring.reset(token)
 
 
-def tied_to_atomic_blocks(lock: AbstractAsyncContextManager[T]) -> AbstractAsyncContextManager[T]:
+def tied_to_atomic_blocks[T](lock: AbstractAsyncContextManager[T]) -> AbstractAsyncContextManager[T]:
     """Returns a context manager that ties a lock to the calling thread's atomic blocks."""
 
     async def hold(entered: AsyncExitStack) -> T:

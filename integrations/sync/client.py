@@ -7,7 +7,7 @@ from contextlib import aclosing
 from functools import partial
 from os import PathLike
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from quorate.cluster import client as aio
 from quorate.cluster.client.client import SESSION_TTL_S, TIMEOUT_S
@@ -22,15 +22,11 @@ from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.bridge.statements import HeldBlock
 from quorate.sync.bridge.wrappers import Attribute, Event, Handle, Wrapper, blocking, documented_like, iterate, iterating, on_loop
 
-R = TypeVar("R", bound=aio.Lease | aio.Watch | aio.Subscription)
-S = TypeVar("S", bound=aio.Watch | aio.Subscription)
-T = TypeVar("T")
-
 SCAN_BATCH_COUNT = 256
 """The number of keys that `scan` takes from the loop at a time. Switching threads for each key would take longer than reading the key."""
 
 
-class _Resource(Handle[R]):
+class _Resource[R: aio.Lease | aio.Watch | aio.Subscription](Handle[R]):
     """The base class of the context managers that do not depend on the task that entered their block."""
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -86,7 +82,7 @@ class Lease(HeldBlock, _Resource[aio.Lease]):
         return Event(self._runtime, lambda: not self._object.left_ms, self._object.lost)
 
 
-class _Stream(_Resource[S], Generic[S, T]):
+class _Stream[S: aio.Watch | aio.Subscription, T](_Resource[S]):
     """The base class of the iterators that are also context managers. Threads that share one get each item once."""
 
     def __init__(self, inner: S) -> None:
@@ -294,7 +290,7 @@ class Client(Wrapper[aio.Client]):
         revision: int = 0,
         consistency: Consistency = LINEARIZABLE,
         timeout: float | None = None,
-    ) -> Generator[KeyValue, None, None]:
+    ) -> Generator[KeyValue]:
         scan = partial(self._inner.scan, start, end, prefix=prefix, revision=revision, consistency=consistency, timeout=timeout)
         for batch in iterate(lambda: _batched(scan())):
             yield from batch

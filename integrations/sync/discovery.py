@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from quorate.clock import Timing
 from quorate.primitives.backends import interface
@@ -29,8 +29,6 @@ from quorate.sync.limiters import RateLimiter
 if TYPE_CHECKING:
     import httpx
     import requests.adapters
-
-R = TypeVar("R")
 
 
 class Registration(BlockWrapper[registration.Registration, "Registration"]):
@@ -127,7 +125,7 @@ class ServiceClient(Wrapper[service.ServiceClient]):
     instances = blocking(service.ServiceClient.instances)
     watch = iterating(service.ServiceClient.watch)
 
-    def call(self, function: Callable[[Instance], R], *, idempotent: bool = False, key: str | None = None) -> R:
+    def call[R](self, function: Callable[[Instance], R], *, idempotent: bool = False, key: str | None = None) -> R:
         """Calls the function with an instance, in the calling thread, and retries it on other instances.
 
         The arguments and errors are those of `quorate.ServiceClient.call`.
@@ -135,7 +133,7 @@ class ServiceClient(Wrapper[service.ServiceClient]):
         check_plain(function, "function")
         return self.call_held(lambda instance, _: function(instance), idempotent=idempotent, key=key)
 
-    def call_held(self, function: Callable[[Instance, ExitStack], R], *, idempotent: bool = False, key: str | None = None) -> R:
+    def call_held[R](self, function: Callable[[Instance, ExitStack], R], *, idempotent: bool = False, key: str | None = None) -> R:
         """Works like `call`, but lets the function keep the instance in use after it returns. See `quorate.ServiceClient.call_held`."""
         check_plain(function, "function")
 

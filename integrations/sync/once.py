@@ -4,7 +4,6 @@ import inspect
 from collections.abc import Callable
 from datetime import tzinfo
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 from quorate.errors import BadRequest
 from quorate.interruptions import STOP_SIGNALS, InterruptionWatch
@@ -18,9 +17,6 @@ from quorate.sync.atomic_blocks import atomic_transactions
 from quorate.sync.backends import Backend, asyncio_backend
 from quorate.sync.bridge.wrappers import BlockWrapper, Wrapper, blocking, check_plain, documented_like
 from quorate.sync.client import Client
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class OncePerPeriod(Wrapper[aio.OncePerPeriod]):
@@ -56,7 +52,7 @@ class OncePerPeriod(Wrapper[aio.OncePerPeriod]):
         )
 
     @documented_like(aio.OncePerPeriod.__call__)
-    def __call__(self, function: Callable[P, R]) -> Callable[P, R | Skipped]:
+    def __call__[**P, R](self, function: Callable[P, R]) -> Callable[P, R | Skipped]:
         check_plain(function, "the job")
         if kind_of(function) is not Kind.PLAIN:
             raise _deferred_work(function)

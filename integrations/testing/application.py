@@ -10,7 +10,6 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from queue import Empty
-from typing import TypeVar
 
 from quorate import clock, isolation
 from quorate.cluster.client.client import Client
@@ -22,8 +21,6 @@ from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.lifetime import Instance, State
 from quorate.transactions.log import REPORT_DELAY_S, CoordinatorLog
 from quorate.transactions.sagas.registry import SagaRegistry
-
-T = TypeVar("T")
 
 POLL_S = 0.005
 """The interval at which a wait checks a condition that no event reports, such as whether an event loop has stopped."""
@@ -38,14 +35,14 @@ ROUND_COUNT_MAX = 1000
 """The limit of `settle` for an application that never stops writing."""
 
 
-def submit(work: Coroutine[object, object, T]) -> Future[T]:
+def submit[T](work: Coroutine[object, object, T]) -> Future[T]:
     """Starts a coroutine on the background loop of the synchronous API, on which the test's node runs too."""
     runtime = current_runtime()
     runtime._start()
     return Context().run(asyncio.run_coroutine_threadsafe, work, runtime.loop)
 
 
-def wait(future: Future[T]) -> T:
+def wait[T](future: Future[T]) -> T:
     """Blocks until a future of the background loop is done. Unlike `Future.result`, this function also works under gevent."""
     mailbox = current_runtime().threads.mailbox()
     future.add_done_callback(mailbox.put)

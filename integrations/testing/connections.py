@@ -12,7 +12,6 @@ from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Network
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.sync.bridge.runtime import Runtime, current_runtime
-from quorate.tasks import timeout_after
 from quorate.testing.application import adopt_running_loop, disconnect, submit
 from quorate.testing.node import PrivateNode
 from quorate.transactions.commands import Identify
@@ -32,7 +31,7 @@ async def start_node(groups: Iterable[str]) -> PrivateNode:
     names = {*groups, *(name for client in isolation.tracked(Client) for name in list(client._groups))}
     private = PrivateNode(sorted(name for name in names - {DEFAULT_GROUP} if not name.startswith(OWN_GROUP)))
     node = await private.started()
-    async with timeout_after(START_S_MAX):
+    async with asyncio.timeout(START_S_MAX):
         while not ({GROUP, TOPICS} <= node.groups.keys() and all(replica.serving for replica in node.replicas)):
             for replica in list(node.replicas):
                 replica.check_deadlines()  # The node's timer would do this only after a tenth of a second.

@@ -23,7 +23,6 @@ from quorate.cluster.kv_api.loss import LossEvent
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, Unavailable, Uncertain
 from quorate.logs import warn_once
-from quorate.tasks import timeout_after
 
 PREFIX = "_quorate/"
 """The prefix of all keys that the primitives store."""
@@ -204,7 +203,7 @@ class JobRecords(ABC):
         if not (left_ms := hold._left_ms):
             return False
         with suppress(TimeoutError):
-            async with timeout_after(left_ms / 1000):
+            async with asyncio.timeout(left_ms / 1000):
                 while True:
                     with suppress(Unavailable):
                         return await attempt()

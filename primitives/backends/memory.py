@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from quorate._renamed import RenamedMembers
 from quorate.clock import LoopTiming, Timing
@@ -27,8 +27,6 @@ from quorate.primitives.backends.keys.handover.leader import TurnTracker
 from quorate.protocols.core import Entry, Kind
 from quorate.steps import run_at_once
 from quorate.tasks import BackgroundTasks, run_to_completion
-
-T = TypeVar("T")
 
 
 class MemoryLease:
@@ -170,7 +168,7 @@ class MemoryStore:
         return MemorySubscription(self._tracker, lease)
 
 
-class MemoryStream(Generic[T]):
+class MemoryStream[T]:
     """An asynchronous iterator over the items that a subclass enqueues. The stream is closed when its `async with` block exits."""
 
     _close: Callable[[], None]

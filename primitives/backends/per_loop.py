@@ -2,12 +2,9 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class PerLoop(Generic[T]):
+class PerLoop[T]:
     """Creates one value for each event loop on demand, and discards the values of closed loops."""
 
     def __init__(self, make: Callable[[], T]) -> None:

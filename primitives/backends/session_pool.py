@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sized
 from copy import copy
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from quorate.clock import Timing, sleep
 from quorate.errors import QuorateError, Unavailable
@@ -48,11 +48,8 @@ class PooledSession(Protocol):
         """Closes the session in the background, unless it is already closed."""
 
 
-S = TypeVar("S", bound=PooledSession)
-
-
 @dataclass(slots=True)
-class _Slot(Generic[S]):
+class _Slot[S: PooledSession]:
     """A pool entry, which holds either the session for one TTL or the pending attempt to open that session."""
 
     opening: "asyncio.Task[None] | None" = None
@@ -66,7 +63,7 @@ class _Slot(Generic[S]):
         return is_running(self.opening)
 
 
-class SessionPool(ABC, Generic[S]):
+class SessionPool[S: PooledSession](ABC):
     """Opens sessions on demand and closes idle sessions. The most recently requested session is always kept open."""
 
     def __init__(self, timing: Timing, background: BackgroundTasks) -> None:
@@ -80,7 +77,7 @@ class SessionPool(ABC, Generic[S]):
     async def _open(self, ttl: float) -> S:
         """Opens a session with the given TTL in seconds."""
 
-    def _on_awaited(self, session: S) -> None:
+    def _on_awaited(self, session: S) -> None:  # noqa: B027
         """Handles a new session just before a caller of `get` receives it. The session may have been lost while the caller waited."""
 
     @property

@@ -178,7 +178,7 @@ def contender_of(description: str | bytes, token: int) -> Contender:
             permits=int(value["permits"]),
             note=str(value["note"]),
         )
-    except (ValueError, TypeError, LookupError, OverflowError, RecursionError):
+    except ValueError, TypeError, LookupError, OverflowError, RecursionError:
         return Contender("an unknown process", token)
 
 

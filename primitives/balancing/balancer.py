@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from random import Random
 from types import TracebackType
-from typing import Protocol, TypeVar, TypeVarTuple, cast
+from typing import Protocol, cast
 
 from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest, Unavailable
@@ -33,9 +33,6 @@ from quorate.primitives.events import Events
 from quorate.primitives.hashing.nodes import check_weight
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.primitives.threads import STATE_LOCK, ForkSafeRandom, drained
-
-R = TypeVar("R")
-Arguments = TypeVarTuple("Arguments")
 
 EJECTION_S_MAX = 300
 """The maximum duration of an ejection. An instance is tried again within five minutes, no matter how often it has been ejected."""
@@ -331,7 +328,7 @@ class Balancer:
         """Returns an async iterator over the `Ejected`, `Readmitted`, `Panicking` and `PanicEnded` events of this balancer."""
         return self._events.read()
 
-    def _atomically(self, operation: Callable[[*Arguments], R], *arguments: *Arguments) -> R:
+    def _atomically[*Arguments, R](self, operation: Callable[[*Arguments], R], *arguments: *Arguments) -> R:
         detect_fork()
         try:
             with STATE_LOCK:

@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator
 from math import ceil, exp
 from random import Random
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 from quorate.errors import BadRequest
 from quorate.primitives.balancing.instances import Instance, Member
@@ -32,10 +32,8 @@ REHASH_COUNT_MAX = 32
 With half of the instances unavailable, the probability that all lookups fail is 1 in 2**32.
 """
 
-P = TypeVar("P", bound=Pool)
 
-
-class BalancingPolicy(ABC, Generic[P]):
+class BalancingPolicy[P: Pool](ABC):
     """The base class of load balancing policies. `now` returns the time in nanoseconds."""
 
     pool_type: type[P]
@@ -50,12 +48,12 @@ class BalancingPolicy(ABC, Generic[P]):
     def choose(self, pool: P, key: str, excluded: Collection[Member]) -> Member:
         """Returns one member of the pool that is not in `excluded`. At least one such member must exist."""
 
-    def change(self, instances: Iterable[Instance]) -> None:
+    def change(self, instances: Iterable[Instance]) -> None:  # noqa: B027
         """Updates the policy with the full set of instances, whether available or not. The balancer calls this before the first
         `choose`.
         """
 
-    def record(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:
+    def record(self, member: Member, elapsed_ns: int, succeeded: bool | None) -> None:  # noqa: B027
         """Records the end of a call. `succeeded` is None if the call was abandoned."""
 
 

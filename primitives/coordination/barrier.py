@@ -20,7 +20,6 @@ round's keys at an earlier revision, which costs the node time in proportion to 
 from collections.abc import Coroutine
 from contextlib import suppress
 from types import TracebackType
-from typing import TypeVar
 
 from quorate._renamed import RenamedMembers
 from quorate.clock import to_ms
@@ -48,8 +47,6 @@ the previous waiter, and waking the parties takes one more write.
 """
 BEGIN, END = 1, 2
 """The two phases of a barrier, entry and exit. A phase is complete when the counter reaches `phase * parties`."""
-
-T = TypeVar("T")
 
 
 class Barrier(RenamedMembers):
@@ -94,7 +91,7 @@ class Barrier(RenamedMembers):
     def __repr__(self) -> str:
         return f"<Barrier {self.name} parties={self.parties} on {self.backend!r}>"
 
-    __enter__ = NEEDS_ASYNC_WITH
+    __enter__ = __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> int:
         party = Party(self)
@@ -182,7 +179,7 @@ class Party:
     def on_session_lost(self) -> None:
         self._interruption.interrupt()
 
-    async def _in_time(self, wait: Coroutine[object, object, T]) -> T:
+    async def _in_time[T](self, wait: Coroutine[object, object, T]) -> T:
         try:
             async with time_limit(self._store.timing, self._barrier.timeout, self._late):
                 result = await wait
@@ -276,7 +273,7 @@ class Party:
         while True:
             try:
                 return await self._store.transaction(conditions, [*writes, *reads], reads)
-            except (Uncertain, SessionExpired):
+            except Uncertain, SessionExpired:
                 continue
 
     async def _wait(self, counted: TxnResult, phase: int) -> bool:

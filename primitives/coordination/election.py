@@ -172,7 +172,7 @@ class Election:
         while True:
             try:
                 return LeaderTerm(self._wanted, await self._backend.acquire(self._wanted))
-            except (BadRequest, Forbidden):
+            except BadRequest, Forbidden:
                 raise
             except LockLost:
                 continue  # Only the position in the queue was lost, so the candidate joins again.
@@ -188,7 +188,7 @@ class Election:
         self._leading[token] = LeadershipStarted(term.name, token)
         self._events.publish(self._leading[token])
         block, earlier_count = GrantBlock(term), cancellation_count()
-        # This task's own count cannot prove that all tasks are being cancelled, because before Python 3.13 a failed TaskGroup raises it.
+        # This task's own count cannot prove that all tasks are being cancelled, because the function may cancel its own task.
         bystander = asyncio.create_task(asyncio.Event().wait())
         error: BaseException | None = None
         try:
@@ -239,7 +239,7 @@ class Candidacy:
         """The current term of leadership. It is kept until the end of the term has been reported."""
         self._failure: BaseException | None = None
 
-    __enter__ = NEEDS_ASYNC_WITH
+    __enter__ = __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> "Candidacy":
         if self._stream is not None:

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, tzinfo
 from functools import wraps
-from typing import Literal, NamedTuple, ParamSpec, TypeVar
+from typing import Literal, NamedTuple
 
 from quorate.clock import LoopTiming, sleep, to_ms
 from quorate.cluster.client import Client
@@ -30,9 +30,6 @@ from quorate.primitives.decorators import AsyncBlockFactory, Kind, kind_of, name
 from quorate.primitives.endings import Ending, ending_of
 from quorate.primitives.errors import Busy
 from quorate.text import quoted
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 TIMER_MARGIN_MS = 20
 """The time that is added to the wait for a period, because a timer can fire one tick of its clock early."""
@@ -126,7 +123,7 @@ class OncePerPeriod:
     def __repr__(self) -> str:
         return f"<OncePerPeriod {self._name} on {self._backend!r}>"
 
-    def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R | Skipped]]:
+    def __call__[**P, R](self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R | Skipped]]:
         """Returns a function that either runs the job and returns its result, or returns `Skipped`.
 
         Args:
@@ -241,5 +238,5 @@ def run_to_json(run: PeriodicRun) -> dict[str, str]:
 def _decode(name: str, record: str) -> list[PeriodicRun]:
     try:
         return [PeriodicRun(datetime.fromisoformat(run["called_at"]), run["who"], run["state"]) for run in json.loads(record)]
-    except (ValueError, TypeError, LookupError):
+    except ValueError, TypeError, LookupError:
         raise BadRequest(f"the record of the job {name} is malformed; delete it with `quorate runs {name} --reset`") from None

@@ -55,7 +55,7 @@ def _zone(timezone: str | tzinfo) -> tzinfo:
         return name
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
+    except ZoneInfoNotFoundError, ValueError, TypeError, OSError:
         raise BadRequest(
             f'timezone must be a name such as "Europe/Berlin", got {quoted(timezone)}; if the name is correct, run `pip install tzdata`'
         ) from None

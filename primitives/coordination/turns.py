@@ -6,7 +6,6 @@ next waiter.
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from quorate.clock import sleep
 from quorate.errors import QuorateError
@@ -29,10 +28,8 @@ STALL_ROUND_TRIPS = 8
 so a busy cluster would otherwise look like a stalled queue, and all waiters would add to its load at once.
 """
 
-T = TypeVar("T")
 
-
-async def run_in_turn(backend: KeyBackend, kind: str, name: str, ttl: float, work: Callable[[KeyHandle], Awaitable[T]]) -> T:
+async def run_in_turn[T](backend: KeyBackend, kind: str, name: str, ttl: float, work: Callable[[KeyHandle], Awaitable[T]]) -> T:
     """Waits until all earlier waiters have left the queue, calls the given function (`work`), and leaves the queue.
 
     The function can save a log entry by leaving the queue in its own last transaction. To do so, it adds the lock handle's `removal`
@@ -55,7 +52,7 @@ async def run_in_turn(backend: KeyBackend, kind: str, name: str, ttl: float, wor
         return result
 
 
-async def run_in_turn_unless_stalled(
+async def run_in_turn_unless_stalled[T](
     backend: KeyBackend, kind: str, name: str, ttl: float, work: Callable[[KeyHandle | None], Awaitable[T]]
 ) -> T:
     """Runs `work` at the head of a wait queue, as `run_in_turn` does, but does not wait for a stalled queue.

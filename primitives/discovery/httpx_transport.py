@@ -38,7 +38,7 @@ class PoolPerLoop(httpx.AsyncBaseTransport):
 
     def __init__(self) -> None:
         self._tls = httpx.create_ssl_context()  # The context is created here, because loading the certificates would block an event loop.
-        self._pools: dict[asyncio.AbstractEventLoop, tuple[httpx.AsyncHTTPTransport, AsyncGenerator[None, None]]] = {}
+        self._pools: dict[asyncio.AbstractEventLoop, tuple[httpx.AsyncHTTPTransport, AsyncGenerator[None]]] = {}
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         loop = asyncio.get_running_loop()
@@ -50,14 +50,14 @@ class PoolPerLoop(httpx.AsyncBaseTransport):
         if (opened := self._pools.get(asyncio.get_running_loop())) is not None:
             await opened[1].aclose()
 
-    def _open(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
+    def _open(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None]:
         """Creates the loop's connection pool, and returns a generator that closes the pool when the generator is closed.
 
         An event loop closes its suspended generators when it shuts down.
         """
         pool = httpx.AsyncHTTPTransport(verify=self._tls)
 
-        async def own() -> AsyncGenerator[None, None]:
+        async def own() -> AsyncGenerator[None]:
             try:
                 yield
             finally:

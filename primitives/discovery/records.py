@@ -50,7 +50,7 @@ def decode(service: str, text: str | bytes) -> Record | None:
         instance = Instance(check_address(str(fields["address"])), float(fields.get("weight", 1)), str(fields.get("zone", "")), tags)
         check_weight(instance.address, instance.weight)
         return Record(service, instance, is_healthy=not fields.get("unhealthy"), who=str(fields.get("who", "")))
-    except (ValueError, TypeError, LookupError, AttributeError, BadRequest):
+    except ValueError, TypeError, LookupError, AttributeError, BadRequest:
         return None
 
 

@@ -33,7 +33,7 @@ from quorate.primitives.discovery.records import SERVICES, Record, check_address
 from quorate.primitives.endings import Ending, ending_of
 from quorate.primitives.hashing.nodes import check_weight
 from quorate.primitives.streams import StreamWatch
-from quorate.tasks import cancellation_count, timeout_after
+from quorate.tasks import cancellation_count
 
 FAILURES_MAX = 2
 """The number of consecutive failed checks after which an instance is unhealthy. A single failure may be caused by a brief pause."""
@@ -122,7 +122,7 @@ class Registration(RenamedMembers):
     def __repr__(self) -> str:
         return f"<Registration {self.name} at {self.instance}{'' if self.is_healthy else ', unhealthy'} on {self._backend!r}>"
 
-    __enter__ = NEEDS_ASYNC_WITH
+    __enter__ = __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> "Registration":
         """Registers the instance. Raises Unavailable if the cluster cannot be reached, and BadRequest if this object's `async with` block
@@ -172,7 +172,7 @@ class Registration(RenamedMembers):
                 return
             except LeaseNotFound:
                 session.forget()
-            except (Uncertain, SessionExpired):
+            except Uncertain, SessionExpired:
                 continue
 
     async def _keep(self) -> None:
@@ -220,7 +220,7 @@ class Registration(RenamedMembers):
         session.dependents.pop(self, None)
         removing = session.write_later([], [commands.delete(key)], after=writing)
         with suppress(TimeoutError):
-            async with timeout_after(REMOVAL_S_MAX):
+            async with asyncio.timeout(REMOVAL_S_MAX):
                 await asyncio.shield(removing)
 
 
@@ -246,7 +246,7 @@ def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]
     async def succeeds() -> bool:
         earlier_count = cancellation_count()
         try:
-            async with timeout_after(CHECK_TIMEOUT_S):
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
                 with InterruptionWatch(SHUTDOWN_SIGNALS):
                     result = check()
                     result = await result if isawaitable(result) else result

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from quorate.clock import LoopTiming, Timing, to_ms
 from quorate.cluster.client import Client
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     import aiohttp
     import httpx
 
-R = TypeVar("R")
 
 FREE_RETRY_COUNT = 100
 """The reserve of the retry budget, as in Finagle. It covers a burst of calls that meets an instance that has just died."""
@@ -146,7 +145,7 @@ class ServiceClient:
                 yield instances
                 last = instances
 
-    async def call(self, function: Callable[[Instance], Awaitable[R]], *, idempotent: bool = False, key: str | None = None) -> R:
+    async def call[R](self, function: Callable[[Instance], Awaitable[R]], *, idempotent: bool = False, key: str | None = None) -> R:
         """Calls `function` with an instance of the service, and returns its result.
 
         Args:
@@ -162,7 +161,7 @@ class ServiceClient:
         check_function("function", function)
         return await self.call_held(lambda instance, _: function(instance), idempotent=idempotent, key=key)
 
-    async def call_held(
+    async def call_held[R](
         self, function: Callable[[Instance, ExitStack], Awaitable[R]], *, idempotent: bool = False, key: str | None = None
     ) -> R:
         """Calls `function` with an instance of the service, and lets the call stay in flight after the function returns.

@@ -11,7 +11,6 @@ from quorate.primitives.gossip.keyring import Keyring
 from quorate.primitives.gossip.sockets import FRAME_BYTES_MAX, LENGTH_BYTES, frame
 from quorate.protocols.gossip import Claim, Packet
 from quorate.protocols.gossip.messages import Look, Sync
-from quorate.tasks import timeout_after
 
 TIMEOUT_S = 3.0
 """The timeout of a query. A healthy member responds immediately."""
@@ -37,9 +36,9 @@ class GossipInspector:
             self._keyring.reload()
         for address in self._addresses:
             try:
-                async with timeout_after(TIMEOUT_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     claims = await self._query_member(address)
-            except (OSError, EOFError, TimeoutError):
+            except OSError, EOFError, TimeoutError:
                 self.close()
                 continue
             except ValueError as error:

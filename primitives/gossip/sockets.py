@@ -15,7 +15,7 @@ from quorate.platforms import ignore_undeliverable_datagrams
 from quorate.primitives.gossip.format import is_reachable
 from quorate.primitives.threads import ForkSafeRandom
 from quorate.protocols.gossip.node import JOIN_COUNT_MAX
-from quorate.tasks import BackgroundTasks, timeout_after
+from quorate.tasks import BackgroundTasks
 
 FRAME_BYTES_MAX = 16 << 20
 """The maximum size of a frame. Even a full member list or a `Delta` message with shared data is far smaller."""
@@ -122,7 +122,7 @@ class Sockets:
         try:
             name, port = split_address(to)
             hosts = await hosts_to_listen_on(name)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return  # A service's name may not exist before its first member is ready.
         finally:
             frames = self._waiting.pop(to)
@@ -132,12 +132,12 @@ class Sockets:
 
     async def _dial(self, to: str) -> None:
         try:
-            async with timeout_after(CONNECT_S):
+            async with asyncio.timeout(CONNECT_S):
                 host, port = split_address(to)
                 _, stream = await connect(lambda: Stream(self, to), await resolve(host, port))
             for data in self._waiting[to]:
                 stream.write(data)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # The peer is down or has not started yet.
         finally:
             del self._waiting[to]

@@ -13,15 +13,12 @@ from collections import deque
 from copy import copy
 from itertools import takewhile
 from math import gcd
-from typing import Generic, TypeVar
-
-S = TypeVar("S")
 
 COLD_FACTOR = 3
 """The factor by which a fully cold warm-up limiter is slower than its full rate, as in Guava."""
 
 
-class Algorithm(ABC, Generic[S]):
+class Algorithm[S](ABC):
     """The base class of algorithms that admit a number of units (`count`) per period (`period`, in ticks). The state is None for a key that
     is new or has been idle for a long time.
     """
@@ -52,7 +49,7 @@ class Algorithm(ABC, Generic[S]):
         """Returns the number of ticks until the limit is fully replenished."""
 
 
-class Meter(Algorithm[S]):
+class Meter[S](Algorithm[S]):
     """The base class of the algorithms in which usage drains at a constant rate.
 
     GCRA, the leaky bucket and the token bucket admit exactly the same requests, and differ only in how they store their state.

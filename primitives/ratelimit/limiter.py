@@ -16,7 +16,7 @@ from hashlib import blake2b
 from math import ceil
 from threading import RLock
 from types import CoroutineType, TracebackType
-from typing import Any, Literal, NamedTuple, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import Any, Literal, NamedTuple, Protocol, Self, cast
 
 from quorate.clock import LoopTiming, Timing, boot_ns, sleep
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded
@@ -53,8 +53,6 @@ WITH_BURST = ("gcra", "leaky-bucket", "token-bucket")
 
 LOG = logging.getLogger("quorate")
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 WAITERS_MAX = 100_000
 """The maximum number of waiters for one key. Each waiter holds a task, and any further waiter would wait impractically long."""
@@ -136,7 +134,7 @@ class WaitingLimiter(Policy):
     @abstractmethod
     async def wait(self) -> None: ...
 
-    __enter__ = NEEDS_ASYNC_WITH
+    __enter__ = __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> Self:
         await self.wait()
@@ -148,7 +146,7 @@ class WaitingLimiter(Policy):
     def _block(self) -> Self:
         return self
 
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
+    def _around_async[**P, R](self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         async def limited(*args: P.args, **kwargs: P.kwargs) -> R:
             await self.wait()
             return await function(*args, **kwargs)
@@ -358,7 +356,7 @@ class RateLimiter(WaitingLimiter):
         """Returns an async iterator over the `LimitingStarted` and `LimitingEnded` events of this limiter."""
         return self._events.read()
 
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+    def _around_sync[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         def limited(*args: P.args, **kwargs: P.kwargs) -> R:
             self.require()
             return function(*args, **kwargs)

@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from math import ceil
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from quorate.clock import Timing, to_ms
@@ -18,8 +17,6 @@ from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Overloaded, QuorateError, Refused, Unavailable, Uncertain
 from quorate.primitives.backends.inactivity import CHECK_COUNT, Watchdog
 from quorate.primitives.backends.per_loop import PerLoop
-
-T = TypeVar("T")
 
 REFUSALS = Refused, LimitReached
 """The errors that show that the cluster is reachable."""
@@ -61,14 +58,14 @@ class OutageMonitor:
         self._verdict: QuorateError | None = None
         """The error of the last attempt that got no response. It is cleared when the cluster responds."""
 
-    async def track(self, request: Awaitable[T]) -> T:
+    async def track[T](self, request: Awaitable[T]) -> T:
         """Awaits a request to the cluster, and records the response as evidence that the cluster is reachable."""
         response = await request
         self.response_count += 1
         self._verdict = None
         return response
 
-    async def attempt(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def attempt[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Runs `work`, which sends the cluster requests for one rate limit decision, and returns its result.
 
         Raises Unavailable if the cluster does not respond within the timeout. Raises Overloaded if the cluster only rejects requests, or if

@@ -278,7 +278,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
             return self._share.take(short_key(key), cost=cost)
         try:
             decision = await self._request_decision(monitor, group, key, cost)
-        except (BadRequest, Forbidden, TooLarge):
+        except BadRequest, Forbidden, TooLarge:
             raise
         except QuorateError as error:
             if not self._fallback:

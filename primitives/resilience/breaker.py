@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from math import inf
 from types import TracebackType
-from typing import Literal, ParamSpec, Protocol, TypeVar, get_args
+from typing import Literal, Protocol, get_args
 
 from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest
@@ -29,9 +29,6 @@ from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.events import Events
 from quorate.primitives.resilience.windows import CallWindow, TimeWindow, Window
 from quorate.primitives.threads import STATE_LOCK, drained
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 State = Literal["closed", "open", "half-open", "forced-open", "disabled", "metrics-only"]
 FORBIDDEN_TRANSITIONS = {("closed", "half-open"), ("metrics-only", "open"), ("metrics-only", "half-open")}
@@ -272,7 +269,7 @@ class CircuitBreaker(BlockPolicy):
     def _block(self) -> "CircuitBreakerCall":
         return self.call()
 
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
+    def _around_async[**P, R](self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         """Wraps a coroutine function. The wrapper counts a success without locking or allocating, because nearly every call succeeds."""
         slow_ns, now = self._slow_ns, self._now
 
@@ -297,7 +294,7 @@ class CircuitBreaker(BlockPolicy):
 
         return guarded
 
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+    def _around_sync[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
             start = self._begin_call()
             try:

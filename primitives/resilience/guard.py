@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from random import Random
 from types import TracebackType
-from typing import ParamSpec, TypeVar, cast
+from typing import cast
 
 from quorate.clock import LoopTiming, Timing
 from quorate.errors import BadRequest
@@ -23,9 +23,6 @@ from quorate.primitives.resilience.breaker import CircuitBreaker
 from quorate.primitives.resilience.bulkhead import Bulkhead
 from quorate.primitives.resilience.retrying import BACKOFF_S_MAX, Retry, RetryOn
 from quorate.primitives.resilience.timeouts import TimeoutPolicy
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class RateLimitPolicy(Policy):
@@ -46,7 +43,7 @@ class RateLimitPolicy(Policy):
     def _block(self) -> AbstractAsyncContextManager[object]:
         return AsyncBlockFactory("rate limit", lambda _: self._limiter.wait(timeout=self._timeout))
 
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
+    def _around_async[**P, R](self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         if kind_of(self._limiter.wait) is Kind.PLAIN:
             return self._limiter._around_async(function)  # A blocking limiter refuses the function.
 
@@ -56,7 +53,7 @@ class RateLimitPolicy(Policy):
 
         return limited
 
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+    def _around_sync[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         if kind_of(self._limiter.require) is Kind.COROUTINE:
             return self._limiter._around_sync(function)  # A limiter that must be awaited refuses the function.
 
@@ -82,7 +79,7 @@ class Fallback(Policy):
     def _block(self) -> AbstractAsyncContextManager[object]:
         raise BadRequest("a fallback cannot replace the result of a `with` block; move the code into a function and decorate that function")
 
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
+    def _around_async[**P, R](self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         async def replaced(*args: P.args, **kwargs: P.kwargs) -> R:
             try:
                 return await function(*args, **kwargs)
@@ -92,7 +89,7 @@ class Fallback(Policy):
 
         return replaced
 
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+    def _around_sync[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         if kind_of(self._other) is Kind.COROUTINE:
             raise BadRequest(
                 f"{name_of(function)} is synchronous, so its fallback must be synchronous too; declare the fallback with `def`, not "

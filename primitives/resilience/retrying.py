@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from random import Random
-from typing import NamedTuple, ParamSpec, TypeVar, cast, overload
+from typing import NamedTuple, cast, overload
 
 from quorate._renamed import renamed_arguments
 from quorate.backoff import Backoff
@@ -22,8 +22,6 @@ from quorate.isolation import reset_between_tests
 from quorate.primitives.decorators import Kind, Policy, check_function, kind_of
 from quorate.primitives.threads import STATE_LOCK, ForkSafeRandom
 
-P = ParamSpec("P")
-R = TypeVar("R")
 RetryOn = type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], bool]
 """Selects the exceptions to retry: a class, a tuple of classes, or a predicate."""
 
@@ -177,7 +175,7 @@ class Retry(Policy):
     def _block(self) -> AbstractAsyncContextManager[object]:
         raise BadRequest("a `with` block cannot be retried; move the code into a function and decorate that function")
 
-    def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
+    def _around_async[**P, R](self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         async def retried(*args: P.args, **kwargs: P.kwargs) -> R:
             self._budget.count_call()
             attempt = 1
@@ -193,7 +191,7 @@ class Retry(Policy):
 
         return retried
 
-    def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
+    def _around_sync[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         def retried(*args: P.args, **kwargs: P.kwargs) -> R:
             self._budget.count_call()
             attempt = 1
@@ -237,7 +235,7 @@ class Retry(Policy):
 
 
 @overload
-def retry(function: Callable[P, R], /) -> Callable[P, R]: ...
+def retry[**P, R](function: Callable[P, R], /) -> Callable[P, R]: ...
 
 
 @overload
@@ -254,7 +252,7 @@ def retry(
 
 
 @renamed_arguments
-def retry(
+def retry[**P, R](
     function: Callable[P, R] | None = None,
     /,
     *,

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from random import Random
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from quorate.protocols.core.messages import Message
 from quorate.protocols.core.values import Configuration, Entry, MembershipChange, NodeId, Snapshot, Token
@@ -422,10 +422,9 @@ class CoreFactory(Protocol):
         """
 
 
-EngineCore = TypeVar("EngineCore", bound=Core)
-
-
-def core_factory(core: Callable[..., EngineCore], options_type: type, promise_type: type[Message]) -> Callable[..., EngineCore]:
+def core_factory[EngineCore: Core](
+    core: Callable[..., EngineCore], options_type: type, promise_type: type[Message]
+) -> Callable[..., EngineCore]:
     """Returns a `CoreFactory` that rejects the options and logs of other engines. `core` takes the same arguments as the factory."""
 
     def create(

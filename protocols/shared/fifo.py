@@ -19,7 +19,6 @@ check that flag. This module does not detect frames that can never be delivered.
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TypeVar, TypeVarTuple
 
 from quorate.protocols.core import Message
 
@@ -28,9 +27,6 @@ from quorate.protocols.core import Message
 RETRANSMIT_MAX = 16
 # The size of the frames that are retransmitted together with the oldest one. More would stall the sender, and flood a slow link.
 RETRANSMIT_BYTES_MAX = 1 << 20
-
-M = TypeVar("M", bound=Message)
-Fields = TypeVarTuple("Fields")
 
 
 @dataclass(slots=True)
@@ -85,7 +81,9 @@ class Channel:
 
     # Sending
 
-    def frame(self, now: int, size: int, after_sync: bool, make: Callable[[int, int, int, *Fields], M], *fields: *Fields) -> M:
+    def frame[*Fields, M: Message](
+        self, now: int, size: int, after_sync: bool, make: Callable[[int, int, int, *Fields], M], *fields: *Fields
+    ) -> M:
         """Creates the next frame and keeps it until it is acknowledged.
 
         `now` is the current time in ticks. `size` is the size of the frame in bytes, which counts towards the limit on unacknowledged data.

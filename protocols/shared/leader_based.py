@@ -1,11 +1,12 @@
 """Base classes for cores. `NodeCore` reports the leader, and `LeaderBasedCore` handles reads, membership changes and transfers."""
 
-from typing import Generic, Protocol
+from typing import Protocol
 
 from quorate.protocols.core import Configuration, MembershipChange, NodeId, Reason, Token
 from quorate.protocols.shared.handover import LeadershipTransfer
+from quorate.protocols.shared.leadership import Leadership
 from quorate.protocols.shared.membership import Membership
-from quorate.protocols.shared.reads import Reads, Role
+from quorate.protocols.shared.reads import Reads
 from quorate.protocols.shared.state import LeaderRole, NodeState
 
 
@@ -34,7 +35,7 @@ class NodeCore:
         return self.state.configuration
 
 
-class LeaderBasedCore(NodeCore, Generic[Role]):
+class LeaderBasedCore[Role: Leadership](NodeCore):
     """A core that elects its leader. `Role` is the engine's leader role.
 
     Subclasses handle ticks, messages, proposals, snapshots and the end of a batch of inputs.

@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from random import Random
-from typing import TypeVar
 
 from quorate.protocols.core import NodeId
 from quorate.protocols.shared.options import LeaseOptions
@@ -98,11 +97,7 @@ class Leadership(LeaderRole):
         return self.lease_from is not None and state.rules.lease_holds(state.now, self.lease_from, state.options.lease_ticks)
 
 
-Elected = TypeVar("Elected", bound=Leadership, covariant=True)
-"""The leader role of an engine that holds elections."""
-
-
-class ElectedState(NodeState[Elected]):
+class ElectedState[Elected: Leadership](NodeState[Elected]):
     """The node state of an engine that holds elections."""
 
     options: LeaseOptions

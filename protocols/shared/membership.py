@@ -7,7 +7,6 @@ committed first. A new member joins as a learner and can become a voter once it 
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
-from typing import Generic, TypeVar
 
 from quorate.protocols.core import (
     NO_ORIGIN,
@@ -27,11 +26,8 @@ from quorate.protocols.core import (
 from quorate.protocols.core.values import RETIRED, RetireStorage
 from quorate.protocols.shared.state import LeaderRole, LogState, NodeState
 
-Role = TypeVar("Role", bound=LeaderRole)
-"""The engine's leader role."""
 
-
-class FollowerTracker(ABC, Generic[Role]):
+class FollowerTracker[Role: LeaderRole](ABC):
     """The part of a leader that tracks its followers."""
 
     @abstractmethod
@@ -60,7 +56,7 @@ class PendingChange:
     """The term of the entry that was committed at `index`. A snapshot can replace that entry before the change takes effect."""
 
 
-class Membership(ABC, Generic[Role]):
+class Membership[Role: LeaderRole](ABC):
     """Handles the membership changes that this node is asked to make, and reports their outcomes."""
 
     def __init__(self, state: NodeState[Role], followers: FollowerTracker[Role]) -> None:
@@ -197,7 +193,7 @@ class Membership(ABC, Generic[Role]):
                 state.refuse(pending.token, Reason.SUPERSEDED, state.leader)
 
 
-class LogMembership(Membership[Role]):
+class LogMembership[Role: LeaderRole](Membership[Role]):
     """Membership changes for engines in which followers copy the leader's log."""
 
     def __init__(self, state: LogState[Role], followers: FollowerTracker[Role]) -> None:

@@ -3,17 +3,13 @@
 This module is for engines in which followers copy the leader's log.
 """
 
-from typing import Generic, TypeVar
-
 from quorate.protocols.core import NodeId
-from quorate.protocols.shared.membership import LogMembership, Role
+from quorate.protocols.shared.membership import LogMembership
 from quorate.protocols.shared.snapshots import Snapshots
-from quorate.protocols.shared.state import LogState
-
-Peer = TypeVar("Peer")
+from quorate.protocols.shared.state import LeaderRole, LogState
 
 
-class Outcomes(Generic[Role]):
+class Outcomes[Role: LeaderRole]:
     """Reports the outcome of each membership change and each truncated proposal exactly once."""
 
     def __init__(self, state: LogState[Role], membership: LogMembership[Role], snapshots: Snapshots) -> None:
@@ -37,7 +33,7 @@ class Outcomes(Generic[Role]):
         return state.node not in state.configuration.voters
 
 
-def take_removed(state: LogState[Role], peers: dict[NodeId, Peer]) -> list[tuple[NodeId, Peer]]:
+def take_removed[Role: LeaderRole, Peer](state: LogState[Role], peers: dict[NodeId, Peer]) -> list[tuple[NodeId, Peer]]:
     """Removes and returns the peers whose removal from the group has been committed."""
     if state.configurations[-1].index > state.commit:
         return []

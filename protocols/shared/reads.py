@@ -12,7 +12,6 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from quorate.protocols.core import COUNTER_BITS, NodeId, ReadReady, Reason, Token, UrgentMessage, message
 from quorate.protocols.shared.leadership import ElectedState, Leadership
@@ -33,11 +32,7 @@ class ReadIndexReply(UrgentMessage):
     index: int
 
 
-Role = TypeVar("Role", bound=Leadership)
-"""The engine's leader role."""
-
-
-class HeartbeatRounds(ABC, Generic[Role]):
+class HeartbeatRounds[Role: Leadership](ABC):
     """The part of a leader that sends heartbeats and counts the replies."""
 
     @abstractmethod
@@ -73,7 +68,7 @@ class ReadBatch:
     """On a follower, the timer tick at which the request was last sent to the leader."""
 
 
-class Reads(Generic[Role]):
+class Reads[Role: Leadership]:
     """The pending reads of one node."""
 
     def __init__(self, state: ElectedState[Role], rounds: HeartbeatRounds[Role]) -> None:

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from quorate.protocols.core import (
     Configuration,
@@ -84,11 +84,7 @@ class LeaderRole:
             self.uncommitted_bytes -= self.batches.popleft()[1]
 
 
-Role = TypeVar("Role", bound=LeaderRole, covariant=True)
-"""An engine's leader role."""
-
-
-class NodeState(ABC, Generic[Role]):
+class NodeState[Role: LeaderRole](ABC):
     """The node state of any engine that has a log."""
 
     options: LogOptions
@@ -208,7 +204,7 @@ class NodeState(ABC, Generic[Role]):
         """Records an event for logs, metrics and scenarios. The event includes the current term, epoch, ballot or generation."""
 
 
-class LogState(NodeState[Role]):
+class LogState[Role: LeaderRole](NodeState[Role]):
     """The node state of an engine in which followers copy the leader's log entry by entry."""
 
     log: Log

@@ -83,5 +83,5 @@ def is_host(host: str) -> bool:
         return len(host) <= NAME_LENGTH_MAX and _NAME.fullmatch(host) is not None
     try:
         return bool(socket.inet_pton(socket.AF_INET6, host.partition("%")[0]) if ":" in host else socket.inet_aton(host))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False

@@ -8,12 +8,10 @@ from decimal import Decimal
 from math import inf, isnan
 from numbers import Real
 from types import UnionType
-from typing import TypeVar, get_args
+from typing import get_args
 
 from quorate.errors import BadRequest
 from quorate.logs import warn_once
-
-N = TypeVar("N", int, float)
 
 NUMBERS = (int, float, Decimal, Real)
 PLACEHOLDER = re.compile(r"\{[A-Za-z_][\w.]*\}")
@@ -49,7 +47,7 @@ def check_numbers(**arguments: object) -> None:
             raise BadRequest(f"{argument} must be a number, got {value!r:.80}")
 
 
-def in_range(argument: str, value: N, *, maximum: float = inf, default: N | None = None) -> N:
+def in_range[N: (int, float)](argument: str, value: N, *, maximum: float = inf, default: N | None = None) -> N:
     """Returns a number from 0 to `maximum`. With a warning, it replaces a smaller value by 0 and a larger one by `default`."""
     check_instance(argument, value, Real | Decimal, "a number")
     check_numbers(**{argument: value})

@@ -98,7 +98,7 @@ class Cluster(ABC):
             try:
                 if self.all_up() and self.leader() is not None:
                     return
-            except (OSError, ValueError, subprocess.SubprocessError):
+            except OSError, ValueError, subprocess.SubprocessError:
                 pass  # The member is not listening yet, or its response was incomplete.
             time.sleep(0.1)
         raise BenchError(f"{self.name}: the cluster was not ready after {timeout_s:.0f} s; {self._log_tail()}")

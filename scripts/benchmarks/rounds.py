@@ -3,13 +3,11 @@
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
-
-Load = TypeVar("Load")
-System = TypeVar("System")
 
 
-def turns(round_count: int, loads: Iterable[Load], systems: Iterable[System], *, warm_up: int = 0) -> Iterator[tuple[int, Load, System]]:
+def turns[Load, System](
+    round_count: int, loads: Iterable[Load], systems: Iterable[System], *, warm_up: int = 0
+) -> Iterator[tuple[int, Load, System]]:
     """Yields the round, the load and the system of each measurement. The `warm_up` rounds come first, and have negative numbers.
 
     All systems run a load before the next load begins, and a different system goes first in each round.

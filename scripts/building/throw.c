@@ -1,6 +1,6 @@
 // Makes compiled coroutines pass an exception to an awaitable as throw(exception).
 //
-// mypyc calls throw(type, exception, traceback), which is deprecated from Python 3.12. If warnings are errors, the warning would replace the
+// mypyc calls throw(type, exception, traceback), which is deprecated. If warnings are errors, the warning would replace the
 // exception, even a cancellation. compiling.py therefore directs the library's calls of PyObject_CallFunctionObjArgs to this function.
 
 #undef PyObject_CallFunctionObjArgs

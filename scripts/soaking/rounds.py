@@ -92,7 +92,7 @@ class ApplicationProcess:
         self.send("audit")
         try:
             return Audit(*json.loads(await asyncio.wait_for(self._replies.readline(), 2 * AUDIT_S)))
-        except (TimeoutError, ValueError):
+        except TimeoutError, ValueError:
             return Audit([f"The application has crashed or hangs; see {self._log}."], {}, 0, 0)
 
 

@@ -11,14 +11,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from enum import StrEnum
 from functools import partial
-from typing import TypeVar
 
 from quorate import QuorateError, SessionExpired
 from quorate.cluster.client.requests import RETRYABLE
 from quorate.transactions import Coordinator, Outcome, Refused, RolledBack, SagaContext, SagaRun, UnknownRun
 from soaking.ledgers import Ledgers
 
-T = TypeVar("T")
 RETENTION_S = 120.0
 """Longer than any outage, so that a result can still be read, and short enough that the number of retained runs soon levels off."""
 FORGOTTEN_S = 3 * RETENTION_S
@@ -34,7 +32,7 @@ class Plan(StrEnum):
     CANCEL = "cancel"
 
 
-async def retried(call: Callable[[], Awaitable[T]]) -> T:
+async def retried[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeats a call through any outage. The audit reports a call that never ends."""
     while True:
         with suppress(*RETRYABLE, SessionExpired):

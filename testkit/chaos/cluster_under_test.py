@@ -23,7 +23,6 @@ from quorate.cluster.targets import Capability, ComposeCluster, Target
 from quorate.cluster.targets.target import OPERATOR_ACTION_MARKER
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.values import merged
-from quorate.tasks import timeout_after
 from quorate.testkit.chaos.faults import claims
 from quorate.testkit.chaos.faults.devices import NodeFaults
 from quorate.testkit.chaos.faults.injector import TTL_S, FaultInjector
@@ -294,7 +293,7 @@ class ClusterUnderTest:
         """
         problem, goal_index = "the nodes did not respond", None
         try:
-            async with timeout_after(within_s):
+            async with asyncio.timeout(within_s):
                 while True:
                     groups = dict(zip(self.names, await asyncio.gather(*map(observer.group, self.names)), strict=True))
                     if goal_index is None and not self.is_ours and not unconverged(groups, 0):

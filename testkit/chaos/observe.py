@@ -19,7 +19,6 @@ from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.targets import Process, Target
 from quorate.cluster.wire.tcp import connect, resolve, split_address
 from quorate.errors import QuorateError, Unavailable
-from quorate.tasks import timeout_after
 from quorate.testkit.chaos.record import LinkState, Progress, Reachability, ResourceSample, Role, RoleSpan
 from quorate.testkit.chaos.source_facts import sample_resources
 
@@ -57,7 +56,7 @@ class NodeConnection:
     async def ask(self, method: str, *params: object, within_ms: int = RESPONSE_TIMEOUT_MS) -> object:
         """Calls a method and returns the response. Raises QuorateError if the call fails or times out."""
         try:
-            async with timeout_after(within_ms / 1_000):
+            async with asyncio.timeout(within_ms / 1_000):
                 async with self._opening:
                     if self._connection is None or not self._connection.is_open:
                         self._connection = await self._open()
@@ -170,7 +169,7 @@ class ClusterMonitor:
         """
         goal = 0
         with suppress(TimeoutError):
-            async with timeout_after(within_s):
+            async with asyncio.timeout(within_s):
                 while True:
                     status = await self.status(name)
                     if status is not None and status.ready:
@@ -239,7 +238,7 @@ class ClusterMonitor:
                 except aiohttp.ClientConnectorError:
                     self.proxy_died_ms = self._now_ms()
                     return
-                except (aiohttp.ClientError, TimeoutError, OSError):
+                except aiohttp.ClientError, TimeoutError, OSError:
                     pass  # The proxy is busy. If it has died, the next connection fails.
                 await asyncio.sleep(LINKS_POLL_S)
 

@@ -12,7 +12,6 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from quorate.clock import BootClock, utc_now
 from quorate.errors import QuorateError
@@ -36,7 +35,6 @@ from quorate.testkit.checkers.histories.history import Outcome
 from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 
-T = TypeVar("T")
 LOAD_S_MIN = 2.0
 """The minimum duration of the load phases before and after the faults. Each phase is extended, up to `LOAD_S_MAX`, until enough operations
 have been acknowledged.
@@ -284,7 +282,7 @@ class ChaosRun:
             self._observed.converged = await self._cluster.replicas(self._observer)
             self._observed.diverged = await self._cluster.divergence()
 
-    async def _phase(self, name: str, work: Coroutine[object, object, T]) -> T:
+    async def _phase[T](self, name: str, work: Coroutine[object, object, T]) -> T:
         self._report_progress(name)
         start_ms = self.now_ms()
         try:

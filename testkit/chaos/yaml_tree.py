@@ -6,7 +6,6 @@ before a run starts.
 
 import re
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 import yaml
 
@@ -15,7 +14,6 @@ from quorate.errors import QuorateError
 from quorate.inputs import values
 from quorate.units import AmbiguousValue, parse_number, parse_whole_number
 
-T = TypeVar("T")
 SIZE_MAX = 1 << 20
 """The maximum length of a scenario file, in characters. A longer file is assumed not to be a scenario."""
 
@@ -76,7 +74,7 @@ class YamlValue:
             raise self.error(f"expected a single value, got {self._shown}")
         return str(self._node.value)
 
-    def read(self, reader: Callable[[str, str], T]) -> T:
+    def read[T](self, reader: Callable[[str, str], T]) -> T:
         """Parses the value with `reader(field, text)`, and adds the location to any QuorateError that it raises."""
         text = self.text()
         try:
@@ -123,7 +121,7 @@ class YamlValue:
             return [child.plain() for child in self.items()]
         try:
             value = yaml.SafeLoader("").construct_object(self._node, deep=True)
-        except (ValueError, yaml.YAMLError):
+        except ValueError, yaml.YAMLError:
             raise self.error(f"cannot parse {self._shown}; put it in quotes if it is a string") from None
         # The number parsers need the original text, because the author might have written `1.000` to mean one thousand.
         return WrittenFloat(self.text()) if isinstance(value, float) and re.fullmatch(r"[0-9]+\.[0-9]+", self.text()) else value

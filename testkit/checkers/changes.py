@@ -97,7 +97,7 @@ def accesses(history: History, others: tuple[str, ...] = ()) -> Iterator[Access]
         access = Access(operation)
         try:
             _fill(access)
-        except (TypeError, ValueError, IndexError):
+        except TypeError, ValueError, IndexError:
             form = f"{operation.function} must have the form {FORMS[operation.function]}"
             raise BadHistory(history.source, operation.line, f"cannot parse {operation!r}: {form}") from None
         yield access

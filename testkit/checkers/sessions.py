@@ -37,13 +37,13 @@ def check_sessions(history: History, budget: Budget) -> Verdict:
     found = list(accesses(history, others=("watch",)))
     try:
         sessions = _sessions(history, found)
-    except (TypeError, ValueError, IndexError):
+    except TypeError, ValueError, IndexError:
         given = history.facts.get("sessions")
         problem = f"facts.sessions in the header of a session history must be ((process, session), ...), got {given!r:.100}"
         raise BadHistory(history.source, 1, problem) from None
     try:
         before = {Change("put", as_key(key), value) for key, value in map(as_tuple, as_tuple(history.facts.get("initial") or ()))}
-    except (TypeError, ValueError, IndexError):
+    except TypeError, ValueError, IndexError:
         given = history.facts.get("initial")
         problem = f"facts.initial in the header of a session history must be ((key, value), ...), got {given!r:.100}"
         raise BadHistory(history.source, 1, problem) from None

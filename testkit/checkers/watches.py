@@ -279,7 +279,7 @@ def watchers(history: History) -> list[Watcher]:
             name, selector, _ = as_tuple(operation.argument, 3)
             ranges = [_bounds(as_tuple(selector))]
             subscription = _subscription(operation) if operation.outcome is Outcome.OK else None
-        except (TypeError, ValueError, IndexError):
+        except TypeError, ValueError, IndexError:
             raise BadHistory(
                 history.source, operation.line, f"cannot parse {operation!r:.200}: a `watch` operation must have the form {FORM}"
             ) from None

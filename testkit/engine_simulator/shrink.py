@@ -55,7 +55,7 @@ def shrink(case: Case, run: Run, *, runs_max: int = RUNS_MAX, progress: Progress
     try:
         shrinking.go()
         minimal = True
-    except (_BudgetExhausted, KeyboardInterrupt):
+    except _BudgetExhausted, KeyboardInterrupt:
         minimal = False
     return ShrinkResult(shrinking.best, shrinking.result, shrinking.runs, minimal)
 

@@ -14,7 +14,6 @@ from typing import Any
 from quorate.clock import NS_PER_MS, SkewedClock
 from quorate.cluster.client.faults import CUT, IMPAIRED, LINK, PROXY_TIMEOUT_S, ActiveFault, FaultPeriod, LinkFault, NodeFaultReport
 from quorate.cluster.wire.tcp import connect_socket, resolve, split_address
-from quorate.tasks import timeout_after
 from quorate.testkit.node_faults.faulty_files import Faults
 from quorate.units import format_duration, format_number, format_size
 
@@ -35,7 +34,7 @@ VERBS = FLAGS | SHARES | {"reorder_ppm": "reorder", "jitter_ns": "jitter", "dela
 async def query_proxy(address: str) -> NodeFaultReport:
     """Returns the link faults of the proxy with the given control address, or the reason why they are unknown."""
     try:
-        async with timeout_after(PROXY_TIMEOUT_S):
+        async with asyncio.timeout(PROXY_TIMEOUT_S):
             transactions, links = await _get(address, "/faults"), (await _get(address, "/links"))["links"]
             try:
                 history = await _get(address, "/faults/history")
@@ -49,7 +48,7 @@ async def query_proxy(address: str) -> NodeFaultReport:
         )
     except OSError:
         reason = f"the fault proxy at {address} is not responding"
-    except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError:
         reason = f"the server at {address} is not the control API of a fault proxy; check the setting faults.proxy"
     return NodeFaultReport(problems=(f"Link faults are unknown, because {reason}.",))
 

@@ -7,7 +7,6 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from hashlib import blake2b
 from random import Random
-from typing import TypeVar
 
 import structlog
 
@@ -33,8 +32,6 @@ from quorate.testkit.node_simulator.packets.streams import PacketStreams
 from quorate.testkit.node_simulator.settings import QUIET, RunSettings
 from quorate.testkit.node_simulator.streams import SimulatedStreams, resolve
 from quorate.testkit.node_simulator.trace import Trace
-
-T = TypeVar("T")
 
 # The interval at which `run_until` checks its condition.
 POLL_NS = 10 * MILLISECOND
@@ -164,7 +161,7 @@ class SimulatedCluster:
 
     # Time
 
-    def run(self, work: Coroutine[object, object, T]) -> T:
+    def run[T](self, work: Coroutine[object, object, T]) -> T:
         return self.loop.run_until_complete(work)
 
     def run_for(self, ns: int) -> None:

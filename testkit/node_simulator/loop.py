@@ -12,18 +12,17 @@ event loop. Tested by tests/deterministic/testkit/node_simulator/test_loop.py.
 import asyncio
 from asyncio.events import _set_running_loop
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from itertools import count
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from quorate.testkit.engine_simulator.world.schedule import SECOND, Schedule
 from quorate.testkit.node_faults.faulty_files import Crash
 
-T = TypeVar("T")
 Factory = Callable[[], asyncio.BaseProtocol]
-Coro = Generator[Any, None, T] | Coroutine[Any, Any, T]
+type Coro[T] = Coroutine[Any, Any, T]
 
 _PROCESS: ContextVar["Process | None"] = ContextVar("simulated process", default=None)
 
@@ -75,7 +74,7 @@ class Process:
         """Schedules a callback in this process."""
         self.loop.call_soon(callback, *args, context=self.context)
 
-    def spawn(self, work: Coro[T]) -> "asyncio.Task[T]":
+    def spawn[T](self, work: Coro[T]) -> "asyncio.Task[T]":
         """Starts a task in this process."""
         return self.context.run(self.loop.create_task, work)
 
@@ -239,7 +238,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         except Exception as error:
             self.call_exception_handler({"message": f"exception in callback {call._callback!r}", "exception": error})
 
-    def run_until_complete(self, future: "Coro[T] | asyncio.Future[T]") -> T:  # type: ignore[override]
+    def run_until_complete[T](self, future: "Coro[T] | asyncio.Future[T]") -> T:  # type: ignore[override]
         """Runs events until the future is done. This method is intended for the simulator's own coroutines, not for simulated processes."""
         _set_running_loop(self)
         self._is_running = True
@@ -261,7 +260,8 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         for task in [*self.world_tasks, *(task for process in self.processes for task in process.tasks)]:
             task._log_destroy_pending = False  # type: ignore[attr-defined]
             with suppress(BaseException):
-                task.get_coro().close()
+                if coroutine := task.get_coro():
+                    coroutine.close()
 
     def is_running(self) -> bool:
         return self._is_running
@@ -284,10 +284,14 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> "asyncio.Future[Any]":
         return SimulatedFuture(loop=self)
 
-    def create_task(self, coro: Coro[T], *, name: str | None = None, context: Context | None = None) -> "asyncio.Task[T]":
+    def create_task[T](
+        self, coro: Coro[T], *, name: str | None = None, context: Context | None = None, eager_start: bool | None = None
+    ) -> "asyncio.Task[T]":
+        if eager_start:
+            raise NotSimulated(f"{coro!r} cannot start eagerly in a simulation; omit eager_start")
         return SimulatedTask(coro, loop=self, name=name, context=context)
 
-    def run_in_executor(self, executor: None, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":  # type: ignore[override]
+    def run_in_executor[T](self, executor: None, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":  # type: ignore[override]
         """Runs the function without interruption after a simulated delay. Executor calls from the same process run one after another."""
         process = self.current
         if executor is not None or process.work_ns is None:

@@ -18,7 +18,6 @@ import msgpack
 from quorate.clock import PreciseTiming, perf_counter_ns
 from quorate.errors import Unavailable
 from quorate.quantiles import quantile
-from quorate.tasks import timeout_after
 from quorate.testkit.proxy.events import Events
 from quorate.testkit.proxy.fault import Mode
 from quorate.testkit.proxy.framing import PeerFramer
@@ -55,7 +54,7 @@ async def calibrate(timing: PreciseTiming, rounds: int, frame_bytes: int) -> Cal
     assert child.stdin is not None and child.stdout is not None, child
     port = None
     try:
-        async with timeout_after(CALIBRATION_S_MAX):
+        async with asyncio.timeout(CALIBRATION_S_MAX):
             echo = (await child.stdout.readline()).decode().strip()
             events = Events(timing)
             there, back = (Link(pair, Mode.MESSAGE, 0, events) for pair in ((SOURCE, DESTINATION), (DESTINATION, SOURCE)))

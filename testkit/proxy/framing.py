@@ -175,7 +175,7 @@ def describe(payload: bytes) -> tuple[str, int]:
         if place < 0:
             return kind, 0
         return (kind, _unsigned(payload, at)[0]) if place == 0 else _describe_by_unpacking(payload)
-    except (IndexError, KeyError):
+    except IndexError, KeyError:
         return "unknown", 0
 
 

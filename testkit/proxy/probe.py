@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from quorate.clock import perf_counter_ns
 from quorate.cluster.wire.rpc import REQUEST, pack
 from quorate.cluster.wire.tcp import connect, resolve, split_address
-from quorate.tasks import timeout_after
 from quorate.testkit.proxy.listener import Port
 from quorate.testkit.proxy.relay import PROBE
 
@@ -33,7 +32,7 @@ async def probe(port: Port) -> ProbeResult:
     began = perf_counter_ns()
     problem = ""
     try:
-        async with timeout_after(PROBE_S_MAX):
+        async with asyncio.timeout(PROBE_S_MAX):
             reader, writer = await asyncio.open_connection(*split_address(port.address))
             try:
                 writer.write(_FRAME)
@@ -51,9 +50,9 @@ async def probe(port: Port) -> ProbeResult:
 
 async def _accepts_connections(address: str) -> bool:
     try:
-        async with timeout_after(PROBE_S_MAX):
+        async with asyncio.timeout(PROBE_S_MAX):
             transport, _ = await connect(asyncio.Protocol, await resolve(*split_address(address)))
-    except (OSError, TimeoutError, ValueError):
+    except OSError, TimeoutError, ValueError:
         return False
     transport.close()
     return True

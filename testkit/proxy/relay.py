@@ -21,7 +21,6 @@ from quorate.cluster.security.tls.node import NodeTls
 from quorate.cluster.wire.rpc import RESPONSE, WRITE_HIGH_WATER, pack
 from quorate.cluster.wire.tcp import Connect, connect, resolve, set_keepalive, split_address
 from quorate.errors import BadRequest, to_wire
-from quorate.tasks import timeout_after
 from quorate.testkit.proxy.framing import ENCRYPTED, Frame, Framer, FramingError
 from quorate.testkit.proxy.link import Link
 from quorate.testkit.proxy.pipe import Pipe
@@ -286,7 +285,7 @@ class Relay:
         if self._route.tls is not None and self.near.certificate is not None and self.near.certificate.names_node(source, ()):
             dial = partial(self._route.tls.source.connect, destination)
         try:
-            async with timeout_after(DIAL_S_MAX):
+            async with asyncio.timeout(DIAL_S_MAX):
                 await dial(lambda: self.far, await resolve(*split_address(self._route.upstream)))
         except (OSError, TimeoutError, ValueError, BadRequest) as error:
             self._route.unreachable(error)

@@ -5,7 +5,6 @@ Parsing is strict. A document that is not a verdict is rejected with the name of
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -14,7 +13,6 @@ from quorate.testkit.checkers.histories.history import History, Operation
 from quorate.testkit.checkers.verdict import Edge, Finding, Verdict
 
 Json = str | int | float | bool | None | Sequence["Json"] | Mapping[str, "Json"]
-Parsed = TypeVar("Parsed", Verdict, Finding, Operation, Edge)
 _VERDICT, _FINDING, _OPERATION, _EDGE = TypeAdapter(Verdict), TypeAdapter(Finding), TypeAdapter(Operation), TypeAdapter(Edge)
 
 
@@ -131,7 +129,9 @@ def _list(fields: Mapping[str, object], name: str) -> list[object]:
     return items
 
 
-def _parsed(kind: type[Parsed], adapter: TypeAdapter[Parsed], fields: Mapping[str, object]) -> Parsed:
+def _parsed[Parsed: (Verdict, Finding, Operation, Edge)](
+    kind: type[Parsed], adapter: TypeAdapter[Parsed], fields: Mapping[str, object]
+) -> Parsed:
     unknown = fields.keys() - {field.name for field in dataclasses.fields(kind)}
     if unknown:
         raise ValueError(f"{kind.__name__} has no field {', '.join(sorted(unknown))}")

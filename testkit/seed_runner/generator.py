@@ -5,9 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, Generic, TypeVar
-
-Run = TypeVar("Run")
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +32,7 @@ def option(default: object, help: str, **declaration: object) -> Any:
 
 
 @dataclass
-class Generator(ABC, Generic[Run]):
+class Generator[Run](ABC):
     """A source of random tests. Its fields are its options, and each worker process gets a copy of it."""
 
     show: bool = option(False, "also describe the seeds that pass")
@@ -45,10 +43,10 @@ class Generator(ABC, Generic[Run]):
         """The number of consecutive seeds that share a world. A failure is replayed with its whole batch."""
         return 1
 
-    def open(self, stack: ExitStack) -> None:
+    def open(self, stack: ExitStack) -> None:  # noqa: B027
         """Starts the servers that all workers share. Raises ValueError if the options contradict each other."""
 
-    def prepare_worker(self) -> None:
+    def prepare_worker(self) -> None:  # noqa: B027
         """Changes the settings of a worker process, such as its logging."""
 
     def summarize(self, counts: Mapping[str, int]) -> Mapping[str, float]:

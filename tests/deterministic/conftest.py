@@ -42,7 +42,7 @@ def pytest_runtest_setup() -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, None, None]:
+def pytest_runtest_call() -> Generator[None]:
     """Reports violations after the test, because the code under test might catch an exception that is raised on the spot."""
     threads_before = set(threading.enumerate())
     now, select = time.monotonic(), selectors.DefaultSelector.select

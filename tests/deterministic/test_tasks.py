@@ -6,7 +6,7 @@ import weakref
 
 import pytest
 
-from quorate.tasks import BackgroundTasks, _Timeout, timeout_after
+from quorate.tasks import BackgroundTasks
 
 
 async def fail() -> None:
@@ -58,24 +58,3 @@ async def test_a_task_can_close_its_own_owner() -> None:
     await tasks.start(tasks.close())
 
     assert other.cancelled()
-
-
-@pytest.mark.parametrize("timeout", [timeout_after, _Timeout.after])
-@pytest.mark.parametrize("was_cancelled", [False, True])
-@pytest.mark.parametrize("is_cancelled", [False, True])
-async def test_only_a_new_cancellation_takes_precedence_over_a_timeout(timeout, was_cancelled, is_cancelled) -> None:
-    async def wait() -> None:
-        if was_cancelled:
-            task.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await asyncio.sleep(0)
-        async with timeout(0):
-            if is_cancelled:
-                asyncio.get_running_loop().call_soon(task.cancel)
-            await asyncio.Event().wait()
-
-    task = asyncio.create_task(wait())
-    with pytest.raises(asyncio.CancelledError if is_cancelled else TimeoutError) as raised:
-        await task
-
-    assert is_cancelled or isinstance(raised.value.__cause__, asyncio.CancelledError)

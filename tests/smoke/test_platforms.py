@@ -34,7 +34,7 @@ def test_an_application_on_macos_embeds_a_node_that_flushes_the_drive(tmp_path: 
 def test_a_free_threaded_interpreter_is_refused_at_import() -> None:
     program = """
 import sys, types
-sys.version = "3.14.7 free-threading build"
+sys.version = "3.15.1 free-threading build"
 sys.flags = types.SimpleNamespace(**{name: getattr(sys.flags, name) for name in dir(sys.flags)} | {"gil": None})
 import quorate
 """

@@ -32,7 +32,7 @@ class Issued(NamedTuple):
 def issue(name, by=None, names=(), *, days=365, key=None, extensions=(), strict=False) -> Issued:
     """Issues a certificate. Without `names`, it is an authority, and without `by`, it is a root.
 
-    A `strict` certificate has the extensions that the default TLS context requires from Python 3.13.
+    A `strict` certificate has the extensions that the default TLS context requires.
     """
     key, now = key or ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     subject = x509.Name.from_rfc4514_string(name if "=" in name else f"CN={name}")

@@ -183,7 +183,7 @@ def _assigned_by_constructor(kind: type) -> Iterator[str]:
     if inspect.isfunction(constructor := vars(kind).get("__init__")):
         previous: Any = None
         for instruction in dis.get_instructions(inspect.unwrap(constructor)):
-            # From Python 3.13 on, one instruction may load two variables.
+            # One instruction may load two variables.
             target = previous[-1] if isinstance(previous, tuple) and previous else previous
             if instruction.opname == "STORE_ATTR" and target == "self" and not instruction.argval.startswith("_"):
                 yield instruction.argval

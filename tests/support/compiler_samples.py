@@ -109,7 +109,7 @@ def stored_generator_expression() -> object:
 
 
 def nested_generator_closed_after_its_end() -> object:
-    def steps() -> Generator[None, None, None]:
+    def steps() -> Generator[None]:
         yield
 
     started = steps()
@@ -266,7 +266,7 @@ class _Endless:
         return len(arguments)
 
 
-def _delegate(inner: Any) -> Generator[object, None, None]:
+def _delegate(inner: Any) -> Generator[object]:
     yield from inner
 
 

@@ -16,14 +16,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Generic, ParamSpec, TypeVar
 
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, add_note, recreated
 from quorate.inputs.arguments import advise, require
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
-from quorate.tasks import cancellation_count, timeout_after
+from quorate.tasks import cancellation_count
 from quorate.transactions.actions.failures import Failure, failure_of
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy, durable_policy
@@ -41,10 +40,7 @@ from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_n
 from quorate.transactions.records import REASSIGNED, UNREPORTED_RESULT, Branch, BranchState
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Handler = Callable[..., object]
-H = TypeVar("H", bound=Handler)
 
 RESULT = "result"
 """The name of the parameter in which a handler receives the result of the action's function."""
@@ -84,7 +80,7 @@ def with_branch_key(branch: BranchId) -> Iterator[None]:
         _branch.reset(token)
 
 
-class Action(ABC, Generic[P, T]):
+class Action[**P, T](ABC):
     """A declared function. Calling it inside a transaction creates a branch."""
 
     _takes_session = True
@@ -118,7 +114,7 @@ class Action(ABC, Generic[P, T]):
         return f"{self.name}({', '.join(parts)})"
 
 
-class CompensableAction(Action[P, T], HostedAction):
+class CompensableAction[**P, T](Action[P, T], HostedAction):
     """An action that takes effect immediately. The log stores its arguments for the confirm and cancel handlers."""
 
     _is_logged_as_step = False
@@ -154,7 +150,7 @@ class CompensableAction(Action[P, T], HostedAction):
         required = [name for name, parameter in _parameters(self.function.declared).items() if parameter.default is parameter.empty]
         return {"parameters": f"({', '.join(required)})", "cancel handler": self._cancel.name}
 
-    def confirm(self, handler: H) -> H:
+    def confirm[H: Handler](self, handler: H) -> H:
         """Declares the confirm handler, which runs after the transaction has been committed. Use it as a decorator.
 
         The handler receives the arguments of the call. In an additional parameter named `result`, it also receives the action's result.
@@ -162,7 +158,7 @@ class CompensableAction(Action[P, T], HostedAction):
         self._confirm = self._handler("confirm", handler)
         return handler
 
-    def cancel(self, handler: H) -> H:
+    def cancel[H: Handler](self, handler: H) -> H:
         """Declares the cancel handler, which compensates the action after a rollback. Use it as a decorator.
 
         The handler receives the arguments of the call. In an additional parameter named `result`, it also receives the action's result, or
@@ -300,7 +296,7 @@ class CompensableAction(Action[P, T], HostedAction):
             raise
 
 
-class SagaStep(CompensableAction[P, T]):
+class SagaStep[**P, T](CompensableAction[P, T]):
     """A saga step: an action whose effect is outside any declared database."""
 
     _takes_session = False
@@ -439,7 +435,7 @@ class SagaStep(CompensableAction[P, T]):
         return BranchState.COMMITTED if commit else BranchState.ROLLED_BACK
 
 
-class TccAction(CompensableAction[P, T]):
+class TccAction[**P, T](CompensableAction[P, T]):
     """A TCC action. Its try, confirm and cancel phases each run in a separate local transaction."""
 
     empty_handler: Function[object] | None = None
@@ -495,7 +491,7 @@ class TccAction(CompensableAction[P, T]):
                     limit.reschedule(None)
                 await handler(session, *args, **kwargs | stored)
 
-        async with timeout_after(HANDLER_TIMEOUT_S) as limit:
+        async with asyncio.timeout(HANDLER_TIMEOUT_S) as limit:
             if is_unreported:
                 await self.resource.cancel_with_result(branch, work, unpack_value)
             else:

@@ -11,15 +11,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from quorate.errors import BadRequest
 from quorate.inputs.arguments import advise
 from quorate.interruptions import TIMER_SIGNALS, InterruptionWatch
 from quorate.loops import is_missing_loop_error, needs_event_loop
-from quorate.tasks import timeout_after
-
-T = TypeVar("T")
 
 THREAD_COUNT_MAX = 32
 """The maximum number of concurrent calls of one synchronous function.
@@ -29,7 +26,7 @@ event loop's default executor.
 """
 
 
-class Function(Generic[T]):
+class Function[T]:
     """Wraps an application's callable so that it can always be awaited.
 
     An `async def` runs on the event loop, as does a function that creates tasks or futures, such as `lambda: asyncio.gather(...)`. Any
@@ -106,7 +103,7 @@ class Function(Generic[T]):
                 result = _await_apart(result) if is_apart else result
                 if timeout_s is None:
                     return cast(T, await result)
-                async with timeout_after(timeout_s):
+                async with asyncio.timeout(timeout_s):
                     return cast(T, await result)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             self._refusal = self._generator_message()
@@ -152,10 +149,10 @@ class Function(Generic[T]):
         )
 
 
-async def _await_apart(work: Awaitable[T]) -> T:
+async def _await_apart[T](work: Awaitable[T]) -> T:
     """Awaits the work in another task, so that only a cancellation from outside raises the caller's `cancellation_count()`.
 
-    Before Python 3.13, a TaskGroup that has failed leaves that count raised, and a timeout would then look like a request to stop.
+    Work that cancels its own task without `uncancel` leaves that count raised, and a timeout would then look like a request to stop.
     """
 
     async def outcome() -> tuple[T | None, BaseException | None]:
@@ -175,7 +172,7 @@ async def _await_apart(work: Awaitable[T]) -> T:
     return cast(T, result)
 
 
-def as_function(function: Callable[..., Awaitable[T]] | Callable[..., T], *, role: str, takes_session: bool = False) -> Function[T]:
+def as_function[T](function: Callable[..., Awaitable[T]] | Callable[..., T], *, role: str, takes_session: bool = False) -> Function[T]:
     """Wraps a callable in a `Function`, unless it already is one. The synchronous API supplies its own subclass."""
     return function if isinstance(function, Function) else Function(function, role=role, takes_session=takes_session)
 
@@ -183,7 +180,7 @@ def as_function(function: Callable[..., Awaitable[T]] | Callable[..., T], *, rol
 def _binding_error(function: Callable[..., object], argument_count: int, keywords: Collection[str], *, follow_wrapped: bool) -> str:
     try:
         signature = inspect.signature(function, follow_wrapped=follow_wrapped)
-    except (TypeError, ValueError):  # Some built-in functions have no signature.
+    except TypeError, ValueError:  # Some built-in functions have no signature.
         return ""
     try:
         signature.bind(*range(argument_count), **dict.fromkeys(keywords))

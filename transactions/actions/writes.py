@@ -15,14 +15,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any, NamedTuple, TypeVar, cast, overload
+from typing import Any, NamedTuple, cast, overload
 
 from quorate.errors import BadRequest, Refused
 from quorate.logs import application_logger
 from quorate.transactions.client.current import current, decided_owner_in_thread, owning_transaction
 from quorate.transactions.client.host import ActionHost
 
-F = TypeVar("F", bound=Callable[..., object])
 Check = Callable[[], bool]
 
 SCHEMA_CHANGE = re.compile(r"(?is)\s*(ALTER|CREATE(?!\s+OR\s+REPLACE\s+TABLE))\b(?!.*(;\s*\S|\b(SELECT|TRUNCATE)\b))")
@@ -105,7 +104,7 @@ class WritePermission:
     async def __aexit__(self, *_: object) -> None:
         self.__exit__()
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., object]](self, function: F) -> F:
         def call(*args: object, **kwargs: object) -> Any:
             with WritePermission(self._target):
                 return function(*args, **kwargs)
@@ -118,7 +117,7 @@ class WritePermission:
 
 
 @overload
-def allow_writes(using: F) -> F: ...
+def allow_writes[F: Callable[..., object]](using: F) -> F: ...
 
 
 @overload

@@ -6,7 +6,7 @@ from contextvars import copy_context
 
 from quorate.errors import BadRequest
 from quorate.tasks import run_in_context
-from quorate.transactions.actions.actions import Action, H, P, T
+from quorate.transactions.actions.actions import Action, Handler
 from quorate.transactions.actions.functions import Function
 from quorate.transactions.actions.values import pack_value
 from quorate.transactions.client.host import ActionHost
@@ -16,7 +16,7 @@ from quorate.transactions.errors import RolledBack
 OpenSession = Callable[[], AbstractAsyncContextManager[object]]
 
 
-class XaAction(Action[P, T]):
+class XaAction[**P, T](Action[P, T]):
     """An action that runs in the transaction's XA branch of a database.
 
     In three-phase commit, the action is first checked without taking locks. The action's function is deferred to the end of the transaction
@@ -36,7 +36,7 @@ class XaAction(Action[P, T]):
         self._reading_session = reading_session
         self._check: Function[object] | None = None
 
-    def check(self, handler: H) -> H:
+    def check[H: Handler](self, handler: H) -> H:
         """Declares the check handler, which returns whether the action can succeed. The handler runs before anything is locked."""
         self._check = self._handler("check", handler)
         return handler

@@ -12,13 +12,12 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from functools import partial
 from secrets import token_hex
 from types import TracebackType
-from typing import TYPE_CHECKING, Concatenate, Literal, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Concatenate, Literal, Protocol, Unpack, overload
 
 from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.inputs.arguments import advise, check_number, require
-from quorate.tasks import timeout_after
 from quorate.transactions.actions.actions import SagaStep
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
@@ -55,9 +54,6 @@ if TYPE_CHECKING:
     from quorate.transactions.api.declared_database import Database
     from quorate.transactions.client.keys import Keys
 
-P = ParamSpec("P")
-T = TypeVar("T")
-S = TypeVar("S", bound="AsyncSession")
 
 DATA = "./.quorate"
 SERVICE_VARIABLE = "QUORATE_SERVICE"
@@ -67,10 +63,10 @@ class StepDecorator(Protocol):
     """The result of calling `Coordinator.action` with only a retry policy."""
 
     @overload
-    def __call__(self, function: Callable[P, Awaitable[T]]) -> SagaStep[P, T]: ...
+    def __call__[**P, T](self, function: Callable[P, Awaitable[T]]) -> SagaStep[P, T]: ...
 
     @overload
-    def __call__(self, function: Callable[P, T]) -> SagaStep[P, T]: ...
+    def __call__[**P, T](self, function: Callable[P, T]) -> SagaStep[P, T]: ...
 
 
 class Coordinator:
@@ -135,10 +131,10 @@ class Coordinator:
     def database(self, name: str, url: "str | URL | AsyncEngine", *, mode: Literal["xa", "at", "local"]) -> "Database[AsyncSession]": ...
 
     @overload
-    def database(self, name: str, url: Callable[..., S], *, mode: Literal["xa", "at", "local"]) -> "Database[S]": ...
+    def database[S: "AsyncSession"](self, name: str, url: Callable[..., S], *, mode: Literal["xa", "at", "local"]) -> "Database[S]": ...
 
     @overload
-    def database(
+    def database[S: "AsyncSession"](
         self, name: str, url: "str | URL | AsyncEngine", *, mode: Literal["xa", "at", "local"], sessionmaker: Callable[..., S]
     ) -> "Database[S]": ...
 
@@ -231,10 +227,10 @@ class Coordinator:
         return self._cluster.group(name)
 
     @overload
-    def action(self, function: Callable[P, Awaitable[T]], **retries: Unpack[RetryOptions]) -> SagaStep[P, T]: ...
+    def action[**P, T](self, function: Callable[P, Awaitable[T]], **retries: Unpack[RetryOptions]) -> SagaStep[P, T]: ...
 
     @overload
-    def action(self, function: Callable[P, T], **retries: Unpack[RetryOptions]) -> SagaStep[P, T]: ...
+    def action[**P, T](self, function: Callable[P, T], **retries: Unpack[RetryOptions]) -> SagaStep[P, T]: ...
 
     @overload
     def action(self, **retries: Unpack[RetryOptions]) -> StepDecorator: ...
@@ -320,7 +316,7 @@ class Coordinator:
         answering = asyncio.create_task(StatusCheckResponder(topics, self._participants, log.id).run())
         running.push_async_callback(_cancel_and_wait, answering)
         try:
-            async with timeout_after(CALL_TIMEOUT_S):
+            async with asyncio.timeout(CALL_TIMEOUT_S):
                 await worker.is_registered.wait()
         except TimeoutError:
             raise Unavailable(
@@ -455,7 +451,7 @@ class Coordinator:
 
     # Durable sagas
 
-    def saga(
+    def saga[**P, T](
         self,
         name: str,
         *,
@@ -530,7 +526,7 @@ class Coordinator:
         else:
             await self._messages.opened().send(topic, body, key, id)
 
-    def messages(self, topic: str, *, group: str, window: int = WINDOW, lease: float = LEASE_S) -> AsyncGenerator[TopicMessage, None]:
+    def messages(self, topic: str, *, group: str, window: int = WINDOW, lease: float = LEASE_S) -> AsyncGenerator[TopicMessage]:
         """Consumes the messages of a topic. The iteration continues until the caller leaves the loop.
 
         Each message is delivered to one consumer in each group. A message is redelivered if it is not acknowledged in time, or if this

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from math import inf
-from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
@@ -31,20 +31,10 @@ from quorate.transactions.sql.session_writes import holding
 from quorate.transactions.sql.sessions import MAKERS, Sessions, engine_of
 
 if TYPE_CHECKING:
-    import typing_extensions
-
     from quorate.transactions.at.resource_manager import ATDatabase
 
-    # The default keeps the bare annotation `Database` valid. The standard TypeVar supports defaults only from Python 3.13.
-    S = typing_extensions.TypeVar("S", bound=AsyncSession, default=AsyncSession, covariant=True)
-else:
-    S = TypeVar("S", bound=AsyncSession, covariant=True)
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
-class Database(RenamedMembers, Generic[S]):
+class Database[S: AsyncSession = AsyncSession](RenamedMembers):
     """A database that takes part in transactions. Create it with `Coordinator.database`.
 
     The type parameter `S` is the class of its sessions.
@@ -149,7 +139,7 @@ class Database(RenamedMembers, Generic[S]):
             yield cast(S, session)
             await session.rollback()
 
-    def action(self, function: Callable[..., Awaitable[T]]) -> "XaAction[Any, T] | TccAction[Any, T]":
+    def action[T](self, function: Callable[..., Awaitable[T]]) -> "XaAction[Any, T] | TccAction[Any, T]":
         """Declares an action that runs in this database. Use this method as a decorator.
 
         With `mode="local"`, the function is the try phase of a TCC action. Declare the other phases with the action's `confirm` and

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import islice
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 from sqlalchemy import text
 from sqlalchemy.engine import URL, AdaptedConnection, Connection
@@ -35,8 +35,6 @@ from quorate.transactions.resources import BranchId, UndoingResource
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase
 from quorate.transactions.sql.open_transaction import OpenTransaction
 from quorate.transactions.sql.tables import check_branch
-
-T = TypeVar("T")
 
 IMAGE_DIALECTS: Mapping[str, type[ImageDialect]] = {
     "sqlite": SQLiteImageDialect,
@@ -250,7 +248,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
         finally:
             self._cleanup_task = None
 
-    async def in_local_transaction(self, work: Callable[[AsyncConnection], Awaitable[T]]) -> T:
+    async def in_local_transaction[T](self, work: Callable[[AsyncConnection], Awaitable[T]]) -> T:
         """Runs `work` in an internal local transaction, whose result is evidence (sql/evidence.py).
 
         `work` must be idempotent, because it can be retried even after the transaction has committed.

@@ -6,15 +6,12 @@ identified by all of its values, and identical anonymous rows are interchangeabl
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.errors import BadRequest
 from quorate.transactions.at.catalog import Table
 from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.at.sql import SqlExecutor
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 BATCH_ROWS_MAX = 500
 BATCH_VALUES_MAX = 30_000
@@ -39,7 +36,7 @@ def identity(table: Table, row: Row) -> Identity:
     return tuple([(name, row[name]) for name in (table.stored if is_anonymous(table.key, row) else table.key) if name in row])
 
 
-def in_batches(run: Callable[[Sequence[T]], R], items: Sequence[T], values_each: int, rows_max: int = BATCH_ROWS_MAX) -> list[R]:
+def in_batches[T, R](run: Callable[[Sequence[T]], R], items: Sequence[T], values_each: int, rows_max: int = BATCH_ROWS_MAX) -> list[R]:
     """Calls `run` for consecutive batches of the items, and returns the results. A batch whose statement is too large is halved."""
     size = max(1, min(rows_max, BATCH_VALUES_MAX // max(1, values_each)))
     results, start = [], 0

@@ -12,7 +12,7 @@ from quorate.backoff import Backoff
 from quorate.errors import BadRequest
 from quorate.logs import application_logger
 from quorate.loops import running_loop
-from quorate.tasks import run_to_completion, timeout_after
+from quorate.tasks import run_to_completion
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.calls import invite, require_yes_vote
 from quorate.transactions.client.context import TransactionContext
@@ -160,7 +160,7 @@ class JoinedTransaction(TransactionContext):
             self._life.ended_by = asyncio.current_task()
             if self._life.scopes.failure is None:
                 try:
-                    async with timeout_after(self._life.left):
+                    async with asyncio.timeout(self._life.left):
                         await self._branches.prepare()
                 except Exception as error:
                     self._life.fail(error)

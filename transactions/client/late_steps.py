@@ -16,7 +16,7 @@ from quorate.backoff import Backoff
 from quorate.errors import QuorateError
 from quorate.interruptions import exits_as_errors
 from quorate.logs import application_logger
-from quorate.tasks import BackgroundTasks, timeout_after
+from quorate.tasks import BackgroundTasks
 from quorate.transactions.commands import AlreadyDecided, ShowResult
 from quorate.transactions.errors import error_text
 from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
@@ -164,7 +164,7 @@ class LateSteps:
         """Gives the remaining steps one more check, and logs those that are left."""
         if self._repeats or any(self._steps.values()):
             with suppress(TimeoutError):
-                async with timeout_after(BACKOFF_S.first + CALL_TIMEOUT_S):
+                async with asyncio.timeout(BACKOFF_S.first + CALL_TIMEOUT_S):
                     await self._tasks.wait()
         await self._tasks.close()
         for gid in filter(self._steps.get, self._steps):

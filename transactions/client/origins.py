@@ -57,7 +57,7 @@ def source_checksum(function: Callable[..., object]) -> int:
         function = function.func
     try:
         source = inspect.getsource(function if inspect.isroutine(function) else type(function).__call__)
-    except (OSError, TypeError, SyntaxError, TokenError):
+    except OSError, TypeError, SyntaxError, TokenError:
         source = getattr(function, "__qualname__", "")
     definition = re.split(r"\bdef\s+\w+", source, maxsplit=1)[-1]
     return crc32(" ".join(re.findall(r"\w+", definition)).encode())
@@ -68,6 +68,6 @@ def _project_name(directory: Path) -> str:
     """Returns the name in the nearest pyproject.toml at or above a directory, or an empty string."""
     try:
         settings = tomllib.loads((directory / "pyproject.toml").read_text("utf-8-sig"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return _project_name(directory.parent) if directory.name else ""
     return str((settings.get("project") or settings.get("tool", {}).get("poetry", {})).get("name", ""))

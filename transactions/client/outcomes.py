@@ -8,7 +8,6 @@ import asyncio
 from contextlib import suppress
 
 from quorate.errors import BadRequest, QuorateError
-from quorate.tasks import timeout_after
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.commands import Decision
 from quorate.transactions.encoding import Forgotten
@@ -51,7 +50,7 @@ async def _in_databases(log: CoordinatorLog, participants: Participants, gid: st
     for database in participants.databases:
         if isinstance(database, DecidingResource) and database.settles:
             with suppress(QuorateError, TimeoutError):
-                async with timeout_after(timeout):
+                async with asyncio.timeout(timeout):
                     await participants.open(database, log.id)
                     if (has_committed := await database.recorded_commit(BranchId(log.id, gid, database.name))) is not None:
                         return Outcome.COMMITTED if has_committed else Outcome.ROLLED_BACK

@@ -12,7 +12,7 @@ from itertools import dropwhile
 from quorate.errors import BadRequest, QuorateError, Uncertain
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
-from quorate.tasks import gather_all, run_to_completion, timeout_after
+from quorate.tasks import gather_all, run_to_completion
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.events import TransactionEvent
 from quorate.transactions.client.late_steps import saga_steps
@@ -80,7 +80,7 @@ class CommitProtocol:
             await self.roll_back(f"{type(failure).__name__}: {error_text(failure)}")
             raise self.rollback_error(f"one of its operations failed: {error_text(failure)}") from failure
         try:
-            async with timeout_after(life.left):
+            async with asyncio.timeout(life.left):
                 await self._branches.end_work()
                 deciding = self._deciding_branch()
                 await self._branches.prepare()

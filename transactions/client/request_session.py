@@ -7,7 +7,6 @@ the body of a streaming response runs concurrently with the commit and could oth
 import asyncio
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Generic, TypeVar
 
 from greenlet import getcurrent, greenlet
 from sqlalchemy import event
@@ -18,15 +17,13 @@ from quorate.transactions.client.current import current
 from quorate.transactions.client.responses import OpenBlock, is_ending
 from quorate.transactions.errors import Closed
 
-S = TypeVar("S", bound=AsyncSession)
-
 TOO_LATE = (
     "this session's transaction ended when the response started; in a streaming response or a background task, open a new "
     "session inside `async with coordinator.begin():`, or use the database's `engine`"
 )
 
 
-class RequestSession(Generic[S]):
+class RequestSession[S: AsyncSession]:
     """Wraps a session's context manager so that the session can be ended when the HTTP response starts.
 
     If the block ends before any response starts, the wrapper simply delegates to the wrapped context manager.

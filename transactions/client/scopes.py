@@ -18,19 +18,17 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from types import TracebackType
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
 from quorate.loops import running_loop
-from quorate.tasks import timeout_after, timeout_at
 from quorate.transactions.errors import Closed, RolledBack, error_text
 
 UNWIND_S = 1.0
 """How long a cancelled block is given to end. A thread or a suspended generator can hold a block without noticing the cancellation."""
 DETACH = "Await this work inside the block, or start it in `with detached():` if it is independent of the transaction"
 
-T = TypeVar("T")
 Undo = Callable[[], Awaitable[None]]
 
 enclosing_scopes: ContextVar[tuple["Scope", ...]] = ContextVar("quorate_scopes", default=())
@@ -246,7 +244,7 @@ class ScopeTree:
             elif (effects := scope.effects) is not None:
                 effects.append(effect)
 
-    def append(self, pending: list[T], item: T, description: str) -> None:
+    def append[T](self, pending: list[T], item: T, description: str) -> None:
         """Adds work to a list, from which it is removed if its scope fails."""
 
         async def remove() -> None:
@@ -336,7 +334,7 @@ class ScopeTree:
             return [each for each in self.children if each.effect or (each.task and each.task not in suspended and not each.task.done())]
 
         try:
-            async with timeout_at(self.until):
+            async with asyncio.timeout_at(self.until):
                 await self.undo_discarded()
                 if self.stage is Stage.REVOKED:
                     await self.wait_until(lambda: not running(), UNWIND_S)
@@ -371,6 +369,6 @@ class ScopeTree:
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float | None = None) -> None:
         """Waits for a condition on the stage, the children or the holder, or until the timeout has expired."""
         with suppress(TimeoutError):
-            async with timeout_after(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 while not condition():
                     await self._next_change()

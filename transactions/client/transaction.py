@@ -11,7 +11,7 @@ from quorate import isolation, tracing
 from quorate.errors import BadRequest, QuorateError, add_note
 from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
-from quorate.tasks import run_to_completion, timeout_at
+from quorate.tasks import run_to_completion
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.calls import invite, require_yes_vote
 from quorate.transactions.client.context import TransactionContext
@@ -97,7 +97,7 @@ class Transaction(TransactionContext):
             self._timeout = _Default(outer.life.left)
         life.until = asyncio.get_running_loop().time() + self._timeout
         await (self._begin() if outer is None else self._nest_in(outer.join().registrar))
-        self._timer = timeout_at(life.until)
+        self._timer = asyncio.timeout_at(life.until)
         await self._timer.__aenter__()
         inner = outer.life.inner_response() if outer else None
         self._block = TransactionBlock(self._end_before_response, inner, is_outermost=outer is None)

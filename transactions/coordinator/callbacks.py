@@ -26,7 +26,7 @@ from quorate.cluster.node.services import HostingNode
 from quorate.cluster.security.tls.contexts import FileReloader, TlsFiles
 from quorate.cluster.security.tls.credentials import files_of
 from quorate.errors import QuorateError
-from quorate.tasks import cancel_all, timeout_after
+from quorate.tasks import cancel_all
 from quorate.transactions.administration import Administration
 from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, PhaseTwoDriver
 from quorate.transactions.header import HEADER, refused_of, votes_of
@@ -175,7 +175,7 @@ class Callbacks:
         result = ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource} did not respond before the deadline")
         failure_count, pause = 0, TRY_BACKOFF_S.first
         try:
-            async with timeout_after(left):
+            async with asyncio.timeout(left):
                 while True:
                     result = await self.call(gid, branch, "")
                     failure_count += result.kind is ResponseKind.UNKNOWN

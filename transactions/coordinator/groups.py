@@ -9,7 +9,7 @@ because the application might otherwise still commit the transaction.
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgpack import packb
 
@@ -32,7 +32,6 @@ from quorate.transactions.topics.records import gid_of
 if TYPE_CHECKING:
     from quorate.cluster.replica.replica import Replica
 
-T = TypeVar("T")
 
 ABANDONED_AFTER_S = 0.4
 """The time after which a prepared branch is presumed abandoned. It is also the pause between passes over a group's prepared branches.
@@ -58,7 +57,7 @@ STATES = {
 }
 
 
-async def _slices(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+async def _slices[T](items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
     for start in range(0, len(items), SLICE_COUNT):
         if start:
             await asyncio.sleep(SLICE_PAUSE_S)

@@ -11,11 +11,12 @@ Any node accepts requests, and writes go through the leader. Every request may b
 the same branch id, and a transaction is decided only once.
 """
 
+import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from operator import attrgetter
 from secrets import token_hex
-from typing import Any, TypeVar
+from typing import Any
 
 from aiohttp import web
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
@@ -24,7 +25,6 @@ from quorate.cluster.http.application import error_response
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.files import decode_text
-from quorate.tasks import timeout_after
 from quorate.transactions.administration import UNDO_WAIT_S, OutcomeLookup
 from quorate.transactions.coordinator.callbacks import ACTION, LEADER, CallbackOptions, NodeClients, Votes
 from quorate.transactions.coordinator.settings import TransactionsSettings
@@ -41,7 +41,6 @@ from quorate.transactions.status_report import StatusReport
 from quorate.units import parse_duration
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-B = TypeVar("B", bound=BaseModel)
 
 REQUEST_TIMEOUT_S = 5.0
 """The timeout of a request to the log."""
@@ -142,7 +141,7 @@ class HttpApi:
         If the leader is unavailable, the pair holds this node's own report and the error message instead.
         """
         try:
-            async with timeout_after(REPORT_TIMEOUT_S):
+            async with asyncio.timeout(REPORT_TIMEOUT_S):
                 return await self._connections.log().status(limit=limit, timeout=REPORT_TIMEOUT_S), ""
         except (QuorateError, TimeoutError) as error:
             here = build_report(local_machine(self._node), None, limit=limit, now_ms=0, unix_ms=self._node.unix_ms())
@@ -284,7 +283,7 @@ def _gid(request: web.Request) -> str:
     return gid
 
 
-async def _body(request: web.Request, kind: type[B]) -> B:
+async def _body[B: BaseModel](request: web.Request, kind: type[B]) -> B:
     """Parses and validates the request body. An empty body is treated as {}."""
     try:
         return kind.model_validate_json(decode_text(await request.read()).strip() or "{}")

@@ -343,7 +343,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
 
         return encode
 
-    def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, None]:
+    def restore(self, chunks: Iterable[bytes]) -> Generator[None]:
         stream = snapshot_values(chunks, "the coordinator")
         header = SnapshotHeader(*next(stream))
         if header.version not in range(1, SNAPSHOT_VERSION + 1):

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorate.errors import Unavailable
 from quorate.transactions.outbox.kafka_settings import Redactor
@@ -21,7 +21,6 @@ from quorate.transactions.outbox.message import MessageRejected
 if TYPE_CHECKING:
     from confluent_kafka import KafkaError, Message, Producer
 
-T = TypeVar("T")
 
 POLL_TIMEOUT_S = 0.1
 """The longest time that the thread takes to notice that it must stop. A delivery report wakes it immediately."""
@@ -200,7 +199,7 @@ class _RedactingLogger:
         self._logger.log(level, "%s", self._redactor.redact(template % arguments))
 
 
-def _uncancellable() -> "Future[T]":
+def _uncancellable[T]() -> "Future[T]":
     """Returns a future that the thread can complete even if a task that waits for it has been cancelled."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()

@@ -88,6 +88,6 @@ def decode_headers(stored: str) -> Mapping[str, str] | None:
     """Decodes stored headers. Returns None if they are invalid, for example because the database truncated them."""
     try:
         headers = json.loads(stored)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return headers if isinstance(headers, dict) else None

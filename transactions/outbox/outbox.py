@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, ParamSpec
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
     from sqlalchemy.pool import ConnectionPoolEntry
 
-P = ParamSpec("P")
 
 HAS_SENT = "quorate_has_sent"
 """The key in `connection.info` that is set when a connection has written messages.
@@ -121,7 +120,7 @@ class Outbox(BackgroundService, RenamedMembers):
         with new_message(topic, body, key, headers, delay) as message:
             return await self._write(session, message, delay)
 
-    async def start_run(
+    async def start_run[**P](
         self, session: AsyncSession | AsyncConnection, saga: Saga[P, Any], id: str, /, *args: P.args, **kwargs: P.kwargs
     ) -> str:
         """Writes the start of a durable saga's run to the outbox. The run starts if and only if the session's transaction commits.

@@ -8,17 +8,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
-from typing import Generic, TypeVar
 
 from quorate import tracing
 from quorate.errors import Overloaded, Unavailable, Uncertain
 from quorate.forks import call_in_forked_child
 from quorate.inputs.arguments import advise, require
-from quorate.tasks import timeout_after
 from quorate.transactions.actions.functions import THREAD_COUNT_MAX, Function, as_function
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
-
-C = TypeVar("C")
 
 Publish = Callable[[str, OutboxMessage], object]
 
@@ -100,7 +96,7 @@ class Destination:
         starting another.
         """
         with tracing.message_span("send", message.topic, message.id, message.headers, system=self._system):
-            async with timeout_after(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 if not self._publish.runs_in_thread and message.id not in self._calls:
                     await self._publish(message.topic, message)
                     return
@@ -136,7 +132,7 @@ class Destination:
             await close()
 
 
-class Broker(Publisher, Generic[C]):
+class Broker[C](Publisher):
     """A publisher that connects on the first message, and reconnects on the next message after the connection is lost."""
 
     label: str
@@ -187,7 +183,7 @@ class Broker(Publisher, Generic[C]):
         connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(Exception):  # An error while disconnecting is irrelevant.
-                async with timeout_after(DISCONNECT_TIMEOUT_S):
+                async with asyncio.timeout(DISCONNECT_TIMEOUT_S):
                     await self._disconnect(connection)
 
     @abstractmethod

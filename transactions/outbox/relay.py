@@ -21,7 +21,7 @@ from random import Random
 from quorate.backoff import Backoff
 from quorate.errors import Overloaded, QuorateError, Unavailable
 from quorate.logs import application_logger
-from quorate.tasks import timeout_after, wait_until_set
+from quorate.tasks import wait_until_set
 from quorate.transactions.errors import Closed, UnknownRun, error_text
 from quorate.transactions.outbox.evidence import Batch, Cause, FailureClassifier, is_network_error
 from quorate.transactions.outbox.message import SAGA_TOPICS
@@ -290,7 +290,7 @@ class Relay:
         failed_count = self._outages.get(message.topic, _Outage()).count
         try:
             await asyncio.sleep(0)  # See `_attempt`.
-            async with timeout_after(self._settings.lease_s / 2):
+            async with asyncio.timeout(self._settings.lease_s / 2):
                 # A signal gets further attempts while its start is held back. If this query came last, it could miss a delivered start.
                 if message.key is not None and claimed.attempts >= self._settings.attempts:
                     is_before_start = await self._has_start(message.key)

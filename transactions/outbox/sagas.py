@@ -93,7 +93,7 @@ async def deliver(opened: OpenedLog, message: OutboxMessage) -> None:
             await log.write(command)
         else:
             await log.signal(command, is_equal)
-    except (Closed, UnknownRun):
+    except Closed, UnknownRun:
         raise
     except QuorateError as error:
         if isinstance(command, StartRun):  # A start was validated when it was written, so only the cluster's state can be the cause.

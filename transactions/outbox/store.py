@@ -13,6 +13,7 @@ Invariants:
 - The clock decides only when a message is tried. A message is deleted only after it has been published or copied to the dead letters.
 """
 
+import asyncio
 import os
 from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager
@@ -27,7 +28,6 @@ from sqlalchemy import Boolean, ColumnElement, Row, Select, Update, and_, bindpa
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, QuorateError
-from quorate.tasks import timeout_after
 from quorate.text import storable
 from quorate.transactions.outbox.message import SAGA_TOPICS, START_TOPIC, OutboxMessage, decode_headers, encode_headers
 from quorate.transactions.outbox.privileges import with_privilege_advice
@@ -308,7 +308,7 @@ class OutboxStore:
         # Each statement must see everything that was committed before the statement, not just before the transaction.
         transaction = await self._connections.begin(None, isolation="READ COMMITTED", timeout=TRANSACTION_TIMEOUT_S)
         try:
-            async with with_privilege_advice(self._connections, OUTBOX_TABLES), timeout_after(TRANSACTION_TIMEOUT_S):
+            async with with_privilege_advice(self._connections, OUTBOX_TABLES), asyncio.timeout(TRANSACTION_TIMEOUT_S):
                 yield await transaction.session.connection()
                 await (self._dialect.rollback(transaction.send, None) if is_read_only else self._dialect.commit(transaction.send))
         except BaseException as error:

@@ -1,12 +1,12 @@
 """The public classes of durable sagas: a declared saga, the handle of a run, and the object that a saga's function receives."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, NoReturn, overload
 
 from quorate import tracing
 from quorate.inputs.arguments import check_number, require
-from quorate.tasks import timeout_after
 from quorate.transactions.actions.actions import CompensableAction
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.errors import Mixed, RolledBack
@@ -20,9 +20,6 @@ from quorate.transactions.sagas.registry import SagaRegistry
 from quorate.transactions.sagas.runner import Declaration
 from quorate.transactions.sagas.status import SagaStatus, status_of
 from quorate.transactions.sagas.values import decode, encode, is_equal, signal_command
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 DEFAULT_DURATION_S = TIMEOUT_MS_MAX / 1000
 """The default timeout of a run and of a wait, and the longest retention, which is 30 days."""
@@ -108,7 +105,7 @@ class SagaContext:
         received: tuple[str, Any] = await self._execution.operate(operation)
         return received
 
-    async def attempt(self, action: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def attempt[**P, T](self, action: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Calls an action, and lets the function handle a failure that would otherwise roll the run back or make it stuck.
 
         A failed action may have had an effect, so its cancel handler runs before the exception is raised, even after the commit.
@@ -141,10 +138,10 @@ class SagaContext:
             self._execution.is_handling = before
 
     @overload
-    async def record(self, name: str, function: Callable[[], Awaitable[T]]) -> T: ...
+    async def record[T](self, name: str, function: Callable[[], Awaitable[T]]) -> T: ...
 
     @overload
-    async def record(self, name: str, function: Callable[[], T]) -> T: ...
+    async def record[T](self, name: str, function: Callable[[], T]) -> T: ...
 
     async def record(self, name: str, function: Callable[[], object]) -> object:
         """Records a value that could differ in a replay, such as the time, a random number or the result of a query.
@@ -175,7 +172,7 @@ class SagaContext:
         await self._execution.operate(self._execution.commit)
 
 
-class SagaRun(Generic[T]):
+class SagaRun[T]:
     """The handle of one run of a durable saga, from `Saga.start` or `Saga.get`. Its methods raise `UnknownRun` if there is no such run."""
 
     def __init__(self, registry: SagaRegistry, key: str, gid: str = "") -> None:
@@ -248,7 +245,7 @@ class SagaRun(Generic[T]):
         if timeout is not None:
             check_number(timeout, "timeout")
         try:
-            async with timeout_after(timeout and float(timeout)):
+            async with asyncio.timeout(timeout and float(timeout)):
                 run = await self._registry.final(self._key, self._gid)
         except TimeoutError:
             run = await self._registry.log.get(self._key, with_values=True)
@@ -268,7 +265,7 @@ class SagaRun(Generic[T]):
         return result
 
 
-class Saga(Generic[P, T]):
+class Saga[**P, T]:
     """One version of a durable saga. Declare it with `Coordinator.saga`.
 
     Attributes:

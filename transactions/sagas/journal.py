@@ -12,7 +12,7 @@ from quorate.backoff import Backoff
 from quorate.errors import BadRequest, Overloaded, QuorateError
 from quorate.logs import application_logger
 from quorate.text import storable
-from quorate.transactions.encoding import Done, R, Request
+from quorate.transactions.encoding import Done, Record, Request
 from quorate.transactions.errors import error_text
 from quorate.transactions.log import TEXT_LENGTH_MAX
 from quorate.transactions.owners import plain_name
@@ -130,7 +130,7 @@ class Journal:
                 if isinstance(await self._write(command, is_patient=is_patient), Done):
                     self.unreported = None
 
-    async def _write(self, command: Request[R], *, is_patient: bool, is_postponable: bool = False) -> R:
+    async def _write[R: Record](self, command: Request[R], *, is_patient: bool, is_postponable: bool = False) -> R:
         for retry_index in count():
             try:
                 await self.log.log.group_commit.wait()

@@ -6,7 +6,7 @@ from typing import Any
 
 from quorate.errors import BadRequest, Overloaded
 from quorate.text import storable
-from quorate.transactions.encoding import R, Request, Unknown
+from quorate.transactions.encoding import Record, Request, Unknown
 from quorate.transactions.errors import Closed, UnknownRun
 from quorate.transactions.log import CALL_TIMEOUT_S, TEXT_LENGTH_MAX, CoordinatorLog, unfinished_upgrade
 from quorate.transactions.sagas import commands
@@ -32,7 +32,7 @@ class SagaLog:
         if not self.has_workflows:
             raise unfinished_upgrade(feature)
 
-    async def write(self, command: Request[R]) -> R:
+    async def write[R: Record](self, command: Request[R]) -> R:
         return await _if_supported(self.log.write(command, self._timeout))
 
     async def get(self, run: str, *, with_values: bool = False) -> Run:
@@ -92,7 +92,7 @@ class SagaLog:
         return bool(await self.log.call_if_supported("transactions_watch_run", self.log.worker, gid))
 
 
-async def _if_supported(request: Awaitable[R], feature: str = "durable sagas") -> R:
+async def _if_supported[R: Record](request: Awaitable[R], feature: str = "durable sagas") -> R:
     try:
         return await request
     except BadRequest as error:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from quorate.errors import QuorateError
 from quorate.logs import application_logger
-from quorate.tasks import BackgroundTasks, cancel_all, timeout_after, wait_until_set
+from quorate.tasks import BackgroundTasks, cancel_all, wait_until_set
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.worker import HEARTBEAT_INTERVAL_S
 from quorate.transactions.errors import error_text
@@ -187,7 +187,7 @@ class Runner:
             for wait_s in (timeout_s, HANDOVER_S, HANDOVER_S / 10):
                 try:
                     with suppress(TimeoutError):
-                        async with timeout_after(wait_s):
+                        async with asyncio.timeout(wait_s):
                             await self._tasks.wait()
                 finally:
                     for task in self._tasks.running:

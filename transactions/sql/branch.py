@@ -8,7 +8,6 @@ from typing import Protocol
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import QuorateError, Uncertain, own_refusal
-from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId, BranchResult, Work
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure
@@ -90,7 +89,7 @@ class SqlWork(_BranchWork):
         transaction, database = self._transaction, self._database
         is_flushed = False
         try:
-            async with timeout_after(transaction.timeout):
+            async with asyncio.timeout(transaction.timeout):
                 await transaction.flush(closes=True)
                 is_flushed = True
                 await database.prepare(transaction, self._branch)

@@ -17,7 +17,6 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePoo
 from quorate.errors import BadRequest, QuorateError, Unavailable, own_refusal
 from quorate.logs import application_logger
 from quorate.sql_engines import first_line, make_engine
-from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.location import Location, locate
@@ -98,7 +97,7 @@ class Connections:
     async def connect(self, *, timeout: float, sessions: Sessions | None = None, engine: AsyncEngine | None = None) -> AsyncConnection:
         """Returns a connection, or raises Unavailable with the reason. With `sessions`, the connection suits that factory's sessions."""
         try:
-            async with timeout_after(timeout):
+            async with asyncio.timeout(timeout):
                 if sessions is None:
                     connection = await self.connection_class(engine or self.engine)
                 else:
@@ -113,7 +112,7 @@ class Connections:
                 return connection
         except QuorateError:
             raise
-        except (TimeoutError, PoolTimeout):
+        except TimeoutError, PoolTimeout:
             raise Unavailable(
                 f"{self}: timed out after {timeout:g} s waiting for a connection; the database is unreachable, or all connections "
                 "are in use"
@@ -165,7 +164,7 @@ class Connections:
         with suppress(Unavailable):
             return await self.connect(timeout=POOL_WAIT_S)
         try:
-            async with timeout_after(CONNECT_TIMEOUT_S):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await cleanup.enter_async_context(self._extra_lock)
         except TimeoutError as error:
             raise self.explained(error) from None
@@ -186,7 +185,7 @@ class Connections:
         async with AsyncExitStack() as cleanup:
             connection = await self._connect_for_control(cleanup)
             try:
-                async with timeout_after(CONTROL_TIMEOUT_S):
+                async with asyncio.timeout(CONTROL_TIMEOUT_S):
                     await self._try_out(connection, options)
                     await connection.rollback()
                     if connection.invalidated:

@@ -10,14 +10,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mappi
 from contextlib import asynccontextmanager
 from functools import partial
 from hashlib import blake2b
-from typing import Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 from sqlalchemy.engine import URL, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.errors import BadRequest, Unavailable, Uncertain, own_refusal
 from quorate.sql_tables import guard_autogenerate
-from quorate.tasks import BackgroundTasks, timeout_after
+from quorate.tasks import BackgroundTasks
 from quorate.transactions import records
 from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, LocalResource, Operation, Work
 from quorate.transactions.sql.branch import LocalWork, SqlWork
@@ -30,7 +30,6 @@ from quorate.transactions.sql.session_writes import holding
 from quorate.transactions.sql.tables import REMOVED_MAX, Mark, Row, Tables, check_branch, row
 
 Mode = Literal["xa", "local", "at"]
-T = TypeVar("T")
 
 FINISH_TIMEOUT_S = 10.0
 """The timeout of one attempt to commit or roll back a branch. The coordinator retries failed attempts."""
@@ -131,7 +130,7 @@ class SqlDatabase(DecidingResource, LocalResource):
     async def _check_connection(self, connection: AsyncConnection) -> None:
         """Refuses a new connection that leads to another database, where a branch would find nothing to undo."""
         if self._has_seen_other or connection.info.get(IDENTITY_KEY) != self.identity:
-            async with timeout_after(FINISH_TIMEOUT_S):
+            async with asyncio.timeout(FINISH_TIMEOUT_S):
                 self.check_identity(await self._identity_of(connection))
                 await connection.rollback()
             connection.info[IDENTITY_KEY] = self.identity
@@ -188,7 +187,7 @@ class SqlDatabase(DecidingResource, LocalResource):
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         check_branch(branch)
         try:
-            async with timeout_after(FINISH_TIMEOUT_S):
+            async with asyncio.timeout(FINISH_TIMEOUT_S):
                 if self._abandoned.pop(branch, False) and not commit:
                     return BranchResult.ROLLED_BACK
                 work = self.works.pop(branch, None)
@@ -243,7 +242,7 @@ class SqlDatabase(DecidingResource, LocalResource):
         """Yields a control connection in an `Evidence.transaction`."""
         async with self.connections.control() as connection:
             try:
-                async with timeout_after(timeout), self.evidence.transaction(connection, timeout=timeout):
+                async with asyncio.timeout(timeout), self.evidence.transaction(connection, timeout=timeout):
                     yield connection
             except TimeoutError:
                 raise Unavailable(
@@ -290,7 +289,7 @@ class SqlDatabase(DecidingResource, LocalResource):
 
     # TCC actions
 
-    async def run(self, branch: BranchId, operation: Operation, work: Callable[[AsyncSession], Awaitable[T]]) -> T | None:
+    async def run[T](self, branch: BranchId, operation: Operation, work: Callable[[AsyncSession], Awaitable[T]]) -> T | None:
         async with self._phase(branch, operation) as (transaction, is_admitted):
             result = await _work_in(transaction, work) if is_admitted else None
         last = self.in_own_role("" if is_admitted else self.evidence.proof())
@@ -340,7 +339,7 @@ class SqlDatabase(DecidingResource, LocalResource):
         If COMMIT is not acknowledged, `has_committed` is called to determine the outcome.
         """
         try:
-            async with timeout_after(transaction.timeout):
+            async with asyncio.timeout(transaction.timeout):
                 await self.dialect.commit(transaction.send, last, has_written=has_written)
         except Exception as error:
             explained = self.connections.explained(error)
@@ -390,7 +389,7 @@ class SqlDatabase(DecidingResource, LocalResource):
         self._abandoned[branch] = True
 
 
-async def _work_in(transaction: OpenTransaction, work: Callable[[AsyncSession], Awaitable[T]]) -> T:
+async def _work_in[T](transaction: OpenTransaction, work: Callable[[AsyncSession], Awaitable[T]]) -> T:
     with holding(transaction.session.sync_session):
         result = await work(transaction.session)
     await transaction.flush()

@@ -25,7 +25,6 @@ from quorate.errors import BadRequest, own_refusal
 from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
 from quorate.sql_engines import first_line
-from quorate.tasks import timeout_after
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.connection_user import ConnectionUser
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send
@@ -114,7 +113,7 @@ class OpenTransaction:
     ) -> "OpenTransaction":
         """Begins a transaction on a fresh connection, which the transaction then owns."""
         try:
-            async with timeout_after(timeout):
+            async with asyncio.timeout(timeout):
                 self = cls(dialect, connection, make_session, branch, timeout)
                 if branch is not None:
                     self.details = await dialect.details(connection)
@@ -146,7 +145,7 @@ class OpenTransaction:
         was_open, self.stage = self.stage is SessionStage.OPEN, SessionStage.ENDED
         try:
             await self._user.wait(self._until)
-            async with timeout_after(RESPONSE_TIMEOUT_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 if was_open:
                     await self._roll_back(self.send)
                 await self.release()
@@ -335,7 +334,7 @@ async def notice_loss(connection: AsyncConnection) -> None:
     loss.
     """
     with suppress(Exception):
-        async with timeout_after(RESPONSE_TIMEOUT_S):
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             await connection.exec_driver_sql("SELECT 1")
 
 

@@ -67,7 +67,7 @@ class SQLite(Dialect):
     def has_left_transaction(self, driver: str, connection: object) -> bool:
         try:
             return not cast(_Aiosqlite, connection).in_transaction
-        except (ValueError, sqlite3.ProgrammingError):  # The connection is closed, and its next use will report that.
+        except ValueError, sqlite3.ProgrammingError:  # The connection is closed, and its next use will report that.
             return False
 
     def ending(self, connection: Connection, sql: str, *, is_branch: bool) -> str | None:

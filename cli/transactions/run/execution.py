@@ -17,7 +17,6 @@ from quorate.cli.transactions.run.timeline import Report, Timeline, reason_of
 from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import QuorateError, Refused
-from quorate.tasks import timeout_after
 from quorate.transactions import Coordinator, NotJoined, Outcome, TransactionStatus
 
 POLL_INTERVAL_S = 0.05
@@ -133,7 +132,7 @@ class Execution:
     async def _follow(self, coordinator: Coordinator) -> bool:
         """Reports what the log records until the transaction has ended. Returns False after the deadline, or if an operator is needed."""
         with suppress(TimeoutError):
-            async with timeout_after(self._plan.deadline_s):
+            async with asyncio.timeout(self._plan.deadline_s):
                 while True:
                     try:
                         status = await coordinator.status(self._timeline.gid)

@@ -75,7 +75,7 @@ def _check_file_exists(name: str, address: str) -> None:
     """Refuses a missing SQLite file, which the first connection would create."""
     try:
         url = make_url(address.strip())
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         return  # The coordinator explains an invalid URL.
     if url.get_backend_name() != "sqlite":
         return

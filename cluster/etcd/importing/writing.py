@@ -94,7 +94,7 @@ class Writer:
         if target_id < CHOSEN_LEASE_ID_MIN:
             try:
                 await self._propose_grant(commands.lease_grant_with_id(ttl_ms, target_id, b""))
-            except (LeaseExists, Forbidden, BadRequest):
+            except LeaseExists, Forbidden, BadRequest:
                 # Only an administrator can choose a small ID, and only after `quorate upgrade finish`. The cluster also assigns small IDs
                 # itself, so an existing lease belongs to another client unless it already has imported keys.
                 target_id = lease.target_id or substitute_id(id)

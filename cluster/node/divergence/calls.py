@@ -12,7 +12,6 @@ from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.errors import QuorateError, Unavailable
 from quorate.protocols.core import Message, NodeId, Snapshot, UrgentMessage, message
-from quorate.tasks import timeout_after
 
 FIRST_PROTOCOL = 8
 """The peer protocol that introduced these messages. An older peer would close the connection."""
@@ -111,7 +110,7 @@ class PeerCalls:
         try:
             while not (obstacle := self._obstacle(to)) and silent_count < SILENT_COUNT_MAX:
                 try:
-                    async with timeout_after(REPEAT_S):
+                    async with asyncio.timeout(REPEAT_S):
                         while (reply := await self._inboxes[to, request.id].get()).data is None:
                             silent_count = 0
                 except TimeoutError:

@@ -31,7 +31,6 @@ from quorate.logs import logger
 from quorate.protocols.core import NodeId
 from quorate.protocols.core.machine import hooks_of
 from quorate.protocols.shared.sessions import touch
-from quorate.tasks import timeout_after
 
 LAG_S_MAX = 10.0
 """How long a replica waits to reach the requested index. A replica that is further behind is compared in a later check."""
@@ -177,7 +176,7 @@ class ReplicaChecks:
 
     async def _hash(self, replica: Replica, frozen: Awaitable[Callable[[], Iterator[bytes]]]) -> bytes:
         try:
-            async with timeout_after(LAG_S_MAX):
+            async with asyncio.timeout(LAG_S_MAX):
                 encode = await frozen
         except TimeoutError:
             raise Unavailable(f"the replica did not apply the entry within {LAG_S_MAX:g} s") from None

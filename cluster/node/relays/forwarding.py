@@ -21,7 +21,6 @@ from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR
 from quorate.cluster.wire.rpc import Method, ServerConnection, StreamFlusher, unexpected_failure
 from quorate.cluster.wire.splice import Splice
 from quorate.errors import BadRequest, QuorateError, Unavailable
-from quorate.tasks import timeout_after
 
 HANDSHAKES_MAX = 16
 """The number of tunnels that are opened to one member at a time. It is far below the backlog of the peer port, which links also need."""
@@ -107,7 +106,7 @@ class Relay:
                 client.reply(id, self._node.name)
                 return
             self._tunnel_to(member)
-            async with timeout_after(OPEN_S_MAX), self._handshakes[member]:
+            async with asyncio.timeout(OPEN_S_MAX), self._handshakes[member]:
                 if client.is_open:
                     await self._splice(client, id, member)
         except TimeoutError:
@@ -184,7 +183,7 @@ class Relay:
                 await wait_while(lambda: member in self.destinations.values())
 
         with suppress(TimeoutError):
-            async with timeout_after(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await asyncio.gather(*map(ask, dict.fromkeys(self.destinations.values())))
 
     def close(self) -> None:

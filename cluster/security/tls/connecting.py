@@ -10,7 +10,7 @@ from typing import NamedTuple, cast
 from quorate.cluster.security.tls.contexts import reason_of
 from quorate.cluster.security.tls.names import Certificate, certificate_of
 from quorate.cluster.wire import tcp
-from quorate.cluster.wire.tcp import Address, AnyProtocol
+from quorate.cluster.wire.tcp import Address
 
 CLOSED_AFTER_HANDSHAKE = (
     "closed the connection after the TLS handshake: the client certificate may have expired, or the node may not trust its CA; "
@@ -44,7 +44,7 @@ class Connector(NamedTuple):
     on_connected: Callable[[asyncio.Transport], None] = lambda transport: None
     """A callback that runs after the handshake, before any data is sent or read. It can reject the connection by raising Untrusted."""
 
-    async def connect(
+    async def connect[AnyProtocol: asyncio.BaseProtocol](
         self, make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
     ) -> tuple[asyncio.Transport, AnyProtocol]:
         """Opens a TLS connection to the first address that accepts it, and verifies the server's certificate."""

@@ -11,13 +11,11 @@ import stat
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Generic, NamedTuple, NoReturn, TypeVar
+from typing import NamedTuple, NoReturn
 
 from quorate.cluster.security.tls.pem import CERTIFICATE, KEY, PemFile
 from quorate.errors import BadRequest
 from quorate.platforms import permissions_of_others
-
-T = TypeVar("T")
 
 AUTHORITY = "authority"
 FLIGHTS = 3
@@ -69,7 +67,7 @@ class TlsFiles(NamedTuple):
         return context
 
 
-class FileReloader(Generic[T]):
+class FileReloader[T]:
     """Caches the result of `load`, and calls `load` again when one of the files changes. Raises BadRequest if the initial load fails."""
 
     def __init__(self, files: TlsFiles, load: Callable[[TlsFiles], T]) -> None:

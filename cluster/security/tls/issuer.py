@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -18,7 +18,6 @@ FILE_NAMES = {"authority.key": "authority.pem", "ca.key": "ca.crt", "ca-key.pem"
 """The file names that Quorate, kubeadm, cfssl and cert-manager use for a CA's key and certificate."""
 
 SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey
-Extension = TypeVar("Extension", bound=x509.ExtensionType)
 
 
 class Issuer(NamedTuple):
@@ -72,7 +71,7 @@ def certificates_in(path: Path) -> list[x509.Certificate]:
         raise OSError(f"a certificate in {path.name} is corrupt") from None
 
 
-def extension_of(certificate: x509.Certificate, kind: type[Extension]) -> Extension | None:
+def extension_of[Extension: x509.ExtensionType](certificate: x509.Certificate, kind: type[Extension]) -> Extension | None:
     return next((each.value for each in certificate.extensions if isinstance(each.value, kind)), None)
 
 
@@ -83,7 +82,7 @@ def _read(certificate_path: Path, key_path: Path) -> Issuer:
         key = serialization.load_pem_private_key(PemFile.read(key_path, KEY).of_kind(KEY)[0].text.encode(), None)
     except TypeError:
         raise OSError(f"{key_path.name} has a passphrase; use `openssl pkey` to make a copy without it") from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise OSError(f"the key in {key_path.name} is corrupt or of an unsupported type") from None
     chain = [each for each in certificates if each.public_key() == key.public_key()][:1]
     if not chain or not isinstance(key, SigningKey):

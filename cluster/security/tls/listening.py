@@ -20,7 +20,7 @@ from typing import NamedTuple, cast
 from quorate.cluster.security.tls.connecting import VerifyingProtocol
 from quorate.cluster.security.tls.contexts import reason_of
 from quorate.cluster.wire.rpc import TLS_RECORD
-from quorate.tasks import BackgroundTasks, timeout_after
+from quorate.tasks import BackgroundTasks
 
 HANDSHAKES_MAX = 4
 """The maximum number of concurrent handshakes per port. Handshakes with slow clients stop counting towards this limit. The same number also
@@ -176,14 +176,14 @@ class TlsListener:
                     await self._serve_plain(accepted, host)
             except TimeoutError:
                 self._on_failed(host, f"timed out after {HANDSHAKE_TIMEOUT_S:g} s")
-            except (ConnectionResetError, BrokenPipeError):
+            except ConnectionResetError, BrokenPipeError:
                 pass  # A CLI command that gets its response from another node exits in the middle of its other handshakes.
             except OSError as error:
                 self._on_failed(host, reason_of(error))
 
     async def _first_byte(self, accepted: socket.socket) -> bytes:
         """Returns the first byte without removing it from the socket."""
-        async with timeout_after(HANDSHAKE_TIMEOUT_S):
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             await self._readable(accepted)
         return accepted.recv(1, socket.MSG_PEEK)
 

@@ -4,14 +4,10 @@
 A certificate with a user URI never identifies a node, and a certificate with a node URI identifies only that node. In both cases, the hosts
 in the certificate are ignored. Only the etcd port can use the common name. A wildcard matches exactly one label, which must be the first
 label of the host name (RFC 9525, section 6.3).
-
-Relies on internals of Python: `SSLObject._sslobj`, only before Python 3.13. This reads the verified certificate chain. Tested by
-tests/integration/cluster/security/test_tls.py.
 """
 
 import asyncio
 import ssl
-import sys
 from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 from ipaddress import ip_address
@@ -78,12 +74,8 @@ def certificate_of(transport: asyncio.BaseTransport) -> Certificate | None:
 
 def verified_chain(connection: ssl.SSLObject) -> list[Certificate]:
     """Returns the peer's certificate and its issuers, up to the trusted CA. The list is empty if the peer did not present a certificate."""
-    if sys.version_info < (3, 13):
-        chain = connection._sslobj.get_verified_chain()  # type: ignore[attr-defined]  # These versions have no public method.
-        return [Certificate.decode(each.get_info()) for each in chain or ()]
-    else:
-        chain = connection.get_verified_chain()
-        return [Certificate.decode(connection.getpeercert() or {}), *map(_decode_issuer, chain[1:])] if chain else []
+    chain = connection.get_verified_chain()
+    return [Certificate.decode(connection.getpeercert() or {}), *map(_decode_issuer, chain[1:])] if chain else []
 
 
 @lru_cache(CACHED_ISSUERS_MAX)

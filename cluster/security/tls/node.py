@@ -19,7 +19,7 @@ from quorate.cluster.security.tls.expiry import chain_expiries
 from quorate.cluster.security.tls.listening import Port, TlsListener, close_after_backlog, ignore_connection_requests
 from quorate.cluster.security.tls.names import NODE_URI, Certificate, certificate_of, verified_chain
 from quorate.cluster.wire.draining import ROUND_TRIP_S
-from quorate.cluster.wire.tcp import Address, AnyProtocol
+from quorate.cluster.wire.tcp import Address
 from quorate.errors import BadRequest
 
 CHECK_S = 1.0
@@ -158,7 +158,7 @@ class NodeTls:
             context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")
         return context
 
-    async def connect(
+    async def connect[AnyProtocol: asyncio.BaseProtocol](
         self, peer: str, make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
     ) -> tuple[asyncio.Transport, AnyProtocol]:
         """Opens a TLS connection to the named node (`peer`). Raises BadRequest if the server's certificate does not identify that node. If

@@ -23,7 +23,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, Asyn
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from queue import Empty
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from quorate import tracing
 from quorate.errors import QuorateError, Unavailable
@@ -34,8 +34,7 @@ from quorate.sync.bridge.runtime import Runtime, current_runtime
 from quorate.sync.bridge.uwsgi import PausingLoop
 from quorate.tasks import task_variables
 
-T = TypeVar("T")
-Work = Callable[[], Awaitable[T]]
+type Work[T] = Callable[[], Awaitable[T]]
 MakeError = Callable[[], BaseException]
 OnInterrupt = Callable[[BaseException], object] | None
 
@@ -67,7 +66,7 @@ def without_await(text: str) -> str:
     return text.replace("async with", "with").replace("async for", "for").replace("`await ", "`")
 
 
-class Call(Generic[T]):
+class Call[T]:
     """One coroutine that runs on the loop while a thread waits for it."""
 
     __slots__ = (
@@ -197,7 +196,7 @@ class Call(Generic[T]):
         return True
 
 
-def run(work: Work[T], *, undo: Callable[[T], object] | None = None) -> T:
+def run[T](work: Work[T], *, undo: Callable[[T], object] | None = None) -> T:
     """Runs a coroutine function in a new task, with a copy of the caller's context variables, and returns its result.
 
     If the caller is interrupted but the work succeeds, `undo` is called on the loop with the result.
@@ -207,7 +206,7 @@ def run(work: Work[T], *, undo: Callable[[T], object] | None = None) -> T:
     return Call(runtime, work, undo).wait(Call.start_task)
 
 
-def run_on_loop(function: Callable[[], T]) -> T:
+def run_on_loop[T](function: Callable[[], T]) -> T:
     """Calls a plain function on the loop, because the function uses state that is not thread-safe."""
 
     async def work() -> T:
@@ -256,7 +255,7 @@ class Channel:
         self._cancelling_before = 0
         self._wakeup: asyncio.Future[None] | None = None
 
-    def run(self, work: Work[T], *, cancelled: MakeError = _cancelled, undo: Callable[[T], object] | None = None) -> T:
+    def run[T](self, work: Work[T], *, cancelled: MakeError = _cancelled, undo: Callable[[T], object] | None = None) -> T:
         """Runs a coroutine function in the channel's task. Raises `cancelled()` instead if the task has been cancelled."""
 
         async def unless_cancelled() -> T:
@@ -266,7 +265,7 @@ class Channel:
 
         return self.run_even_if_cancelled(unless_cancelled, cancelled=cancelled, undo=undo)
 
-    def run_even_if_cancelled(
+    def run_even_if_cancelled[T](
         self,
         work: Work[T],
         *,
@@ -378,7 +377,7 @@ class Block:
         """True in a forked child process. Leaving the block there has no effect, because the block is still open in the parent."""
         return self._channel.runtime.is_inherited
 
-    def enter(self, manager: AbstractAsyncContextManager[T]) -> T:
+    def enter[T](self, manager: AbstractAsyncContextManager[T]) -> T:
         channel = self._channel
 
         async def enter() -> T:
@@ -444,7 +443,7 @@ contains_exits = ContextVar("quorate_contains_exits", default=False)
 """True in a thread that Quorate has started. There, a callback's `SystemExit` is its failure, and does not interrupt the waiting call."""
 
 
-class _Callback(Generic[T]):
+class _Callback[T]:
     """A plain function that a task has asked a thread to run."""
 
     def __init__(self, function: Callable[[], T]) -> None:
@@ -489,7 +488,7 @@ class _Callback(Generic[T]):
             self.channel.wake()
 
 
-async def call_in_thread(function: Callable[[], T], *, in_worker: bool = False, on_cancel: Callable[[], object] | None = None) -> T:
+async def call_in_thread[T](function: Callable[[], T], *, in_worker: bool = False, on_cancel: Callable[[], object] | None = None) -> T:
     """Runs a plain function outside the loop, with a copy of the task's context variables, and returns its result.
 
     The function runs in the application's thread that is waiting for this task, if there is one and `in_worker` is false. Otherwise, it

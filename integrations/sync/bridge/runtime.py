@@ -20,7 +20,6 @@ from contextlib import suppress
 from contextvars import Context
 from enum import Enum, auto
 from queue import Empty
-from typing import ParamSpec, TypeVar
 
 import quorate.primitives.threads  # noqa: F401  # Its fork hook takes a lock that the loop needs, so it must be registered before ours.
 from quorate.clock import adopt
@@ -31,9 +30,6 @@ from quorate.loops import running_loop
 from quorate.sync.bridge.forking import pause_loop, resume_loop
 from quorate.sync.bridge.threads import SystemThreads, threads_in_use
 from quorate.tasks import BackgroundTasks
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 EXIT_STAGE_S = 1.5
 """The time limit of each `ExitStage`. A healthy cluster needs milliseconds, and anything that is not released expires after its TTL."""
@@ -184,7 +180,7 @@ class _Executor(ThreadPoolExecutor):
         super().__init__()
         self._runtime = runtime
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
 
         def run() -> None:

@@ -5,12 +5,11 @@ thread's shared channel would then stay open, and the thread's later transaction
 be renewed forever. This happens whenever the signal arrives during a final operator that runs in C, as in `return a @ b`.
 
 Invariant: a `with` statement looks up `__exit__` before it calls `__enter__`, and holds the only reference to the result until it ends.
-Other code can also look the method up and discard it, so a block is left only if the method has been called (but see `MAY_SKIP_EXIT`).
+Other code can also look the method up and discard it, so a block is left only if the method has been called.
 
 Relies on internals of Python: see integrations/sync/bridge/calls.py.
 """
 
-import sys
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -18,18 +17,13 @@ from contextvars import ContextVar
 from functools import lru_cache, partial
 from operator import methodcaller
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from quorate.errors import QuorateError
 from quorate.sync.bridge.calls import Block
 
-F = TypeVar("F", bound=Callable[..., None])
-
 _latest_exit: ContextVar["weakref.ref[partial[None]] | None"] = ContextVar("quorate_latest_exit", default=None)
 """The `guarded` method that this thread looked up last, which belongs to the `with` statement that is being entered."""
-
-MAY_SKIP_EXIT = sys.version_info[:2] in ((3, 13), (3, 14))
-"""These versions do not call `__exit__` at all if a signal handler raises at the end of certain loops, so no call can be required."""
 
 _counted = lru_cache(maxsize=0)
 """A decorator that caches nothing, but counts calls in C, before a signal handler can run."""
@@ -39,7 +33,7 @@ def _after_last_call(bound: "partial[None]", clean_up: Callable[[], object]) -> 
     """Returns a weak reference that calls `clean_up` when a `_counted` method is discarded, if it was called in the meantime."""
     counts = cast(Any, bound.func).cache_info
     before = counts()
-    return weakref.ref(bound, lambda _: (MAY_SKIP_EXIT or counts() != before) and clean_up())
+    return weakref.ref(bound, lambda _: counts() != before and clean_up())
 
 
 class GuardedBlock(ABC):
@@ -110,7 +104,7 @@ class _SharedExit(_WatchedExit):
         finalizers.clear()
 
 
-def guarded(method: F) -> F:
+def guarded[F: Callable[..., None]](method: F) -> F:
     """Decorates an `__exit__` method, so that `__enter__` can call `on_missed_exit`."""
     return cast(F, _SharedExit(method))
 

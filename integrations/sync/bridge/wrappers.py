@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Self, cast, overload
 
 from quorate.errors import BadRequest, WrongStatement
 from quorate.primitives.blocks import Blocks, is_entered_by_generator
@@ -20,16 +20,10 @@ from quorate.sync.bridge.calls import Block, clean_up, run, run_on_loop, without
 from quorate.sync.bridge.runtime import Runtime, current_runtime
 from quorate.sync.bridge.statements import guarded, on_missed_exit
 
-A = TypeVar("A", covariant=True)
-F = TypeVar("F", bound=Callable[..., object])
-P = ParamSpec("P")
-T = TypeVar("T")
-V = TypeVar("V")
-
 _being_created: ContextVar["Wrapper[object] | None"] = ContextVar("quorate_being_created", default=None)
 
 
-class Wrapper(Generic[A]):
+class Wrapper[A]:
     """The base class of the synchronous classes that remain usable after a fork.
 
     The asyncio object is created at once, so that invalid arguments are reported where they are passed. It is created again on first use in
@@ -79,13 +73,15 @@ class Wrapper(Generic[A]):
         return repr(self._object)
 
     if not TYPE_CHECKING:
-        __aenter__ = WrongStatement("is synchronous; use a plain `with` statement, or import it from `quorate` for asyncio code")
+        __aenter__ = __aexit__ = WrongStatement(
+            "is synchronous; use a plain `with` statement, or import it from `quorate` for asyncio code"
+        )
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(f"a {type(self).__name__} cannot be pickled or copied; create it in each process, for example at import time")
 
 
-class Handle(Wrapper[A]):
+class Handle[A](Wrapper[A]):
     """The base class of the synchronous classes that belong to one process, such as grants and leases."""
 
     def __init__(self, inner: A) -> None:
@@ -99,7 +95,7 @@ class Handle(Wrapper[A]):
         return BadRequest(f"this {type(self).__name__} was created before fork() and belongs to the parent process; create another one")
 
 
-class Attribute(Generic[T]):
+class Attribute[T]:
     """A read-only attribute whose value is the asyncio object's attribute of the same name. Reading it must be thread-safe."""
 
     def __init__(self, doc: str) -> None:
@@ -121,7 +117,7 @@ class Attribute(Generic[T]):
         raise AttributeError(f"{type(wrapper).__name__}.{self._name} is read-only")
 
 
-def documented_like(original: Callable[..., object]) -> Callable[[F], F]:
+def documented_like[F: Callable[..., object]](original: Callable[..., object]) -> Callable[[F], F]:
     """Returns a decorator that gives a handwritten method the docstring of its asyncio counterpart."""
 
     def document(function: F) -> F:
@@ -140,7 +136,7 @@ def like(method: Callable[..., object], wrapper: Callable[..., object], returns:
     return documented_like(method)(wrapper)
 
 
-def blocking(method: Callable[Concatenate[T, P], Awaitable[V]]) -> Callable[Concatenate[Wrapper[T], P], V]:
+def blocking[T, **P, V](method: Callable[Concatenate[T, P], Awaitable[V]]) -> Callable[Concatenate[Wrapper[T], P], V]:
     """Returns the synchronous version of a coroutine method."""
     name = method.__name__
 
@@ -150,7 +146,7 @@ def blocking(method: Callable[Concatenate[T, P], Awaitable[V]]) -> Callable[Conc
     return cast("Callable[Concatenate[Wrapper[T], P], V]", like(method, wrapper))
 
 
-def on_loop(method: Callable[Concatenate[T, P], V]) -> Callable[Concatenate[Wrapper[T], P], V]:
+def on_loop[T, **P, V](method: Callable[Concatenate[T, P], V]) -> Callable[Concatenate[Wrapper[T], P], V]:
     """Returns the thread-safe version of a plain method."""
     name = method.__name__
 
@@ -160,7 +156,7 @@ def on_loop(method: Callable[Concatenate[T, P], V]) -> Callable[Concatenate[Wrap
     return cast("Callable[Concatenate[Wrapper[T], P], V]", like(method, wrapper))
 
 
-def iterating(method: Callable[Concatenate[T, P], AsyncIterator[V]]) -> Callable[Concatenate[Wrapper[T], P], Generator[V, None, None]]:
+def iterating[T, **P, V](method: Callable[Concatenate[T, P], AsyncIterator[V]]) -> Callable[Concatenate[Wrapper[T], P], Generator[V]]:
     """Returns the synchronous version of a method that returns an asynchronous iterator."""
     name = method.__name__
 
@@ -168,10 +164,10 @@ def iterating(method: Callable[Concatenate[T, P], AsyncIterator[V]]) -> Callable
         return iterate(lambda: getattr(self._inner, name)(*args, **kwargs))
 
     returns = cast(Any, Generator)[inspect.signature(method).return_annotation.__args__[0], None, None]
-    return cast("Callable[Concatenate[Wrapper[T], P], Generator[V, None, None]]", like(method, wrapper, returns))
+    return cast("Callable[Concatenate[Wrapper[T], P], Generator[V]]", like(method, wrapper, returns))
 
 
-def iterate(make: Callable[[], AsyncIterator[T]]) -> Generator[T, None, None]:
+def iterate[T](make: Callable[[], AsyncIterator[T]]) -> Generator[T]:
     """Yields the items of the asynchronous iterator that `make` returns on the loop. Closing the generator closes that iterator."""
     runtime = current_runtime()
     iterator: AsyncIterator[T] | None = None
@@ -191,7 +187,7 @@ def iterate(make: Callable[[], AsyncIterator[T]]) -> Generator[T, None, None]:
             clean_up(runtime, close)
 
 
-class BlockWrapper(Wrapper[A], Generic[A, V]):
+class BlockWrapper[A, V](Wrapper[A]):
     """The base class of the synchronous context managers. Any number of threads can be inside one of them at the same time."""
 
     def __init__(self, make: Callable[[], A]) -> None:

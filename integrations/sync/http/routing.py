@@ -6,7 +6,7 @@ Invariant: every response is either returned to the caller or closed, even if it
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.retries import RETRYABLE_STATUSES, RetryableResponse, record_status
@@ -25,9 +25,6 @@ class Response(Protocol):
     def close(self) -> None: ...
 
 
-R = TypeVar("R", bound=Response)
-
-
 class Router:
     """Chooses the instance and the socket timeout for each attempt of a request."""
 
@@ -35,7 +32,7 @@ class Router:
         self._service = service
         self.name = service._inner.name
 
-    def send(self, send_to: Callable[[Instance, float | None], R], *, idempotent: bool) -> tuple[R, ExitStack]:
+    def send[R: Response](self, send_to: Callable[[Instance, float | None], R], *, idempotent: bool) -> tuple[R, ExitStack]:
         """Calls `send_to` for each attempt, with an instance and the maximum socket timeout in seconds.
 
         Returns the final response, and a stack that keeps the call in flight until the caller closes it.

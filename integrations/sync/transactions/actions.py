@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 from quorate.errors import BadRequest
 from quorate.sync.bridge.runtime import current_runtime
@@ -13,13 +13,10 @@ from quorate.sync.transactions.transaction import in_transaction
 from quorate.transactions.actions import actions as aio
 from quorate.transactions.actions.functions import name_of
 
-H = TypeVar("H", bound=Callable[..., object])
-P = ParamSpec("P")
-T = TypeVar("T")
 Around = Callable[..., object]
 
 
-class Action(Declared[aio.Action[..., Any]], Generic[P, T]):
+class Action[**P, T](Declared[aio.Action[..., Any]]):
     """A declared function. Calling it inside a transaction creates a branch, and runs the function in the calling thread."""
 
     name = Attribute[str]('The name under which the log stores the action, such as "book", or "shop.reserve" in the database "shop".')
@@ -53,16 +50,16 @@ class Action(Declared[aio.Action[..., Any]], Generic[P, T]):
             getattr(self._inner, method)(*arguments)
             self._calls.append((method, arguments))
 
-    def _declare_handler(self, kind: str, handler: H, around: Around | None) -> H:
+    def _declare_handler[H: Callable[..., object]](self, kind: str, handler: H, around: Around | None) -> H:
         self._declare_on_inner(kind, PlainFunction(handler, role=f"the {kind} handler of {self.name}", around=around))
         return handler
 
     @documented_like(aio.CompensableAction.confirm)
-    def confirm(self, handler: H) -> H:
+    def confirm[H: Callable[..., object]](self, handler: H) -> H:
         return self._declare_handler("confirm", handler, self._around)
 
     @documented_like(aio.CompensableAction.cancel)
-    def cancel(self, handler: H) -> H:
+    def cancel[H: Callable[..., object]](self, handler: H) -> H:
         return self._declare_handler("cancel", handler, self._around)
 
     @documented_like(aio.CompensableAction.renamed_from)
@@ -74,7 +71,7 @@ class Action(Declared[aio.Action[..., Any]], Generic[P, T]):
         self._declare_on_inner("retire")
 
 
-class DatabaseAction(Action[P, T]):
+class DatabaseAction[**P, T](Action[P, T]):
     """An action that receives a session. In `mode="local"`, it has `confirm` and `cancel` handlers, and otherwise a `check` handler."""
 
     def __init__(
@@ -88,6 +85,6 @@ class DatabaseAction(Action[P, T]):
         super().__init__(lifetime, function, declare, around)
         self._reading = reading
 
-    def check(self, handler: H) -> H:
+    def check[H: Callable[..., object]](self, handler: H) -> H:
         """Declares the check handler, which returns whether the action can succeed. The handler runs before anything is locked."""
         return self._declare_handler("check", handler, self._reading)

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial, partialmethod, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from sqlalchemy.engine import Connection, CursorResult, Engine, NestedTransaction, RootTransaction
 from sqlalchemy.pool import PoolProxiedConnection
@@ -19,12 +19,9 @@ from quorate.loops import running_loop
 from quorate.sync.bridge.calls import shared_channel
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.transaction import in_transaction, interrupted
-from quorate.tasks import timeout_after
 from quorate.transactions.sql.cursors import BufferedCursor
 from quorate.transactions.sql.open_transaction import transaction_of
 from quorate.transactions.sql.sqlalchemy_internals import greenlet_spawn, replace_cursor
-
-T = TypeVar("T")
 
 INHERITED = "this session was opened before fork() and belongs to the parent process; open another one"
 CLEANUP = ("close", "invalidate", "rollback")
@@ -39,19 +36,19 @@ class _Bridge:
         self._runtime = current_runtime()
         self._timeout_s = timeout_s
 
-    def run(self, call: Callable[[], T], *, is_cleanup: bool = False) -> T:
+    def run[T](self, call: Callable[[], T], *, is_cleanup: bool = False) -> T:
         if self._runtime.is_inherited:
             raise BadRequest(INHERITED)
         if running_loop() is self._runtime.loop:
             return call()
 
         async def work() -> T:
-            async with timeout_after(self._timeout_s), self.in_use:
+            async with asyncio.timeout(self._timeout_s), self.in_use:
                 return await greenlet_spawn(self._for_thread, call)
 
         return shared_channel().run_even_if_cancelled(work, cancelled=interrupted) if is_cleanup else in_transaction(work)
 
-    def _for_thread(self, call: Callable[[], T]) -> T:
+    def _for_thread[T](self, call: Callable[[], T]) -> T:
         """Makes the call, and ensures that the thread can read and close its result."""
         result = call()
         if isinstance(result, CursorResult):
@@ -109,7 +106,7 @@ class _StreamingCursor(_DbapiProxy):
     fetchall = partialmethod(_fetch, "fetchall")
 
 
-def _on_loop(*names: str) -> Callable[[type[T]], type[T]]:
+def _on_loop[T](*names: str) -> Callable[[type[T]], type[T]]:
     """Returns a class decorator that overrides public methods of a connection or a transaction, so that they run on the loop."""
 
     def override(base: type, name: str) -> Callable[..., object]:

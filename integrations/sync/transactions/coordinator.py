@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, closing
 from functools import partial
 from secrets import token_hex
 from types import TracebackType
-from typing import TYPE_CHECKING, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Concatenate, Literal, Self, Unpack, overload
 
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest
@@ -39,9 +39,6 @@ if TYPE_CHECKING:
     from quorate.sync.transactions.database import Database
     from quorate.sync.transactions.engines import Source
 
-P = ParamSpec("P")
-T = TypeVar("T")
-S = TypeVar("S", bound="Session")
 Mode = Literal["xa", "at", "local"]
 
 
@@ -96,10 +93,10 @@ class Coordinator:
     def database(self, name: str, url: "Source", *, mode: Mode) -> "Database[Session]": ...
 
     @overload
-    def database(self, name: str, url: Callable[..., S], *, mode: Mode) -> "Database[S]": ...
+    def database[S: "Session"](self, name: str, url: Callable[..., S], *, mode: Mode) -> "Database[S]": ...
 
     @overload
-    def database(self, name: str, url: "Source", *, mode: Mode, sessionmaker: Callable[..., S]) -> "Database[S]": ...
+    def database[S: "Session"](self, name: str, url: "Source", *, mode: Mode, sessionmaker: Callable[..., S]) -> "Database[S]": ...
 
     def database(
         self, name: str, url: "Source | Callable[..., Session]", *, mode: Mode, sessionmaker: "Callable[..., Session] | None" = None
@@ -150,10 +147,10 @@ class Coordinator:
         return Keys(self._lifetime, f"the key-value group {group!r}", lambda: self._lifetime.coordinator.keys(group))
 
     @overload
-    def action(self, function: Callable[P, T], **retries: Unpack[RetryOptions]) -> Action[P, T]: ...
+    def action[**P, T](self, function: Callable[P, T], **retries: Unpack[RetryOptions]) -> Action[P, T]: ...
 
     @overload
-    def action(self, **retries: Unpack[RetryOptions]) -> Callable[[Callable[P, T]], Action[P, T]]: ...
+    def action[**P, T](self, **retries: Unpack[RetryOptions]) -> Callable[[Callable[P, T]], Action[P, T]]: ...
 
     def action(self, function: Callable[..., object] | None = None, **retries: Unpack[RetryOptions]) -> object:
         """Declares a saga step: a function whose effect is outside any declared database.
@@ -294,7 +291,7 @@ class Coordinator:
     # Durable sagas
 
     @documented_like(aio.Coordinator.saga)
-    def saga(
+    def saga[**P, T](
         self,
         name: str,
         *,
@@ -330,7 +327,7 @@ class Coordinator:
     def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
         in_transaction(partial(self._lifetime.started().send, topic, body, key=key, id=id))
 
-    def messages(self, topic: str, *, group: str, window: int = WINDOW, lease: float = LEASE_S) -> Generator[TopicMessage, None, None]:
+    def messages(self, topic: str, *, group: str, window: int = WINDOW, lease: float = LEASE_S) -> Generator[TopicMessage]:
         """Consumes the messages of a topic. The iteration continues until the caller leaves the loop.
 
         Each message is delivered to one consumer in each group. A message is redelivered if it is not acknowledged in time, or if this

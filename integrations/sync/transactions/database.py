@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Literal, cast
 
 from sqlalchemy import orm
 from sqlalchemy.engine import Engine
@@ -23,19 +23,8 @@ from quorate.transactions.api import declared_database as aio
 from quorate.transactions.outbox.inbox import inbox_row
 from quorate.transactions.outbox.tables import INBOX
 
-if TYPE_CHECKING:
-    import typing_extensions
 
-    # The default keeps the bare annotation `Database` valid. The standard TypeVar supports defaults only from Python 3.13.
-    S = typing_extensions.TypeVar("S", bound=orm.Session, default=orm.Session, covariant=True)
-else:
-    S = TypeVar("S", bound=orm.Session, covariant=True)
-
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
-class Database(Declared[aio.Database[AsyncSession]], Generic[S]):
+class Database[S: orm.Session = orm.Session](Declared[aio.Database[AsyncSession]]):
     """A database that takes part in transactions. Create it with `Coordinator.database`. See `quorate.transactions.Database`.
 
     The type parameter `S` is the class of its sessions.
@@ -111,7 +100,7 @@ class Database(Declared[aio.Database[AsyncSession]], Generic[S]):
         with self._sessions.maker(bind=self.engine) as session:
             yield session
 
-    def action(self, function: Callable[Concatenate[S, P], T]) -> DatabaseAction[P, T]:
+    def action[**P, T](self, function: Callable[Concatenate[S, P], T]) -> DatabaseAction[P, T]:
         """Declares an action that runs in this database. Use this method as a decorator.
 
         With `mode="local"`, the function is the try phase of a TCC action. Declare the other phases with the action's `confirm` and
@@ -164,12 +153,12 @@ class Database(Declared[aio.Database[AsyncSession]], Generic[S]):
         with privilege_advice(connections, [INBOX]):
             return inbox.record(own_connection(connections, self.engine, session), row)
 
-    def _with_reading_session(self, function: Callable[..., T], _: AsyncSession, /, *args: object, **kwargs: object) -> T:
+    def _with_reading_session[T](self, function: Callable[..., T], _: AsyncSession, /, *args: object, **kwargs: object) -> T:
         with self.reading_session() as session:
             return function(session, *args, **kwargs)
 
 
-def _with_session(function: Callable[..., T], session: AsyncSession, /, *args: object, **kwargs: object) -> T:
+def _with_session[T](function: Callable[..., T], session: AsyncSession, /, *args: object, **kwargs: object) -> T:
     return function(session.sync_session, *args, **kwargs)
 
 

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import event
 from sqlalchemy.engine import URL, Connection, Engine
@@ -31,7 +31,6 @@ from quorate.transactions.sql.mysql_results import refusing_stacked
 from quorate.transactions.sql.psycopg_internals import waits_in_c
 from quorate.transactions.sql.sqlalchemy_internals import connection_listeners, engine_arguments
 
-T = TypeVar("T")
 Source = str | URL | Engine | AsyncEngine
 
 SETTINGS = {
@@ -85,7 +84,7 @@ class Engines:
             _inherited.append(engine.pool)
             engine.dispose(close=False)
 
-    def declare(self, coordinator: Coordinator, declare: Callable[[AsyncEngine], T]) -> T:
+    def declare[T](self, coordinator: Coordinator, declare: Callable[[AsyncEngine], T]) -> T:
         """Calls `declare` with an asynchronous engine for this process, and makes the declared database check and close its engines."""
         if threads_in_use() is GeventThreads:  # A preloaded application is patched only after the fork, so each process checks this.
             self._check_gevent()

@@ -6,17 +6,14 @@ Invariant: such a function never runs on the event loop, and the thread that run
 import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from quorate.errors import BadRequest
 from quorate.sync.bridge.calls import call_in_thread
 from quorate.sync.bridge.wrappers import check_plain
 from quorate.transactions.actions.functions import Function, call_and_wait
 
-T = TypeVar("T")
 
-
-class PlainFunction(Function[T]):
+class PlainFunction[T](Function[T]):
     """A function that runs in the thread that is waiting for it, or else in a worker thread.
 
     If `around` is given, it is called in that thread instead, with the function and its arguments. It supplies the function's session.

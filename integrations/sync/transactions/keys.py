@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Concatenate, ParamSpec, TypeVar, cast
+from typing import Concatenate, cast
 
 from quorate.cluster.kv_api.commands import Text
 from quorate.sync.bridge.wrappers import Attribute, documented_like, like
@@ -11,11 +11,8 @@ from quorate.sync.transactions.lifetime import Declared
 from quorate.sync.transactions.transaction import in_transaction
 from quorate.transactions.client import keys as aio
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _transactional(method: Callable[Concatenate[aio.Keys, P], Awaitable[T]]) -> Callable[Concatenate["Keys", P], T]:
+def _transactional[**P, T](method: Callable[Concatenate[aio.Keys, P], Awaitable[T]]) -> Callable[Concatenate["Keys", P], T]:
     def wrapper(self: "Keys", /, *args: P.args, **kwargs: P.kwargs) -> T:
         return in_transaction(partial(method, self._started(), *args, **kwargs))
 

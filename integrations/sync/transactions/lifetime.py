@@ -13,7 +13,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import Context
 from enum import Enum, auto
 from itertools import count
-from typing import TypeVar
 
 from quorate.backoff import Backoff
 from quorate.errors import BadRequest
@@ -25,8 +24,6 @@ from quorate.sync.bridge.wrappers import Wrapper
 from quorate.transactions.api import coordinator_client as aio
 from quorate.transactions.client.current import open_transaction
 from quorate.transactions.sagas.registry import ALREADY_RUNNING, check_runner_options
-
-A = TypeVar("A", covariant=True)
 
 BACKOFF_S = Backoff(0.5, 30.0)
 """The delays between attempts to start in the background. Each failure is logged, so the delay grows until the log stays readable."""
@@ -74,7 +71,7 @@ class Instance:
             self.state = State.STARTING
             self._change = self._spawn(self._enter())
         starting = self._change
-        await asyncio.wait([starting])  # From Python 3.14, asyncio.shield would log a failure that follows the caller's cancellation.
+        await asyncio.wait([starting])  # asyncio.shield would log a failure that follows the caller's cancellation.
         starting.result()
 
     async def _wait_for_change(self) -> None:
@@ -190,7 +187,7 @@ class Lifetime(Wrapper[Instance]):
         run(self._inner.close)
 
 
-class Declared(Wrapper[A]):
+class Declared[A](Wrapper[A]):
     """The base class of everything that is declared on a coordinator. `what` names the declaration in errors."""
 
     def __init__(self, lifetime: Lifetime, what: str, declare: Callable[[], A]) -> None:

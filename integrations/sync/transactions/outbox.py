@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, ParamSpec
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Connection, Engine, Table, event
 from sqlalchemy.exc import SQLAlchemyError
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
     from sqlalchemy.pool import ConnectionPoolEntry
 
-P = ParamSpec("P")
 SessionOrConnection = Session | scoped_session[Any] | Connection
 
 
@@ -133,7 +132,7 @@ class Outbox(Declared[aio.Outbox]):
             return self._write(session, message, delay)
 
     @documented_like(aio.Outbox.start_run)
-    def start_run(self, session: SessionOrConnection, saga: Saga[P, Any], id: str, /, *args: P.args, **kwargs: P.kwargs) -> str:
+    def start_run[**P](self, session: SessionOrConnection, saga: Saga[P, Any], id: str, /, *args: P.args, **kwargs: P.kwargs) -> str:
         return self._write(session, start_message(saga, id, args, kwargs))
 
     @documented_like(aio.Outbox.signal_run)

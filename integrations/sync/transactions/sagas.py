@@ -7,7 +7,7 @@ function, and so frees the thread.
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar
+from typing import Any, Concatenate, NoReturn
 
 from quorate.inputs.arguments import require
 from quorate.sync.bridge.calls import Block, contains_exits, run
@@ -20,9 +20,6 @@ from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.transaction import in_transaction
 from quorate.transactions.sagas import api as aio
 from quorate.transactions.sagas.status import SagaStatus
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class SagaContext(Handle[aio.SagaContext]):
@@ -44,12 +41,12 @@ class SagaContext(Handle[aio.SagaContext]):
         return in_transaction(partial(self._inner.receive, *names, timeout=timeout))
 
     @documented_like(aio.SagaContext.attempt)
-    def attempt(self, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def attempt[**P, T](self, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         with self._inner._handling(action, Action):
             return action(*args, **kwargs)
 
     @documented_like(aio.SagaContext.record)
-    def record(self, name: str, function: Callable[[], T]) -> T:
+    def record[T](self, name: str, function: Callable[[], T]) -> T:
         async def call() -> T:
             return await PlainFunction(function, role="the second argument of `saga.record`")()
 
@@ -61,7 +58,7 @@ class SagaContext(Handle[aio.SagaContext]):
         in_transaction(self._inner.commit)
 
 
-class SagaRun(Wrapper[aio.SagaRun[T]]):
+class SagaRun[T](Wrapper[aio.SagaRun[T]]):
     """The handle of one run of a durable saga, from `Saga.start` or `Saga.get`. Its methods raise `UnknownRun` if there is no such run."""
 
     id = Attribute[str]("The id that was passed to `start`.")
@@ -93,7 +90,7 @@ class SagaRun(Wrapper[aio.SagaRun[T]]):
         return run(partial(self._started().result, timeout=timeout))
 
 
-class Saga(Declared[aio.Saga[..., T]], Generic[P, T]):
+class Saga[**P, T](Declared[aio.Saga[..., T]]):
     """One version of a durable saga. Declare it with `Coordinator.saga`."""
 
     name = Attribute[str]("The name of the saga.")
@@ -121,12 +118,12 @@ class Saga(Declared[aio.Saga[..., T]], Generic[P, T]):
         return SagaRun(self, id)
 
 
-def _with_context(function: Callable[..., T], context: aio.SagaContext, /, *args: object, **kwargs: object) -> T:
+def _with_context[T](function: Callable[..., T], context: aio.SagaContext, /, *args: object, **kwargs: object) -> T:
     contains_exits.set(True)
     return function(SagaContext(context), *args, **kwargs)
 
 
-class _SagaFunction(PlainFunction[T]):
+class _SagaFunction[T](PlainFunction[T]):
     async def _call_in_thread(self, call: Callable[[], object]) -> object:
         try:
             return await super()._call_in_thread(call)

@@ -8,7 +8,7 @@ Invariant: a session is flushed in the application's thread, so the application'
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
@@ -22,11 +22,9 @@ from quorate.transactions.sql.database import ACTION_TIMEOUT_S
 from quorate.transactions.sql.sessions import JOINING, Sessions, refuse_other_connections
 from quorate.transactions.sql.sqlalchemy_internals import greenlet_spawn
 
-T = TypeVar("T")
-
 
 class _ThreadSession(AsyncSession):
-    async def run_sync(self, fn: Callable[..., T], *arg: Any, **kw: Any) -> T:
+    async def run_sync[T](self, fn: Callable[..., T], *arg: Any, **kw: Any) -> T:
         """Runs the function in a thread. The asyncio implementation calls this method to flush the session before the commit."""
         context = current.get()
         async with nullcontext() if context is None else state_of(context.life).flushing:

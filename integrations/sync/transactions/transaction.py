@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
 from types import TracebackType
-from typing import Generic, Self, TypeVar, cast
+from typing import Self, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from quorate.errors import BadRequest, Unavailable
@@ -29,9 +29,6 @@ from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.errors import Outcome, RolledBack
 from quorate.transactions.sagas.journal import Suspended
 
-C = TypeVar("C", transaction.Transaction, joining.JoinedTransaction)
-T = TypeVar("T")
-
 after_fork(lambda: current.set(None))
 
 
@@ -44,7 +41,7 @@ def interrupted() -> BaseException:
     return RolledBack(f"transaction {context.life.gid} has timed out or was interrupted, and will be rolled back")
 
 
-def in_transaction(work: Callable[[], Awaitable[T]]) -> T:
+def in_transaction[T](work: Callable[[], Awaitable[T]]) -> T:
     """Runs a coroutine function as a statement of the calling thread's transaction, if the thread has one."""
     return shared_channel().run(work, cancelled=interrupted)
 
@@ -105,7 +102,7 @@ class _WithDeadline(AbstractAsyncContextManager[TransactionContext]):
                 context.log.spawn(unlock())
 
 
-class _TransactionBlock(Handle[C], GuardedBlock, Generic[C]):
+class _TransactionBlock[C: (transaction.Transaction, joining.JoinedTransaction)](Handle[C], GuardedBlock):
     """The base class of the transactions that this process has begun or joined."""
 
     gid = Attribute[str]("The id of the global transaction.")

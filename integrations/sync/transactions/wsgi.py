@@ -7,7 +7,7 @@ transaction of a streaming body or of an outer middleware is open, the client do
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum, auto
-from typing import Any, TypeVar
+from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from quorate.errors import BadRequest
@@ -19,7 +19,6 @@ from quorate.transactions.client.http import check_can_join
 from quorate.transactions.errors import RolledBack
 from quorate.transactions.header import HEADER, no_vote
 
-T = TypeVar("T")
 Headers = list[tuple[str, str]]
 
 WSGI_HEADER = f"HTTP_{HEADER.upper().replace('-', '_')}"
@@ -191,7 +190,7 @@ class _Response:
         if (close := getattr(self._body, "close", None)) is not None:
             self._in_body(close)
 
-    def _in_body(self, step: Callable[[], T]) -> T:
+    def _in_body[T](self, step: Callable[[], T]) -> T:
         if self._vote is None or self._transaction.joined is None:
             return step()
         outer, joined = current.get(), self._transaction.joined._object

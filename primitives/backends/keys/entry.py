@@ -70,7 +70,7 @@ class QueueEntry:
             except LeaseNotFound:
                 self.detach()
                 session.forget()
-            except (Uncertain, SessionExpired):
+            except Uncertain, SessionExpired:
                 self.is_repeated = True
             else:
                 if session.lease._has_reconnected:  # Another copy of this process could revoke that lease.

@@ -107,7 +107,7 @@ class KeyHandle(LockHandle):
                 if result.succeeded:
                     await self._wait_for_deletion(result.revision)
                 self.lose(FORCE_RELEASED)
-            except (BadRequest, Forbidden):
+            except BadRequest, Forbidden:
                 return  # The client is closed, or may not read the key.
             except QuorateError:  # The lease can outlast an outage or a compaction, so the watch must too.
                 is_unchanged = True

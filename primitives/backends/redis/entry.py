@@ -23,7 +23,6 @@ from quorate.primitives.backends.redis.scripts import (
 )
 from quorate.primitives.backends.waiter import Waiter, contender_of
 from quorate.primitives.errors import LockLost
-from quorate.tasks import timeout_after
 
 RENEWALS_PER_TTL = 3
 """The number of renewals per TTL. Two consecutive renewals can fail without losing the lock."""
@@ -136,7 +135,7 @@ class RedisEntry:
     async def leave_with_retries(self) -> None:
         """Retries `leave` until it succeeds or the entry has expired."""
         with suppress(TimeoutError, Forbidden):
-            async with timeout_after(self._wanted.ttl):
+            async with asyncio.timeout(self._wanted.ttl):
                 while True:
                     try:
                         await self.leave()
@@ -208,7 +207,7 @@ class RedisWaiter(Waiter):
             woken.clear()
             try:
                 return await self._join_or_renew("stay")
-            except (Forbidden, LockLost):
+            except Forbidden, LockLost:
                 raise
             except QuorateError:  # The retries end when the entry expires.
                 await sleep(self.backend.timing, RETRY_MS)

@@ -72,7 +72,7 @@ class Request:
 class OpenConnection(NamedTuple):
     connection: "AbstractConnection"
     policy: "Retry"
-    closer: AsyncGenerator[None, None]
+    closer: AsyncGenerator[None]
 
 
 class Pipeline:
@@ -207,7 +207,7 @@ class Pipeline:
             self._settle(request, error)
 
 
-async def _closing(connection: "AbstractConnection") -> AsyncGenerator[None, None]:
+async def _closing(connection: "AbstractConnection") -> AsyncGenerator[None]:
     """Closes the connection when this generator is closed.
 
     `asyncio.run` closes all remaining generators on exit, so no background task is needed to clean up an idle connection.

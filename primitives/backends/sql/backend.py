@@ -7,7 +7,7 @@ from functools import partial
 from importlib.util import find_spec
 from operator import methodcaller
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 from weakref import WeakValueDictionary
 
 from quorate.clock import unix_ms
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from quorate.primitives.backends.sql.dispatcher import Departure, Dispatcher, SharedSource
 
-T = TypeVar("T")
 
 LEAVE_S = 0.2
 """How long a waiter that has given up waits for its row to be deleted. The deletion then continues in the background."""
@@ -140,7 +139,7 @@ class SqlBackend(Backend):
     def _job_records(self) -> JobRecords:
         return SqlJobRecords(self)
 
-    async def _call(self, operation: Callable[[Database], Awaitable[T]]) -> T:
+    async def _call[T](self, operation: Callable[[Database], Awaitable[T]]) -> T:
         return await self._dispatchers.get().call(operation)
 
 

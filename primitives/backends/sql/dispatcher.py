@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import islice
 from secrets import token_hex
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.backoff import Backoff
 from quorate.clock import Cancellable, LoopTiming, sleep, to_ms
@@ -26,8 +26,6 @@ from quorate.primitives.backends.sql.lane import ATTEMPT_S_MAX, ATTEMPT_S_MIN, B
 from quorate.primitives.backends.sql.link import CLOSE_S, Failed, Link, Source
 from quorate.primitives.backends.sql.wait_queue import REMOVED, Entry, WaitQueue
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_set
-
-T = TypeVar("T")
 
 RENEWALS_PER_TTL = 3
 RESPONSE_S = 10.0
@@ -132,7 +130,7 @@ class Dispatcher:
         if self._is_exiting and not self._entries and self._tasks.running:  # Nobody else waits for the connection to close.
             await asyncio.wait(self._tasks.running, timeout=CLOSE_S)
 
-    async def call(self, operation: Callable[[Database], Awaitable[T]]) -> T:
+    async def call[T](self, operation: Callable[[Database], Awaitable[T]]) -> T:
         """Runs an operation, which is retried if its connection fails."""
         call = Call(operation, asyncio.Event())
         self._request(self._calls, call)
@@ -162,7 +160,7 @@ class Dispatcher:
         except TimeoutError:
             raise Unavailable(self.failure or f"{self._source} did not respond within {limit_s:g} s") from None
 
-    def _request(self, lane: Lane[T], request: T) -> None:
+    def _request[T](self, lane: Lane[T], request: T) -> None:
         lane.pending[request] = object()
         self._has_work.set()
         if self._task is None or self._task.done() or self._task.cancelling():
@@ -194,7 +192,7 @@ class Dispatcher:
         while self._renewals.pending and await self._send(link, self._renewals) in (None, Failure.SILENT):
             pass
 
-    async def _send(self, link: Link, lane: Lane[T]) -> Failure | None:
+    async def _send[T](self, link: Link, lane: Lane[T]) -> Failure | None:
         """Makes one attempt to send the oldest requests of a lane, and returns its failure."""
 
         async def send(database: Database) -> None:

@@ -5,13 +5,10 @@ Invariant: a request stays pending until it has been answered, has failed perman
 
 from collections.abc import Awaitable, Callable
 from itertools import islice
-from typing import Generic, TypeVar
 
 from quorate.errors import QuorateError, recreated
 from quorate.primitives.backends.sql.database import Database, Failure
 from quorate.primitives.backends.sql.link import Failed
-
-T = TypeVar("T")
 
 BATCH_MAX = 200
 """The number of requests in one batch. The results fit into a socket's buffer, so the server commits even if the client is paused."""
@@ -21,7 +18,7 @@ ATTEMPT_S_MIN, ATTEMPT_S_MAX = 2.0, 16.0
 """The limits of the time after which a silent connection is replaced. In between, it is twice the duration of the previous attempt."""
 
 
-class Lane(Generic[T]):
+class Lane[T]:
     def __init__(
         self,
         send: Callable[[Database, list[T]], Awaitable[None]],

@@ -21,7 +21,7 @@ from quorate.primitives.backends.sql.postgresql import Asyncpg, Psycopg
 from quorate.primitives.backends.sql.scripts import MySQL, SQLite
 from quorate.primitives.backends.sql.tables import COLUMNS, create_statement
 from quorate.sql_engines import first_line, root
-from quorate.tasks import BackgroundTasks, cancel_all, timeout_after
+from quorate.tasks import BackgroundTasks, cancel_all
 
 CLOSE_S = 1.0
 """How long a connection may take to cancel its statement and to close, before it is aborted."""
@@ -175,7 +175,7 @@ class Link:
 async def _close(database: Database, tasks: "Sequence[asyncio.Task[None]]") -> None:
     try:
         with suppress(Exception):  # Drivers raise many different errors for a connection that is already lost.
-            async with timeout_after(CLOSE_S):
+            async with asyncio.timeout(CLOSE_S):
                 if tasks:
                     await asyncio.wait(tasks)
                 await database.close()

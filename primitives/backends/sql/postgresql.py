@@ -14,14 +14,12 @@ from abc import abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.logs import application_logger
 from quorate.primitives.backends.sql.database import INSERT_ENTRY, LOCK_WAIT_S, Database, Failure, Head, Join, Joined, Leave, Rows
 from quorate.primitives.backends.sql.tables import counter_of
 from quorate.sql_engines import is_behind_pooler
-
-T = TypeVar("T")
 
 FAILURES = {
     **dict.fromkeys(("40001", "40P01", "55P03", "57014"), Failure.CONFLICT),
@@ -144,7 +142,7 @@ class PostgreSQL(Database):
     def _on_notice(self, state: str, function: str) -> None:
         self._is_unreplicated |= (state, function) == CANCELLED_WAIT
 
-    async def _replicated(self, change: Awaitable[T]) -> T:
+    async def _replicated[T](self, change: Awaitable[T]) -> T:
         """Treats a commit that a failover could lose like a lost response, so that it is repeated."""
         result = await change
         if self._is_unreplicated:

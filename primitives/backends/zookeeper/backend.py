@@ -333,7 +333,7 @@ class ZooKeeperWaiter(Waiter):
         """
         try:
             results = await creation.call.result()
-        except (exceptions.ConnectionLoss, exceptions.OperationTimeoutError, exceptions.SessionMovedError):
+        except exceptions.ConnectionLoss, exceptions.OperationTimeoutError, exceptions.SessionMovedError:
             await self._find(session, creation)
             return None
         for result in results:  # A failed transaction has an error for each of its operations.

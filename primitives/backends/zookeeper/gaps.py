@@ -61,7 +61,7 @@ class Gaps:
             stored = json.loads(data or b"{}")
             folder_id, foreign_count = stored["folder"], int(stored["foreign"])
             ranges = [Gap(max(0, int(start)), int(end)) for start, end in stored["gone"]]
-        except (ValueError, TypeError, LookupError, OverflowError, RecursionError):
+        except ValueError, TypeError, LookupError, OverflowError, RecursionError:
             return
         if folder_id == self.folder_id:
             self.foreign_count = max(self.foreign_count, foreign_count)

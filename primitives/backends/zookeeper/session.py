@@ -18,7 +18,7 @@ from quorate.clock import Cancellable, Timing, sleep, to_ms
 from quorate.errors import Unavailable
 from quorate.primitives.backends.session_pool import Dependent, SessionPool
 from quorate.primitives.backends.zookeeper.client import CLOSE_S_MAX, CONNECT_S_MAX, Operation, ThreadedClient
-from quorate.tasks import BackgroundTasks, timeout_after
+from quorate.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from kazoo.protocol.states import ZnodeStat
@@ -113,7 +113,7 @@ class ZooKeeperSession:
     async def start(self) -> None:
         """Waits until the server has responded to a first request or the session has expired. Raises TimeoutError or a kazoo error."""
         try:
-            async with timeout_after(CONNECT_S_MAX):
+            async with asyncio.timeout(CONNECT_S_MAX):
                 await self.request(lambda client: client.sync_async("/"))
         except SessionExpiredError:
             self.retire()
@@ -150,7 +150,7 @@ class ZooKeeperSession:
     async def wait_closed(self) -> None:
         await self.background.close()
         with suppress(TimeoutError):
-            async with timeout_after(2 * CLOSE_S_MAX):
+            async with asyncio.timeout(2 * CLOSE_S_MAX):
                 await self._client.stopped.wait()
 
     @contextmanager

@@ -76,7 +76,7 @@ async def sweep(store: KeyStore, layout: Layout) -> None:
         await store.transaction([], [commands.delete(index + name) for name in finished for index in (layout.free, layout.returned)])
 
 
-async def _free_jobs(store: KeyStore, layout: Layout, start: bytes, end: bytes) -> AsyncGenerator[Unclaimed, None]:
+async def _free_jobs(store: KeyStore, layout: Layout, start: bytes, end: bytes) -> AsyncGenerator[Unclaimed]:
     """Yields the unclaimed jobs in a key range, oldest first."""
     name_index, limit = len(layout.jobs), PAGE_MIN
     while True:

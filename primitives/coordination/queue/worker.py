@@ -216,5 +216,5 @@ class Worker:
         while True:
             try:
                 return await self._store.transaction(conditions, [*writes, *reads, whole], [*reads, otherwise])
-            except (Uncertain, SessionExpired):
+            except Uncertain, SessionExpired:
                 otherwise = whole

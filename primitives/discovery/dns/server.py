@@ -37,7 +37,6 @@ from quorate.primitives.discovery.directory import directory_of
 from quorate.primitives.discovery.dns.names import NEGATIVE_TTL_S, Domain, Records, ip_of
 from quorate.primitives.gossip.gossip import Gossip
 from quorate.primitives.threads import ForkSafeRandom
-from quorate.tasks import timeout_after
 
 CONFIRM_MS = 2_000
 """The interval at which the cluster is queried to confirm that the data is current."""
@@ -167,7 +166,7 @@ class DnsServer:
         try:
             query = from_wire(data)
             response = make_response(query, our_payload=UDP_BYTES_MAX)
-        except (DNSException, ValueError):
+        except DNSException, ValueError:
             return data[:2] + bytes([QR >> 8, FORMERR]) + bytes(8)
         size = max(UDP_BYTES, min(query.payload, UDP_BYTES_MAX)) if is_datagram else TCP_BYTES_MAX
         self._fill(response, query, size // RECORD_BYTES_MIN)
@@ -261,14 +260,14 @@ class DnsServer:
         self._connections.add(writer)
         try:
             while len(self._connections) <= CONNECTIONS_MAX:
-                async with timeout_after(IDLE_S_MAX):
+                async with asyncio.timeout(IDLE_S_MAX):
                     length = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
                     answer = self.answer(await reader.readexactly(length), is_datagram=False)
                     if answer is None:
                         return
                     writer.write(len(answer).to_bytes(LENGTH_BYTES, "big") + answer)
                     await writer.drain()
-        except (OSError, EOFError, TimeoutError):
+        except OSError, EOFError, TimeoutError:
             pass  # The client has disconnected or timed out.
         finally:
             self._connections.remove(writer)

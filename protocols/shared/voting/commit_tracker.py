@@ -4,16 +4,15 @@ Each engine defines how followers obtain entries. Raft pushes them, and KRaft le
 """
 
 from collections.abc import Callable
-from typing import Generic
 
 from quorate.protocols.core import NodeId
 from quorate.protocols.shared.membership import FollowerTracker
-from quorate.protocols.shared.progress import CatchUp
+from quorate.protocols.shared.progress import CatchUp, HeardPeer
 from quorate.protocols.shared.quorum import reached
-from quorate.protocols.shared.voting.state import Leader, Peer, TermState
+from quorate.protocols.shared.voting.state import Leader, TermState
 
 
-class CommitTracker(FollowerTracker[Leader[Peer]], Generic[Peer]):
+class CommitTracker[Peer: HeardPeer](FollowerTracker[Leader[Peer]]):
     """Tracks a leader's peers, commit index and lease, regardless of how entries are replicated."""
 
     def __init__(self, state: TermState[Peer], new_peer: Callable[[int, int, CatchUp], Peer]) -> None:

@@ -5,13 +5,13 @@ Raft and KRaft build on it. They only define how entries and heartbeats reach th
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Generic
 
 from quorate.protocols.core import Effects, Entry, Message, NodeId, Reason, Snapshot, Status, Token
 from quorate.protocols.shared.handover import PendingTransfer
 from quorate.protocols.shared.leader_based import LeaderBasedCore
 from quorate.protocols.shared.membership import LogMembership
 from quorate.protocols.shared.outcomes import Outcomes, take_removed
+from quorate.protocols.shared.progress import HeardPeer
 from quorate.protocols.shared.quorum import reached
 from quorate.protocols.shared.reads import HeartbeatRounds, ReadIndex, ReadIndexReply, Reads
 from quorate.protocols.shared.snapshots import Snapshots
@@ -20,11 +20,11 @@ from quorate.protocols.shared.voting.ballots import PreVote, PreVoteReply, Vote,
 from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 from quorate.protocols.shared.voting.election import Elections
 from quorate.protocols.shared.voting.handover import Handover
-from quorate.protocols.shared.voting.state import Candidate, Follower, Leader, Peer, PreCandidate, TermState
+from quorate.protocols.shared.voting.state import Candidate, Follower, Leader, PreCandidate, TermState
 from quorate.protocols.shared.voting.transitions import RoleTransitions
 
 
-class LeaderHandler(HeartbeatRounds[Leader[Peer]], Generic[Peer]):
+class LeaderHandler[Peer: HeardPeer](HeartbeatRounds[Leader[Peer]]):
     """The leader side of an engine's replication."""
 
     def __init__(self, commits: CommitTracker[Peer]) -> None:
@@ -71,7 +71,7 @@ class FollowerHandler(ABC):
         """Resumes replication after a snapshot was installed, or was rejected as outdated."""
 
 
-class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
+class TermCore[Peer: HeardPeer](LeaderBasedCore[Leader[Peer]]):
     """One node of a group that elects a leader for each term. Each engine supplies its own handlers for the leader's and the follower's
     side of replication.
     """

@@ -8,14 +8,13 @@ Priorities follow JRaft: a node does not campaign while its priority is below a 
 A node with priority 0 campaigns only if its newer log keeps blocking the other candidates, and then transfers leadership to one of them.
 """
 
-from typing import Generic
-
 from quorate.protocols.core import NodeId
 from quorate.protocols.shared.election_timer import ElectionTimer
+from quorate.protocols.shared.progress import HeardPeer
 from quorate.protocols.shared.quorum import majority
 from quorate.protocols.shared.voting.ballots import PreVote, PreVoteReply, Vote, VoteReply
 from quorate.protocols.shared.voting.options import NEVER_ELECTED
-from quorate.protocols.shared.voting.state import Candidate, Peer, PreCandidate, TermState
+from quorate.protocols.shared.voting.state import Candidate, PreCandidate, TermState
 
 # As in JRaft, each timeout lowers the target priority by a fifth, but by at least this much.
 PRIORITY_STEP_MIN = 10
@@ -24,7 +23,7 @@ PRIORITY_STEP_PART = 5
 BLOCKED_TIMEOUTS = 5
 
 
-class Elections(ElectionTimer, Generic[Peer]):
+class Elections[Peer: HeardPeer](ElectionTimer):
     """Requests and grants the votes of one node."""
 
     def __init__(self, state: TermState[Peer]) -> None:

@@ -1,14 +1,14 @@
 """Leadership transfer between terms: bring the target up to date, drop the lease, and send TimeoutNow (EndQuorumEpoch in KRaft)."""
 
 from collections.abc import Callable
-from typing import Generic
 
 from quorate.protocols.core import NodeId
 from quorate.protocols.shared.handover import LeadershipTransfer
-from quorate.protocols.shared.voting.state import Leader, Peer, TermState
+from quorate.protocols.shared.progress import HeardPeer
+from quorate.protocols.shared.voting.state import Leader, TermState
 
 
-class Handover(LeadershipTransfer, Generic[Peer]):
+class Handover[Peer: HeardPeer](LeadershipTransfer):
     """Carries out a leadership transfer in Raft or KRaft."""
 
     def __init__(self, state: TermState[Peer], send: Callable[[NodeId], None]) -> None:

@@ -8,7 +8,6 @@ Each role holds only its own state, so a follower cannot have votes, for example
 
 from dataclasses import dataclass, field
 from random import Random
-from typing import Generic, TypeVar
 
 from quorate.protocols.core import Configuration, Entry, Message, NodeId, Note, Progress, Snapshot, Status
 from quorate.protocols.shared.leadership import ElectedState, Leadership
@@ -17,9 +16,6 @@ from quorate.protocols.shared.state import LogState, may_have_restarted
 from quorate.protocols.shared.voting.ballots import HardState
 from quorate.protocols.shared.voting.options import TermOptions
 from quorate.protocols.shared.voting.rules import TermRules
-
-Peer = TypeVar("Peer", bound=HeardPeer)
-"""The type of the record that the engine's leader keeps for each follower."""
 
 
 @dataclass(slots=True)
@@ -47,7 +43,7 @@ class Candidate:
 
 
 @dataclass(slots=True)
-class Leader(Leadership, Generic[Peer]):
+class Leader[Peer: HeardPeer](Leadership):
     """The leader role. `first_index` is the first index of the leader's term. Entries of earlier terms are never committed by counting
     replicas.
     """
@@ -62,7 +58,7 @@ NOT_FOLLOWING = (Leader, PreCandidate, Candidate)
 """The roles other than follower. This is a tuple because it is checked for every message, and a union would be rebuilt on each check."""
 
 
-class TermState(LogState[Leader[Peer]], ElectedState[Leader[Peer]], Generic[Peer]):
+class TermState[Peer: HeardPeer](LogState[Leader[Peer]], ElectedState[Leader[Peer]]):
     """The state of one node. Each engine extends the options, the rules and the follower role.
 
     All components may read the state, but only `RoleTransitions` changes the role.

@@ -5,9 +5,9 @@ after its term is durable, so a leader never forgets its term or its vote in a c
 """
 
 from collections.abc import Callable
-from typing import Generic
 
 from quorate.protocols.core import NO_ORIGIN, InvalidMessage, Kind, NodeId
+from quorate.protocols.shared.progress import HeardPeer
 from quorate.protocols.shared.reads import Reads
 from quorate.protocols.shared.state import check_term
 from quorate.protocols.shared.voting.ballots import PreVoteReply
@@ -15,10 +15,10 @@ from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 from quorate.protocols.shared.voting.election import Elections
 from quorate.protocols.shared.voting.handover import Handover
 from quorate.protocols.shared.voting.options import NEVER_ELECTED
-from quorate.protocols.shared.voting.state import NOT_FOLLOWING, Candidate, Follower, Leader, Peer, PreCandidate, TermState
+from quorate.protocols.shared.voting.state import NOT_FOLLOWING, Candidate, Follower, Leader, PreCandidate, TermState
 
 
-class RoleTransitions(Generic[Peer]):
+class RoleTransitions[Peer: HeardPeer]:
     """Moves a node between the follower, pre-candidate, candidate and leader roles."""
 
     def __init__(

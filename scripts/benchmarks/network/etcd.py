@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import cycle
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import aetcd
 
@@ -25,8 +25,6 @@ LARGE_BYTES = 64 << 10
 """A put of a larger value has the caller's whole timeout for each attempt."""
 RENEWALS_PER_TTL = 3  # As in etcd's Go client and in Quorate's client.
 ERRORS = aetcd.ClientError, TimeoutError
-
-Result = TypeVar("Result")
 
 
 def connection_to(address: str) -> aetcd.Client:
@@ -76,7 +74,7 @@ class EtcdClient:
                 sent_s, left_s = await self._retry(renew_once, sent_s + left_s - time.monotonic(), ATTEMPT_S)
         lease.lost.set()
 
-    async def _retry(self, request: Callable[[aetcd.Client], Awaitable[Result]], timeout_s: float, attempt_s: float) -> Result:
+    async def _retry[Result](self, request: Callable[[aetcd.Client], Awaitable[Result]], timeout_s: float, attempt_s: float) -> Result:
         async with asyncio.timeout(timeout_s):
             while True:
                 connection, began_s = self._connections[-1], time.monotonic()

@@ -9,7 +9,6 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from quorate.tasks import timeout_after
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.files import read
 from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
@@ -30,7 +29,7 @@ async def _check(history: Path, model: str, budget: Budget) -> Verdict:
     command = [sys.executable, "-m", __name__, str(history), model, str(budget.seconds), str(budget.states_max)]
     child = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE)
     try:
-        async with timeout_after(budget.seconds + GRACE_S):
+        async with asyncio.timeout(budget.seconds + GRACE_S):
             written, problem = await child.communicate()
         return serialization.verdict_from_json(json.loads(written))
     except TimeoutError:

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api.results import FutureRevision, KeyValue
 from quorate.errors import Compacted, QuorateError
-from quorate.tasks import timeout_after
 from quorate.testkit.checkers.verdict import Finding, Validity, Verdict
 
 MODEL = "compaction"
@@ -52,7 +51,7 @@ class Compactor:
         while not stopping.is_set():
             await self.once()
             with suppress(TimeoutError):
-                async with timeout_after(PERIOD_S):
+                async with asyncio.timeout(PERIOD_S):
                     await stopping.wait()
 
     async def once(self) -> None:

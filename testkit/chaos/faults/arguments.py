@@ -4,12 +4,10 @@ are an error.
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from quorate.testkit.chaos.faults.kinds import ALL_LINKS, Names, NotAFault
 
-T = TypeVar("T")
-Parser = Callable[[str, str], T]
+type Parser[T] = Callable[[str, str], T]
 """A function that converts (field, text) to a value or raises NotAFault."""
 FLAGS = ("lose-unsynced", "torn-tail")
 """The options that take no value."""
@@ -38,7 +36,7 @@ class Arguments:
     def _error(self, problem: str) -> NotAFault:
         return NotAFault(f"{self._verb}: {problem}; {self._usage}")
 
-    def value(self, field: str, parse: Parser[T], default: T | None = None) -> T:
+    def value[T](self, field: str, parse: Parser[T], default: T | None = None) -> T:
         """Consumes and parses the next positional value. If no value is left or the next value is a link, returns the default, provided
         that there is one.
         """
@@ -59,7 +57,7 @@ class Arguments:
         values, self._values = self._values, []
         return " ".join(values)
 
-    def option(self, name: str, parse: Parser[T], default: T) -> T:
+    def option[T](self, name: str, parse: Parser[T], default: T) -> T:
         values = self._options.pop(name, [])
         if len(values) > 1:
             raise self._error(f"--{name} is given more than once")

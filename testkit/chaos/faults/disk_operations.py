@@ -100,7 +100,7 @@ def damage_snapshot(disk: Disk) -> str:
     try:
         path = max(paths, key=lambda path: int(path.name.partition("-")[0], 16))  # A name starts with the snapshot's index.
         file = path.open("r+b", buffering=0)
-    except (ValueError, FileNotFoundError):
+    except ValueError, FileNotFoundError:
         raise Impossible(f"{disk.data} has no snapshot") from None
     with file:
         position = file.seek(Random(disk.seed).randrange(file.seek(0, os.SEEK_END)))

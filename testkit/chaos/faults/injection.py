@@ -3,14 +3,10 @@
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
-from typing import ParamSpec, TypeVar
 
 from quorate.tasks import wait_until_done
 from quorate.testkit.chaos.faults.kinds import Fault, Mix, NodeFault
 from quorate.testkit.chaos.faults.vocabulary import NODE_SELECTORS, nodes_in
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 PROXY_COUNTERS = {
     "delayed": "frames delayed",
@@ -143,7 +139,7 @@ class Injector:
         """Prepares to end a fault that another process started."""
 
 
-async def finish(work: Coroutine[object, object, T]) -> T:
+async def finish[T](work: Coroutine[object, object, T]) -> T:
     """Waits for an awaitable (`work`) to complete, even if the calling task is cancelled. The caller needs the outcome to know which
     changes to undo.
     """
@@ -152,6 +148,6 @@ async def finish(work: Coroutine[object, object, T]) -> T:
     return task.result()
 
 
-async def finish_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def finish_in_thread[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Runs a blocking function in a thread, and waits for it to complete even if this task is cancelled."""
     return await finish(asyncio.to_thread(work, *args, **kwargs))

@@ -333,7 +333,7 @@ class FaultInjector:
             if statuses[name] is not None:
                 try:
                     devices = await self._node_faults.state(name)
-                except (BadRequest, Unavailable):
+                except BadRequest, Unavailable:
                     devices = None
             nodes[name] = NodeView((await finish_in_thread(self._cluster.process, name)).state, statuses[name], devices)
         view = ClusterView(nodes, has_proxy=self._proxy is not None, member_faults=self._members.active_faults() if self._members else [])

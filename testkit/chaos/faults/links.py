@@ -146,9 +146,9 @@ class ProxyClient:
             with waiting_for("a response from the fault proxy"):
                 async with self._http.request(method, path, json=body, timeout=timeout) as response:
                     status, document = response.status, await response.json()
-        except (aiohttp.ClientConnectionError, TimeoutError):
+        except aiohttp.ClientConnectionError, TimeoutError:
             raise self._no_response_error from None
-        except (aiohttp.ContentTypeError, ValueError):
+        except aiohttp.ContentTypeError, ValueError:
             raise self._not_a_proxy from None
         if status < 400:
             return document

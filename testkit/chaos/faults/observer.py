@@ -12,7 +12,6 @@ from quorate.cluster.client.faults import DISK, FAULTS_METHOD, LINK, ActiveFault
 from quorate.cluster.client.status import decode
 from quorate.cluster.targets import Capability, Target
 from quorate.errors import QuorateError, Unavailable, Uncertain
-from quorate.tasks import timeout_after
 from quorate.testkit.chaos.faults import claims
 from quorate.testkit.chaos.faults.devices import STOPPING, device_state
 from quorate.testkit.chaos.faults.kinds import Learner, Remove
@@ -86,7 +85,7 @@ class FaultObserver:
         began_ns = self._clock.now_ns()
         has_responded = True
         try:
-            async with timeout_after(RESPONSE_S):
+            async with asyncio.timeout(RESPONSE_S):
                 sightings = await self._readers[place.what](place.node)
         except (QuorateError, TimeoutError) as error:
             has_responded = not isinstance(error, Unavailable | Uncertain | TimeoutError)

@@ -8,7 +8,6 @@ first node dies. Otherwise, data that survived on one node could hide a prematur
 import asyncio
 from collections.abc import Coroutine, Iterable
 from contextlib import suppress
-from typing import TypeVar
 
 from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.local import LocalCluster, LocalError
@@ -20,7 +19,6 @@ from quorate.testkit.chaos.faults.injection import Injection, Injector, finish, 
 from quorate.testkit.chaos.faults.kinds import Kill, NotAFault, Pause, Restart, Stop
 from quorate.testkit.chaos.faults.pause_watchdog import PauseWatchdog
 
-T = TypeVar("T")
 STALL_S = 0.2
 """How long the disks stall before a crash that should lose data. A node under load writes every few milliseconds."""
 STALL_TTL_S = 10.0
@@ -138,7 +136,7 @@ class ProcessInjector(Injector):
         return paused
 
 
-async def _unless_unavailable(work: Coroutine[object, object, T]) -> T | None:
+async def _unless_unavailable[T](work: Coroutine[object, object, T]) -> T | None:
     """Awaits a request to a node that is about to be killed. Returns the result, or None if the node does not respond.
 
     A node might not respond because it is still starting or is affected by another fault. The caller kills the node whether or not it
@@ -150,7 +148,7 @@ async def _unless_unavailable(work: Coroutine[object, object, T]) -> T | None:
         return None
 
 
-async def _all(works: Iterable[Coroutine[object, object, T]]) -> list[T]:
+async def _all[T](works: Iterable[Coroutine[object, object, T]]) -> list[T]:
     """Runs all coroutines concurrently to completion, and then raises the first error, if any."""
     results: list[T] = []
     for result in await asyncio.gather(*works, return_exceptions=True):

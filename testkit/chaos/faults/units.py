@@ -39,7 +39,7 @@ def _parse(text: str, units: Mapping[str, Fraction], *, signed: bool = False) ->
     """Returns the value in the base unit, or None if the text is not a number with one of the units."""
     try:
         return float(parse_quantity(text, units, expected="", signed=signed))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

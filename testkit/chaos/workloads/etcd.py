@@ -24,7 +24,6 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.security.tls.credentials import Credentials, files_of
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import Unavailable
-from quorate.tasks import timeout_after
 from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads.leftovers import keep_trying, new_run_id, run_prefix
 from quorate.testkit.chaos.workloads.load import CONNECT_S, COUNTER_SHARE, HOT, READ_S, round_at
@@ -168,7 +167,7 @@ class EtcdWorkload(ClientTasks):
                     await self._by_node[names[0]].call("Compact", request, timeout_s=READ_S)
                 self._revisions.append(await self._revision(names[0], READ_S))
             with suppress(TimeoutError):
-                async with timeout_after(COMPACTION_S):
+                async with asyncio.timeout(COMPACTION_S):
                     await stopping.wait()
 
     async def read_back(self, name: str, timeout_s: float) -> None:
@@ -356,7 +355,7 @@ class _Watcher:
             self._process.invoke("watch", None, (self._name, ("prefix", self._prefix), first))
             try:
                 with suppress(TimeoutError):
-                    async with timeout_after(duration_s):
+                    async with asyncio.timeout(duration_s):
                         await stream.send(pb.WatchRequest(create_request=create))
                         compacted = await self._follow(stream, is_done)
             finally:
@@ -369,7 +368,7 @@ class _Watcher:
         """Receives responses until the watch ends. If a compaction ended it, returns the oldest revision that can still be watched."""
         while not is_done():
             try:
-                async with timeout_after(PROGRESS_S):
+                async with asyncio.timeout(PROGRESS_S):
                     while not is_done():
                         response = await stream.receive()
                         if response is None or response.canceled:

@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api.limits import BULK_KEYS
 from quorate.errors import QuorateError, Unavailable
-from quorate.tasks import timeout_after
 
 REMOVAL_S_MAX = 30.0
 """How long a removal is retried. The cluster has only just been healed, so its nodes may still be starting or electing a leader."""
@@ -31,7 +30,7 @@ async def keep_trying(what: str, attempt: Callable[[], Awaitable[None]]) -> None
     """Retries a removal until it succeeds. After `REMOVAL_S_MAX`, raises Unavailable with the description of the data (`what`)."""
     reason = "the cluster did not respond"
     try:
-        async with timeout_after(REMOVAL_S_MAX):
+        async with asyncio.timeout(REMOVAL_S_MAX):
             while True:
                 try:
                     return await attempt()

@@ -19,7 +19,6 @@ from random import Random
 from quorate.cluster.client import Client
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError
-from quorate.tasks import timeout_after
 from quorate.testkit.chaos.checks.compaction import Compactor
 from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads.leftovers import delete_keys, new_run_id, remove, run_prefix
@@ -116,7 +115,7 @@ class KeysWorkload(ClientTasks):
                 outcome = Outcome.FAILED if error.definite else Outcome.UNKNOWN
             self.meter.add(called_ns, self._clock.now_ns(), outcome, is_write=True)
             with suppress(TimeoutError):
-                async with timeout_after(LARGE_PAUSE_S):
+                async with asyncio.timeout(LARGE_PAUSE_S):
                     await self._driver.stopping.wait()
 
     @property

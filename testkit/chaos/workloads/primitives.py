@@ -24,7 +24,6 @@ from quorate.primitives.backends.interface import PREFIX, Backend
 from quorate.primitives.coordination.locks import Lock, Semaphore
 from quorate.primitives.coordination.queue import Queue
 from quorate.primitives.errors import Busy
-from quorate.tasks import timeout_after
 from quorate.testkit.chaos.scenario import Load
 from quorate.testkit.chaos.workloads.leftovers import delete_keys, new_run_id, remove, run_prefix
 from quorate.testkit.chaos.workloads.workload import ClientTasks, Clock
@@ -168,7 +167,7 @@ class SemaphoresWorkload(PrimitivesWorkload):
             process.ok(True)
         try:
             with suppress(TimeoutError):
-                async with timeout_after(HOLD_S):
+                async with asyncio.timeout(HOLD_S):
                     await grant.lost.wait()
         finally:
             process.invoke("release", name)
@@ -217,7 +216,7 @@ class QueuesWorkload(PrimitivesWorkload):
         for number in range(self._load.keys):
             try:
                 while True:
-                    async with timeout_after(timeout_s):
+                    async with asyncio.timeout(timeout_s):
                         if not await self._take(self._backends[name], number, process):
                             break
             except TimeoutError:

@@ -5,7 +5,6 @@ unchanged.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from quorate.cluster.client.client import Client
 from quorate.cluster.client.operations.base import LINEARIZABLE
@@ -15,8 +14,6 @@ from quorate.cluster.kv_api.results import DeleteResult, GetResult, KeyValue, Pu
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError
 from quorate.testkit.checkers.histories.recorder import Recorder
-
-Result = TypeVar("Result")
 
 TARGETS = {Target.VALUE: "value", Target.VERSION: "version", Target.CREATE_REVISION: "create_revision"}
 TARGETS |= {Target.MOD_REVISION: "mod_revision", Target.LEASE: "lease"}
@@ -175,7 +172,7 @@ class RecordedClient:
         request = self._client.transaction(comparisons, then, otherwise, timeout=timeout)
         return await self._record("txn", None, argument, request, encode_txn_result)
 
-    async def _record(
+    async def _record[Result](
         self, function: str, key: Text | None, argument: object, request: Awaitable[Result], to_recorded: Callable[[Result], object]
     ) -> Result:
         self._recorded.invoke(function, None if key is None else to_bytes(key), argument)

@@ -8,12 +8,11 @@ The n-th operation of a history, counting from 1, is named T<n>.
 """
 
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation, Outcome
 
-Key: TypeAlias = str | bytes | int | None
-List: TypeAlias = tuple[object, ...]
+type Key = str | bytes | int | None
+type List = tuple[object, ...]
 
 
 @dataclass(slots=True)

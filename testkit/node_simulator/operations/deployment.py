@@ -3,7 +3,6 @@
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from itertools import combinations
-from typing import TypeVar
 
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -12,8 +11,6 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.operations.files import contents, disk_with, value_of
-
-T = TypeVar("T")
 
 LIMIT_S = 20
 """The time within which a cluster must do what it owes. It covers TCP timeouts, the redial backoff and a failed snapshot transfer."""
@@ -111,7 +108,9 @@ class Deployment:
         self.cluster.streams.died(self._process, power_loss=False)
         self.client, self._process = self.cluster.client(f"c{len(self.cluster.clients) + 1}")
 
-    def request(self, what: str, call: Callable[[], Coroutine[object, object, T]], *, rule: str = SERVICE, limit_s: float = LIMIT_S) -> T:
+    def request[T](
+        self, what: str, call: Callable[[], Coroutine[object, object, T]], *, rule: str = SERVICE, limit_s: float = LIMIT_S
+    ) -> T:
         """Repeats a request until it succeeds. Raises a violation of `rule` if it has not succeeded in time."""
         deadline_ns = self.cluster.loop.now_ns + limit_s * SECOND
         while True:

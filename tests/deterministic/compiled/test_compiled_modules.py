@@ -124,11 +124,3 @@ def test_every_compiled_base_of_an_interpreted_class_allows_it(trees: dict[str, 
                 wrong += [f"{module}.{name}({base.__name__})" for base in actual if (base.__module__, base.__name__) in closed]
 
     assert [] == wrong
-
-
-def test_no_exception_class_is_native(trees: dict[str, ast.Module]) -> None:
-    classes = [(module, node) for module, tree in trees.items() for node in tree.body if type(node) is ast.ClassDef and node.bases]
-    errors = {node.name: node for module, node in classes if issubclass(getattr(import_module(module), node.name), BaseException)}
-
-    assert "Refusal" in errors
-    assert [] == [name for name, node in errors.items() if "mypyc_attr(native_class=False)" not in map(ast.unparse, node.decorator_list)]

@@ -60,7 +60,7 @@ class Teller:
                     await asyncio.sleep(2)
                 await self._add(target, amount)
             self.bank.moved_count += 1
-        except (QuorateError, ValueError):
+        except QuorateError, ValueError:
             await asyncio.sleep(0.05)
 
     async def _add(self, database: MemoryDatabase, amount: int) -> None:

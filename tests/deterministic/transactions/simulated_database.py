@@ -8,15 +8,13 @@ no row locks, because every simulated transaction writes its own rows.
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from quorate.errors import BadRequest, Refused, Unavailable, Uncertain
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.records import Mode, began_ms, row_key
 from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, Operation, UndoingResource, Work
 from quorate.transactions.sql import tables
-
-T = TypeVar("T")
 
 DELAY_S = 0.002
 DATA, FIRST_PHASE, SECOND_PHASE, PREPARED, UNDO = "data", "first phase", "second phase", "prepared", "undo"
@@ -197,7 +195,7 @@ class SimulatedDatabase(DecidingResource, UndoingResource):
 
     # TCC actions
 
-    async def run(self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
+    async def run[T](self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
         """Runs a phase without interruption, which stands in for the lock on its barrier row. `work` must therefore not suspend."""
         server, tried = await self.connect(operation.value), _key(FIRST_PHASE, branch)
         own = tried if operation is Operation.TRY else _key(SECOND_PHASE, branch)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from random import Random
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -40,7 +40,6 @@ from quorate.transactions.topics.client.branch import TopicsResource
 from quorate.transactions.topics.operations import Join
 from tests.deterministic.transactions.simulated_database import DATA, Key, Server, SimulatedDatabase, Write
 
-T = TypeVar("T")
 Fault = Callable[[], Awaitable[object]]
 
 SERVICES = ("orders", "billing")
@@ -108,7 +107,7 @@ class Actor:
     def make_id(self, size: int) -> str:
         return self.rng.randbytes(size).hex()
 
-    def start(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    def start[T](self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
         self.world.tasks.append(task := self.process.spawn(work))
         return task
 

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from random import Random
-from typing import TypeVar
 
 import pytest
 from msgpack import packb, unpackb
@@ -22,7 +21,6 @@ from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import GROUP, Branch, Mode
 
-T = TypeVar("T")
 BRANCH = Branch("a", Mode.XA, "a")
 
 
@@ -37,7 +35,7 @@ def leader(cluster: SimulatedCluster) -> Replica:
     return next(replica for replica in cluster.replicas(GROUP) if replica.is_leader)
 
 
-def run(cluster: SimulatedCluster, work: Callable[[CoordinatorLog], Awaitable[T]]) -> T:
+def run[T](cluster: SimulatedCluster, work: Callable[[CoordinatorLog], Awaitable[T]]) -> T:
     client, process = cluster.client("caller")
     rng = Random(1)
 

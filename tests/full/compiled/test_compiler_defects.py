@@ -48,12 +48,6 @@ DATACLASS = (
     "from dataclasses import dataclass\n@dataclass\nclass Box:\n    value: object\ndef create() -> object:\n    return Box(1).value\n"
 )
 """A sample that needs its own module, because it fails at import."""
-EXCEPTIONS = {
-    "bases.py": "class Base(Exception):\n    pass\n",
-    "errors.py": "from bases import Base\nclass Native(Base):\n    pass\n"
-    "def overlaps() -> bool:\n    return Native.__dictoffset__ == Native.__weakrefoffset__\n",
-}
-"""A compiled exception class whose base stays interpreted."""
 PROGRAM = """
 import importlib, resource, sys
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -71,9 +65,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     for folder in interpreted, compiled:
         shutil.copy(SAMPLES, folder / "samples.py")
         (folder / "boxes.py").write_text(DATACLASS)
-        for name, source in EXCEPTIONS.items():
-            (folder / name).write_text(source)
-    command = [sys.executable, "-m", "mypyc", "samples.py", "boxes.py", "errors.py"]
+    command = [sys.executable, "-m", "mypyc", "samples.py", "boxes.py"]
     subprocess.run(command, cwd=compiled, env={**os.environ, "MYPYC_OPT_LEVEL": "0", "CFLAGS": "-w"}, check=True)
     return interpreted, compiled
 
@@ -97,8 +89,3 @@ def test_every_sample_has_its_outcomes() -> None:
     functions = [node.name for node in ast.parse(SAMPLES.read_text("utf-8")).body if isinstance(node, ast.FunctionDef)]
 
     assert list(OUTCOMES) == [name for name in functions if not name.startswith("_")]
-
-
-def test_a_native_exception_keeps_its_attributes_in_the_place_of_its_weak_references(folders: tuple[Path, Path]) -> None:
-    """The garbage collector then crashes. From Python 3.12, the interpreter manages the weak references itself."""
-    assert ["False", str(sys.version_info < (3, 12))] == [outcome(folder, "errors", "overlaps") for folder in folders]

@@ -52,16 +52,3 @@ def test_common_operations_stay_within_their_budget() -> None:
 @pytest.mark.full
 def test_the_counts_repeat_exactly() -> None:
     assert json.loads(counted()) == json.loads(counted())
-
-
-# Each Python version has its own bytecode. Without a budget, these tests are left out, because CI treats a skip as a failure.
-for test in (test_common_operations_stay_within_their_budget, test_the_counts_repeat_exactly):
-    test.__test__ = BUDGET.exists() or bool(os.environ.get("QUORATE_REWRITE"))
-del test
-
-
-def test_an_overrun_names_the_functions_that_grew() -> None:
-    budget = {"read": {"get": 1000}, "write": {"put": 500, "apply": 400, "sync": 100}}
-    costs = {"read": {"get": 1020}, "write": {"put": 505, "apply": 396, "sync": 100, "check": 20}}
-
-    assert ["write: 1021 bytecodes instead of 1000 (+2.1%)", "  +20 check", "  +5 put"] == overruns(budget, costs)

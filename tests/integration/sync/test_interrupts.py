@@ -199,9 +199,8 @@ def test_an_interrupted_call_of_a_service_frees_its_slot_and_is_not_retried() ->
     assert 1 == len(calls)
 
 
-def test_an_exit_method_that_was_never_called_releases_nothing(client: Client, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Since Python 3.15, `ExitStack.pop_all` discards the method in the same way."""
-    monkeypatch.setattr("quorate.sync.bridge.statements.MAY_SKIP_EXIT", False)
+def test_an_exit_method_that_was_never_called_releases_nothing(client: Client, name: str) -> None:
+    """`ExitStack.pop_all` discards the method in the same way."""
     queue = Queue(name, on=InMemoryBackend(), ttl=LONG_S)
     queue.put("job")
     for manager, is_held in (
@@ -250,7 +249,7 @@ def test_a_second_entry_of_a_lease_is_refused_without_revoking_it(client: Client
 
 
 def test_a_signal_at_the_end_of_a_loop_leaves_the_lock_free(request: pytest.FixtureRequest) -> None:
-    """Python 3.13 and 3.14 do not call `__exit__` here."""
+    """The interpreter must call `__exit__` here. Python 3.13 and 3.14 do not."""
     previous = signal.signal(signal.SIGVTALRM, signal.default_int_handler)
     request.addfinalizer(lambda: signal.signal(signal.SIGVTALRM, previous))
     backend = InMemoryBackend()

@@ -2,7 +2,6 @@
 
 import asyncio
 import copy
-import sys
 
 import pytest
 
@@ -12,8 +11,6 @@ from tests.support.sync.threads import LONG_S, contenders
 from tests.support.waiting import until
 
 NOWHERE = "127.0.0.1:1"
-SHOWS_OUR_MESSAGE = sys.version_info < (3, 14)
-"""Later versions look for the exit method first, and explain the mistake themselves."""
 MANAGERS = {
     "client": lambda api: api.connect(NOWHERE),
     "lock": lambda api: api.Lock("a", on=api.InMemoryBackend()),
@@ -30,10 +27,7 @@ MANAGERS = {
 @pytest.mark.parametrize("kind", MANAGERS)
 def test_a_with_statement_on_an_asyncio_object_names_the_synchronous_api(kind: str) -> None:
     manager = MANAGERS[kind](quorate)
-    with (
-        pytest.raises(TypeError, match=r"`async with`.*`quorate\.sync`" if SHOWS_OUR_MESSAGE else "Did you mean to use 'async with'"),
-        manager,
-    ):
+    with pytest.raises(TypeError, match=r"`async with`.*`quorate\.sync`"), manager:
         pass
 
     assert not hasattr(manager, "__enter__")
@@ -41,7 +35,7 @@ def test_a_with_statement_on_an_asyncio_object_names_the_synchronous_api(kind: s
 
 @pytest.mark.parametrize("kind", MANAGERS)
 async def test_an_async_with_statement_on_a_synchronous_object_names_the_asyncio_api(kind: str) -> None:
-    with pytest.raises(TypeError, match=r"`with`.*import it from `quorate`" if SHOWS_OUR_MESSAGE else "Did you mean to use 'with'"):
+    with pytest.raises(TypeError, match=r"`with`.*import it from `quorate`"):
         async with MANAGERS[kind](sync):
             pass
 

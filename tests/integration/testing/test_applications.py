@@ -142,7 +142,7 @@ def test_the_group_exists(groups, client, quorate_cluster):
 def test_the_plugin_affects_only_the_tests_that_use_the_fixture(tmp_path: Path, source: str) -> None:
     shutil.copy(SUITE / "production.py", tmp_path)
     (tmp_path / "test_application.py").write_text(source)
-    run_pytest(tmp_path, "-p", "no:debugging", plugins=())  # From Python 3.14, pdb imports asyncio.
+    run_pytest(tmp_path, "-p", "no:debugging", plugins=())  # pdb imports asyncio.
 
 
 FREEZES = product(["freezegun", "freezegun-tick", "time-machine"], ["import", "first-use", "later"], ["embedded", "fixture"])

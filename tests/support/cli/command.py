@@ -5,15 +5,13 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import pytest
 
 from quorate.cli.invocation import Invocation
 from quorate.cli.main import main
 from tests.support.cluster.client.fake import FakeCluster
-
-T = TypeVar("T")
 
 
 class Ran(NamedTuple):
@@ -45,7 +43,7 @@ class Served:
         self._thread.join()
         self._loop.close()
 
-    def do(self, act: Callable[[], T]) -> T:
+    def do[T](self, act: Callable[[], T]) -> T:
         """Run something in the cluster's thread."""
         done: Future[T] = Future()
 

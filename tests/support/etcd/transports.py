@@ -281,7 +281,7 @@ class RawGrpc:
                     frame, size_bytes = Frame.parse_frame_header(memoryview(await self._reader.readexactly(9)))
                     assert size_bytes <= FRAME_BYTES
                     frame.parse_body(memoryview(await self._reader.readexactly(size_bytes)))
-                except (asyncio.IncompleteReadError, ConnectionError):
+                except asyncio.IncompleteReadError, ConnectionError:
                     self.is_closed = True
                 else:
                     self._on_frame(frame)

@@ -25,7 +25,7 @@ from tests.support.waiting import PATIENCE_S, TimedOut
 __all__ = ["cluster", "name", "redis_server", "site", "start", "zookeeper_server"]
 
 PYTHON = (sys.executable, "-W", "ignore:This process (pid=:DeprecationWarning")
-"""Python 3.12 and later warn when a process with threads forks."""
+"""Python warns when a process with threads forks."""
 PRELUDE = """\
 import atexit, gc, os, signal, sys, threading, time
 from quorate.sync import Barrier, Busy, Counter, DistributedRateLimiter, Election, Latch, Lock, LockLost, QuorateError, Queue, RateLimiter

@@ -535,7 +535,7 @@ class TopicsMachine(ExtendedMachine):
     def freeze(self) -> Callable[[], Iterator[bytes]]:
         return snapshot.Snapshot(self.topics, self.held, self.outcomes, self.ids).freeze()
 
-    def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, None]:
+    def restore(self, chunks: Iterable[bytes]) -> Generator[None]:
         read, self.bytes = yield from snapshot.decode(chunks)
         self.topics, self.held, self.outcomes, self.ids = read.topics, read.held, read.outcomes, read.ids
 

@@ -23,7 +23,7 @@ from quorate.logs import application_logger
 from quorate.protocols.shared.sessions import Status
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_done
 from quorate.text import storable
-from quorate.transactions.encoding import R, Request, Unknown
+from quorate.transactions.encoding import Record, Request, Unknown
 from quorate.transactions.records import State, pack
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.operations import ADDING, Acknowledge, Decide, Decision, Fail, GetOutcome, Join, Send
@@ -273,7 +273,7 @@ class Topics:
 
     # Writing
 
-    async def write(self, operation: Request[R]) -> R:
+    async def write[R: Record](self, operation: Request[R]) -> R:
         """Replicates an operation and returns its result. Raises BadRequest if the state machine rejects it."""
         row = operation.row
         done: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
@@ -288,7 +288,7 @@ class Topics:
             self.spawn(self._write())
         return operation.result(await done)
 
-    async def _ask(self, query: Request[R]) -> R:
+    async def _ask[R: Record](self, query: Request[R]) -> R:
         return query.result(unpackb(await self._client.query(packb(query.row), timeout=CALL_TIMEOUT_S)))
 
     async def _write(self) -> None:
@@ -448,7 +448,7 @@ class Topics:
 
     def messages(
         self, topic: str, group: str, *, window: int, lease: float, claim: Callable[[str, str], Awaitable[None]] | None = None
-    ) -> AsyncGenerator[TopicMessage, None]:
+    ) -> AsyncGenerator[TopicMessage]:
         """Consumes a topic. `claim` is called with the topic and the group before each subscription, and can refuse it."""
         check_text(topic, "topic", NAME_LENGTH_MAX)
         check_text(group, "group", NAME_LENGTH_MAX)
@@ -464,7 +464,7 @@ class Topics:
 
     async def _consume(
         self, consumer: ConsumerLoop, window: int, claim: Callable[[str, str], Awaitable[None]] | None
-    ) -> AsyncGenerator[TopicMessage, None]:
+    ) -> AsyncGenerator[TopicMessage]:
         topic, group = consumer.topic, consumer.group
         self._alive = self._alive or asyncio.create_task(self._keep_alive())
         try:
@@ -480,13 +480,13 @@ class Topics:
                                 yield message
                             finally:
                                 consumer.span.deactivate()
-                except (Overloaded, Unavailable, Uncertain):  # The leader has changed, or there is none.
+                except Overloaded, Unavailable, Uncertain:  # The leader has changed, or there is none.
                     await asyncio.sleep(RETRY_DELAY_S)
             raise Unavailable(f"cannot consume topic {topic!r} any further because the Coordinator is closed")
         finally:
             await consumer.leave()
 
-    async def _subscribed(self, consumer: ConsumerLoop, window: int) -> AsyncGenerator[TopicMessage, None]:
+    async def _subscribed(self, consumer: ConsumerLoop, window: int) -> AsyncGenerator[TopicMessage]:
         """Yields messages until the subscription ends."""
         await self._flush()
         await self.write(Join(consumer.topic, consumer.group))
@@ -544,7 +544,7 @@ class Topics:
                         if is_stalled:
                             return
                 await receiving
-            except (GeneratorExit, asyncio.CancelledError):
+            except GeneratorExit, asyncio.CancelledError:
                 await unsubscribe()
                 raise
 

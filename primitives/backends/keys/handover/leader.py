@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import islice
 from operator import itemgetter
-from typing import TypeVar
 
 from quorate.cluster.kv.history import event_size, may_concern
 from quorate.cluster.kv.keyvalue import KeyValueMachine
@@ -34,8 +33,7 @@ _LOCK_KEYS = commands.prefix(_PREFIX)
 STEP_BYTES, KEY_COST = 64_000, 1_000
 """The work of one step, and that of handling one key apart from its value, in bytes of values that could be parsed in the same time."""
 
-T = TypeVar("T")
-Work = Generator[int, None, T]
+type Work[T] = Generator[int, None, T]
 """A computation that yields the cost of each part. Two of them must not overlap, which `TurnTracker.submit` ensures."""
 
 Notify = Callable[..., None]

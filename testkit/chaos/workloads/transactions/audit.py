@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from quorate.cluster.client import Client
 from quorate.cluster.client.replicas import check_replicas
 from quorate.errors import QuorateError, Unavailable
-from quorate.tasks import timeout_after
 from quorate.testkit.chaos.workloads.transactions.accounts import ACCOUNT_COUNT, OPENING_BALANCE, Ledger
 from quorate.testkit.chaos.workloads.transactions.ownership import belongs_to, unfinished_of
 from quorate.testkit.checkers.histories.history import Outcome
@@ -81,7 +80,7 @@ class Audit:
         """
         left = "no status query completed"
         try:
-            async with timeout_after(within_s):
+            async with asyncio.timeout(within_s):
                 while left:
                     try:
                         left = await self._left()

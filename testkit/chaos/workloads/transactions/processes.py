@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quorate.errors import Unavailable
-from quorate.tasks import timeout_after
 from quorate.testkit.chaos.workloads.transactions.accounts import BankConfig
 from quorate.testkit.chaos.workloads.transactions.application import LINE_BYTES_MAX
 
@@ -81,7 +80,7 @@ class ApplicationProcess:
         self._pending[id] = reply
         try:
             self._send(json.dumps([id, function, arguments, timeout]))
-            async with timeout_after(reply_timeout):
+            async with asyncio.timeout(reply_timeout):
                 return await reply
         except TimeoutError:
             return None

@@ -87,7 +87,7 @@ class Server:
         try:
             while index := self.framer.handle(data, index, self):
                 pass
-        except (ProtocolError, HyperframeError, hpack.HPACKError):
+        except ProtocolError, HyperframeError, hpack.HPACKError:
             self.found.append("error")
 
     def on_request(self, stream, headers, timeout) -> None:
@@ -160,7 +160,7 @@ def requests_seen_by_plain_h2(data: bytes) -> list[object]:
                 data = data[:3] + b"\x63" + data[4:]
             found += [summary(event, dict(getattr(event, "headers", ()))) for event in server.receive_data(data[:end])]
             data = data[end:]
-    except (ProtocolError, HyperframeError):
+    except ProtocolError, HyperframeError:
         found.append("error")
     return list(filter(None, found))
 

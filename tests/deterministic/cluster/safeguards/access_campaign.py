@@ -55,7 +55,7 @@ class RightsCampaign(UsersCampaign):
             return
         try:
             await say_hello(named.node.opened.network.identity, asked.name, asked.config.peer_address, resolve=resolve)
-        except (BadRequest, OSError):
+        except BadRequest, OSError:
             return
         self.violations.append(f"impostor accepted: {asked.name} welcomed {machine} as {named.name}")
 

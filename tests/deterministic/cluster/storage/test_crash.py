@@ -179,7 +179,7 @@ def test_without_fdatasync_the_same_crashes_lose_acknowledged_writes(tmp_path: P
     for crash_at in range(0, step_count, 5):
         try:
             life(tmp_path / f"{crash_at}", 7, crash_at, Faults(skip_sync=True), tear=False)
-        except (AssertionError, DamagedLog):
+        except AssertionError, DamagedLog:
             caught += 1
 
     assert caught > step_count // 5 // 2

@@ -132,7 +132,7 @@ class QueueWorld(World):
                 self.unsure.discard(job.value)
                 self.done[job.value] += 1
                 self.done_count += 1
-            except (JobLost, ValueError):
+            except JobLost, ValueError:
                 pass
 
     def take(self, job: Job, process: Process) -> None:

@@ -25,7 +25,7 @@ def call(breaker, error=None):
                 raise error
     except BreakerOpen:
         return False
-    except (Exception, Stop):
+    except Exception, Stop:
         pass
     return True
 

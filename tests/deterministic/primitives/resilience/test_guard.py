@@ -158,7 +158,7 @@ def test_a_throttle_admits_about_twice_what_the_server_accepts(clock):
                 sent += 1
                 if rng.random() < 0.9:
                     raise ConnectionError
-        except (ConnectionError, Throttled):
+        except ConnectionError, Throttled:
             pass
     assert sent < 8_000  # Without the throttle, all calls are sent. In equilibrium, it sends about twice as many as are accepted.
     assert 0 < throttle.refused_share < 1

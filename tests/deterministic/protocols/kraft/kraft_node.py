@@ -1,7 +1,6 @@
 """One KRaft node for step-by-step tests, in which the test plays all other nodes."""
 
 from random import Random
-from typing import TypeVar
 
 from quorate.protocols.core import Configuration, Effects, Entry, Kind, Member, Message, NodeId, Note, RequestRefused, Snapshot, Transfer
 from quorate.protocols.kraft import HardState, KRaft, KRaftOptions, Rules
@@ -12,7 +11,6 @@ from quorate.protocols.shared.voting.state import Leader, PreCandidate
 OPTIONS = KRaftOptions(election_ticks=20, heartbeat_ticks=4, fetch_retry_ticks=6, lease_ticks=5, margin_entries=0)
 THREE = Configuration(tuple(Member(f"n{number}", number) for number in (1, 2, 3)))
 AMPLE = OPTIONS.window_bytes
-M = TypeVar("M", bound=Message)
 
 
 def history(*epochs: int) -> list[Entry]:
@@ -81,7 +79,7 @@ class SingleNode:
             self.take()
         return self.outgoing[before:]
 
-    def last(self, kind: type[M]) -> M:
+    def last[M: Message](self, kind: type[M]) -> M:
         return next(message for _, message in reversed(self.outgoing) if isinstance(message, kind))
 
     def follow(self, leader: NodeId = "n2", epoch: int = 1) -> Fetch:

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from dataclasses import replace
 from random import Random
-from typing import TypeVar
 
 import pytest
 
@@ -18,10 +17,8 @@ from quorate.testkit.chaos.schedule import PlannedFault
 from quorate.testkit.engine_simulator.world.schedule import Schedule
 from quorate.testkit.node_simulator.loop import SimulatedLoop
 
-T = TypeVar("T")
 
-
-def in_virtual_time(work: Coroutine[object, object, T]) -> T:
+def in_virtual_time[T](work: Coroutine[object, object, T]) -> T:
     loop = SimulatedLoop(Schedule(Random(1)))  # type: ignore[abstract]
     try:
         return loop.run_until_complete(work)

@@ -4,7 +4,6 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from errno import EIO
 from math import inf
-from typing import TypeVar
 
 import pytest
 
@@ -22,8 +21,6 @@ from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
 
-T = TypeVar("T")
-
 PATIENCE_S = 10
 POWER_CUT_SEEDS = range(1, 6)
 """The seed decides which unsynced sectors reach the disk anyway."""
@@ -40,7 +37,7 @@ class Witness:
         self.client = RecordedClient(client, recorder)
         self._cluster = cluster
 
-    def run(self, work: Coroutine[object, object, T]) -> T:
+    def run[T](self, work: Coroutine[object, object, T]) -> T:
         return self._cluster.run(self.process.spawn(work))
 
     def put(self, value: str) -> None:

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from random import Random
-from typing import TypeVar
 
 import pytest
 
@@ -18,8 +17,6 @@ from quorate.transactions.client.keys import GroupKeys
 from quorate.transactions.errors import Closed, NoTransaction, Outcome, RolledBack
 from quorate.transactions.records import GROUP
 
-T = TypeVar("T")
-
 
 class Program:
     """A process with a Coordinator and the keys of two groups."""
@@ -32,7 +29,7 @@ class Program:
         self.tx = Coordinator(self.client, make_id=lambda size: rng.randbytes(size).hex())
         self.orders, self.stock = self.tx.keys("g1"), self.tx.keys("g2")
 
-    def run(self, work: Callable[["Program"], Awaitable[T]]) -> T:
+    def run[T](self, work: Callable[["Program"], Awaitable[T]]) -> T:
         async def entered() -> T:
             async with self.tx:
                 return await work(self)
@@ -204,7 +201,7 @@ def test_a_transaction_needs_one_task_for_its_commit_and_two_for_each_group(prog
             await program.orders.put("cheap", "1")
             await program.stock.put("cheap", "1")
 
-    def counting(name: str, function: Callable[..., T]) -> Callable[..., T]:
+    def counting[T](name: str, function: Callable[..., T]) -> Callable[..., T]:
         def counted(*arguments: object, **options: object) -> T:
             if current.get() is not None or name == "timeout":
                 created.append(name)

@@ -198,7 +198,7 @@ async def test_the_server_never_sees_the_transaction_of_a_request(shop):
 
 
 async def leave_a_cancellation_count() -> None:
-    """Does what a TaskGroup does to its parent before Python 3.13 if one of its tasks fails."""
+    """Cancels the current task and catches the error without calling `uncancel`."""
     asyncio.current_task().cancel()
     with suppress(asyncio.CancelledError):
         await asyncio.sleep(1)

@@ -169,11 +169,11 @@ async def test_a_step_that_awaits_a_cancelled_task_has_failed_and_is_retried(sho
     assert ["book", "book"] == shop.calls
 
 
-async def catch_a_failed_task_group():
-    """Before Python 3.13, this leaves the task with a cancellation that was never withdrawn."""
-    with suppress(ExceptionGroup):
-        async with asyncio.TaskGroup() as group:
-            group.create_task(fail(OSError("down")))
+async def leave_a_cancellation_count():
+    """Cancels the current task and catches the error without calling `uncancel`."""
+    asyncio.current_task().cancel()
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(0)
 
 
 async def cancel_own_task():
@@ -188,7 +188,7 @@ async def cancel_own_task():
 )
 @with_steps(attempts=2, timeout=2)
 async def test_a_cancellation_inside_a_durable_step_is_not_taken_for_a_shutdown(shop, ending, text):
-    shop.step = in_turn(lambda _: catch_a_failed_task_group(), lambda _: ending())
+    shop.step = in_turn(lambda _: leave_a_cancellation_count(), lambda _: ending())
 
     with pytest.raises(RolledBack, match=text):
         await (await shop.start(lambda _: shop.book())).result(timeout=10)

@@ -48,7 +48,7 @@ async def main(url: str, *, sells: bool) -> None:
                 await outbox.send(session, "orders", order, key=str(os.getpid()))
                 if number % 7 == 0:
                     await session.rollback()
-        except (SQLAlchemyError, QuorateError, OSError):
+        except SQLAlchemyError, QuorateError, OSError:
             await asyncio.sleep(AGAIN_S)
 
 

@@ -420,7 +420,7 @@ def test_a_publisher_replaces_its_producer_on_one_event_loop_after_another(kafka
 
 @pytest.mark.parametrize(("scenario", "senders"), [("fork", [b"before", b"child", b"after"]), ("gevent", [b"before", b"after"])])
 def test_a_program_publishes_and_exits(kafka: MockKafka, scenario: str, senders: list[bytes]) -> None:
-    # From version 3.12, Python warns about a fork in a process with threads, which one scenario makes on purpose.
+    # Python warns about a fork in a process with threads, which one scenario makes on purpose.
     command = [sys.executable, "-Wignore:This process", str(Path(__file__).with_name("kafka_program.py")), scenario, kafka.servers]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, start_new_session=True) as program:
         try:

@@ -105,7 +105,7 @@ class OtherSide:
 def _clear_openssl_errors() -> None:
     """Empties the thread's OpenSSL error queue, as a rejected cipher list does.
 
-    Python 3.14 and 3.15 leave the BrokenPipeError of an SSLSocket in that queue, and then raise it again for healthy connections.
+    Python leaves the BrokenPipeError of an SSLSocket in that queue, and then raises it again for healthy connections.
     """
     with suppress(ssl.SSLError):
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers("unknown")

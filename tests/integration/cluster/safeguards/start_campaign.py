@@ -67,6 +67,6 @@ def _start(case: Case, directory: Path) -> str:
             insecure=case.insecure,
         )
         security.check_start(config)
-    except (ValidationError, ConfigError):
+    except ValidationError, ConfigError:
         return "refused"
     return "warned" if security.exposure(config) else "started"

@@ -283,8 +283,7 @@ def test_a_limit_that_expires_during_a_row_lock_request_does_not_fail_later_tran
     assert (Outcome.ROLLED_BACK, 102) == (tx.outcome, store.balances()[0])
 
 
-def test_an_exit_method_that_was_never_called_does_not_end_a_transaction(coordinator: Coordinator, monkeypatch) -> None:
-    monkeypatch.setattr("quorate.sync.bridge.statements.MAY_SKIP_EXIT", False)
+def test_an_exit_method_that_was_never_called_does_not_end_a_transaction(coordinator: Coordinator) -> None:
     tx = coordinator.begin()
     method = tx.__exit__
     tx.__enter__()

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 import pytest
 import toxiproxy
@@ -17,8 +16,6 @@ from tests.support.waiting import until
 
 __all__ = ["api", "timing"]
 
-T = TypeVar("T")
-
 
 @pytest.fixture(autouse=True)
 def _client_uses_the_proxy(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,7 +24,7 @@ def _client_uses_the_proxy(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(APIConsumer, "port", int(port))
 
 
-async def aside(work: Callable[[], T]) -> T:
+async def aside[T](work: Callable[[], T]) -> T:
     """Runs a call in a thread, because the client blocks and the proxy runs on this event loop."""
     return await asyncio.to_thread(work)
 

@@ -8,7 +8,6 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import TypeVar
 
 from msgpack import unpackb
 
@@ -25,8 +24,6 @@ from tests.support.ports import reserved_port
 
 STEPS_MAX = 3_000
 """Steps of 10 ms that `finish` lets pass: half a minute of the client's time."""
-
-T = TypeVar("T")
 
 
 class FakeNode:
@@ -315,7 +312,7 @@ class FakeCluster:
         client = self.client(**options)
         return await self.finish(client.start())
 
-    async def finish(self, work: Awaitable[T]) -> T:
+    async def finish[T](self, work: Awaitable[T]) -> T:
         """Let time pass until `work` is done."""
         task = asyncio.ensure_future(work)
         for _ in range(STEPS_MAX):

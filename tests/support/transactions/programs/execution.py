@@ -1,7 +1,6 @@
 """Runs one program, and writes what the program observes to the journal."""
 
 import asyncio
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
 from typing import Protocol
@@ -137,17 +136,9 @@ class AsyncRun(Run):
         await asyncio.gather(*map(self.spawn, functions))
 
     async def task_group(self, *functions: Callable) -> None:
-        task = asyncio.current_task()
-        earlier_count = task.cancelling()
-        try:
-            async with asyncio.TaskGroup() as group:
-                for function in functions:
-                    group.create_task(function())
-        except ExceptionGroup:
-            # An older TaskGroup does not withdraw its own cancellation, so every enclosing timeout would raise CancelledError.
-            if sys.version_info < (3, 13) and task.cancelling() > earlier_count:
-                task.uncancel()
-            raise
+        async with asyncio.TaskGroup() as group:
+            for function in functions:
+                group.create_task(function())
 
     async def in_thread(self, function: Callable) -> None:
         # A thread keeps running if the task that awaits it is cancelled.

@@ -5,12 +5,12 @@ import logging
 from argparse import ArgumentParser
 from dataclasses import dataclass
 
-from quorate.testkit.seed_runner.generator import Generator, Run, option
+from quorate.testkit.seed_runner.generator import Generator, option
 from tests.support.generators import parser_of
 
 
 @dataclass
-class ProgramGenerator(Generator[Run]):
+class ProgramGenerator[Run](Generator[Run]):
     logs: bool = option(False, "print the warnings of Quorate and SQLAlchemy")
     journal: bool = option(False, "add to each description what the program has observed")
 

@@ -9,7 +9,6 @@ from contextvars import Context
 from inspect import CORO_CREATED, getcoroutinestate
 from random import Random
 from types import AsyncGeneratorType, CoroutineType
-from typing import TypeVar
 from unittest.mock import patch
 
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
@@ -20,8 +19,6 @@ from quorate.transactions import Coordinator
 from quorate.transactions.sql.urls import DIALECTS
 from quorate.transactions.topics.client.topics import Topics
 from tests.support.transactions.programs.simulated.database import Connection, Server, SimulatedDialect, engine_for
-
-W = TypeVar("W")
 
 
 class ServiceProcess:
@@ -52,7 +49,7 @@ class ServiceProcess:
 
 
 @contextmanager
-def simulation(make_world: Callable[[SimulatedCluster], W], seed: int, settings: RunSettings) -> Iterator[W]:
+def simulation[W](make_world: Callable[[SimulatedCluster], W], seed: int, settings: RunSettings) -> Iterator[W]:
     with ExitStack() as stack:
         world = make_world(_start(stack, seed, settings))
         try:

@@ -47,15 +47,11 @@ def signal_names(step: Step, step_index: int, round_index: int) -> list[str]:
     return [f"{('paid', 'returned')[(round_index + index) % 2]} {step_index}" for index in range(RECEIVED_COUNT)]
 
 
-async def _catch_a_failed_task_group() -> None:
-    """Before Python 3.13, this leaves the task with a cancellation that was never withdrawn."""
-
-    async def fail() -> None:
-        raise OSError("down")
-
-    with suppress(ExceptionGroup):
-        async with asyncio.TaskGroup() as group:
-            group.create_task(fail())
+async def _leave_a_cancellation_count() -> None:
+    """Cancels the current task and catches the error without calling `uncancel`."""
+    asyncio.current_task().cancel()
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(0)
 
 
 class Member(ServiceProcess):
@@ -166,7 +162,7 @@ class Member(ServiceProcess):
             if flaw is not Flaw.REFUSES:
                 self.record(run, position, What.EFFECT, value)
             if flaw is Flaw.HANGS and step.attempts:
-                await _catch_a_failed_task_group()
+                await _leave_a_cancellation_count()
             await asyncio.sleep(FOR_EVER_S if flaw is Flaw.HANGS else step.seconds)
             if flaw in (Flaw.CRASHES, Flaw.KILLS):
                 await self._world.crash(self, run, position)
