@@ -11,6 +11,7 @@ from quorate.cli.exits import HintedError, UsageError
 from quorate.cli.invocation import TIMEOUT_S, Invocation
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import QuorateError, Unavailable
+from quorate.inputs.signatures import signature_of
 
 CONSISTENCIES = {"linearizable": Consistency.LINEARIZABLE, "leader": Consistency.LEADER, "local": Consistency.LOCAL}
 
@@ -160,7 +161,7 @@ def common_options[**P](
                 raise HintedError(error, hint, context.obj.addressed) from None
 
         # Typer derives the options of a command from its signature and its annotations.
-        _, *own = inspect.signature(function).parameters.values()
+        _, *own = signature_of(function).parameters.values()
         parameters = [inspect.Parameter("context", kind, annotation=typer.Context), *own, *added]
         vars(command)["__signature__"] = inspect.Signature(parameters)
         annotations = command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}

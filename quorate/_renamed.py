@@ -12,6 +12,8 @@ from itertools import takewhile
 from operator import attrgetter
 from typing import Any
 
+from quorate.inputs.signatures import signature_of
+
 _MEMBERSHIP_CHANGES = {
     "Change": "MembershipChange",
     "Move": "MoveMember",
@@ -166,7 +168,7 @@ def renamed_arguments[**P, T](function: Callable[P, T]) -> Callable[P, T]:
             keywords[renamed[old]] = keywords.pop(old)
         return function(*arguments, **keywords)
 
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     old_parameters = [signature.parameters[new].replace(name=old) for old, new in renamed.items()]
     vars(wrapper)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), *old_parameters])
     return wrapper

@@ -21,6 +21,7 @@ from quorate.cluster.client import Client, connect
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import BadRequest
 from quorate.inputs.arguments import check_numbers
+from quorate.inputs.signatures import signature_of
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.django_internals import is_testing
 from quorate.transactions.outbox.publisher import Publish, Publisher
@@ -149,7 +150,7 @@ class Configuration:
         is_class = inspect.isclass(target)
         usage = "OPTIONS holds the arguments of the class" if is_class else "A function is called as publish(topic, message, **OPTIONS)"
         with _explaining(f"{where} cannot be called", usage, TypeError):
-            inspect.signature(target).bind(*(() if is_class else ("topic", "message")), **options)
+            signature_of(target).bind(*(() if is_class else ("topic", "message")), **options)
         call = partial(target, **options)
         return call if is_class else lambda: call
 

@@ -1,6 +1,5 @@
 """The synchronous lock backends, and the translation of an `on` argument to its asyncio counterpart."""
 
-import inspect
 from collections.abc import Callable
 from functools import partial
 from importlib.util import find_spec
@@ -9,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 from quorate.clock import Timing
 from quorate.errors import BadRequest
+from quorate.inputs.signatures import signature_of
 from quorate.primitives.backends import interface as aio
 from quorate.primitives.backends import memory
 from quorate.primitives.backends.interface import LockRequest
@@ -161,7 +161,7 @@ def _asyncio_client(client: Any) -> Any:
     for name in filter(pool.connection_kwargs.get, UNSUPPORTED_REDIS_SETTINGS):
         raise BadRequest(f"RedisBackend does not support a synchronous client with `{name}`; pass a client without that setting")
     kind = getattr(redis.asyncio, pool.connection_class.__name__)
-    known = {name for base in kind.__mro__ for name in inspect.signature(base.__init__).parameters}
+    known = {name for base in kind.__mro__ for name in signature_of(base.__init__).parameters}
     # The remaining settings are objects, such as retry policies, that work only with synchronous connections.
     settings = {
         name: value

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from quorate.errors import BadRequest
+from quorate.inputs.signatures import signature_of
 from quorate.logs import warn_once
 from quorate.primitives.decorators import Function, PerCallPolicy, Policy, name_of
 
@@ -83,7 +84,7 @@ def _accepts(signature: inspect.Signature, /, *args: object, **kwargs: object) -
 def _signature_of(function: Function) -> inspect.Signature:
     # Django's `method_decorator` passes a bound partial object, whose `__wrapped__` is the method that still expects `self`.
     inner = inspect.unwrap(function, stop=lambda each: isinstance(each, partial) or inspect.ismethod(each))
-    return inspect.signature(partial(inner.func, *inner.args, **inner.keywords) if isinstance(inner, partial) else function)
+    return signature_of(partial(inner.func, *inner.args, **inner.keywords) if isinstance(inner, partial) else function)
 
 
 def warn_of_placeholders(name: str) -> None:

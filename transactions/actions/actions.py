@@ -20,6 +20,7 @@ from contextvars import ContextVar
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, add_note, recreated
 from quorate.inputs.arguments import advise, require
+from quorate.inputs.signatures import signature_of
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
 from quorate.tasks import cancellation_count
@@ -501,7 +502,7 @@ class TccAction[**P, T](CompensableAction[P, T]):
 
 def _parameters(function: Handler) -> Mapping[str, inspect.Parameter]:
     with suppress(TypeError, ValueError):  # Some built-in functions have no signature.
-        return inspect.signature(function).parameters
+        return signature_of(function).parameters
     return {}
 
 

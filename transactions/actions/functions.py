@@ -15,6 +15,7 @@ from typing import Any, cast
 
 from quorate.errors import BadRequest
 from quorate.inputs.arguments import advise
+from quorate.inputs.signatures import signature_of
 from quorate.interruptions import TIMER_SIGNALS, InterruptionWatch
 from quorate.loops import is_missing_loop_error, needs_event_loop
 
@@ -179,7 +180,7 @@ def as_function[T](function: Callable[..., Awaitable[T]] | Callable[..., T], *, 
 
 def _binding_error(function: Callable[..., object], argument_count: int, keywords: Collection[str], *, follow_wrapped: bool) -> str:
     try:
-        signature = inspect.signature(function, follow_wrapped=follow_wrapped)
+        signature = signature_of(function, follow_wrapped=follow_wrapped)
     except TypeError, ValueError:  # Some built-in functions have no signature.
         return ""
     try:

@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Self, cast, overload
 
 from quorate.errors import BadRequest, WrongStatement
+from quorate.inputs.signatures import signature_of
 from quorate.primitives.blocks import Blocks, is_entered_by_generator
 from quorate.primitives.decorators import ASYNC_KINDS, BlockPolicy, Policy, kind_of, name_of
 from quorate.sync.bridge.calls import Block, clean_up, run, run_on_loop, without_await
@@ -129,7 +130,7 @@ def documented_like[F: Callable[..., object]](original: Callable[..., object]) -
 
 def like(method: Callable[..., object], wrapper: Callable[..., object], returns: object = None) -> Any:
     # `functools.wraps` would set `__wrapped__`, from which decorators and frameworks conclude that the method must be awaited.
-    signature = inspect.signature(method)
+    signature = signature_of(method)
     vars(wrapper)["__signature__"] = signature if returns is None else signature.replace(return_annotation=returns)
     wrapper.__annotations__ = {}  # Documentation tools would prefer the wrapper's own annotations to those of the signature.
     wrapper.__name__, wrapper.__qualname__ = method.__name__, method.__qualname__
@@ -163,7 +164,7 @@ def iterating[T, **P, V](method: Callable[Concatenate[T, P], AsyncIterator[V]]) 
     def wrapper(self: Wrapper[T], /, *args: object, **kwargs: object) -> object:
         return iterate(lambda: getattr(self._inner, name)(*args, **kwargs))
 
-    returns = cast(Any, Generator)[inspect.signature(method).return_annotation.__args__[0], None, None]
+    returns = cast(Any, Generator)[signature_of(method).return_annotation.__args__[0], None, None]
     return cast("Callable[Concatenate[Wrapper[T], P], Generator[V]]", like(method, wrapper, returns))
 
 

@@ -1,7 +1,6 @@
 """Scenario verbs for processes and clocks: starting a cluster, advancing time, elections, crashes, restarts and pauses."""
 
-from inspect import signature
-
+from quorate.inputs.signatures import signature_of
 from quorate.protocols.core import NodeId
 from quorate.testkit.engine_simulator.scenario.context import CommandError, ScenarioContext
 from quorate.testkit.engine_simulator.scenario.language import Arguments, number, verb
@@ -33,7 +32,7 @@ def cluster(context: ScenarioContext, arguments: Arguments) -> None:
     for word in arguments.rest():
         key, equals, figure = word.partition("=")
         name, dot, option = key.rpartition(".")
-        known = list(signature(context.engine.configure).parameters)
+        known = list(signature_of(context.engine.configure).parameters)
         if not equals or option not in known:
             raise CommandError(f"expected option=value, got {word!r}; the options of {context.engine.name} are {' '.join(known) or 'none'}")
         (own.setdefault(name, {}) if dot else every)[option] = number(figure, option, least=-1)

@@ -1,5 +1,6 @@
 """The system checks, and objects that follow the settings."""
 
+from typing import TYPE_CHECKING
 from unittest import mock
 
 from django.conf import settings
@@ -15,6 +16,14 @@ from quorate.django.engines import engine_for
 from quorate.sync import BadRequest, Busy, Lock
 from quorate.sync.transactions.lifetime import State
 from tests.support.waiting import wait_until
+
+if TYPE_CHECKING:
+    from decimal import Decimal
+
+
+def publish_without_topic(message: Decimal) -> None:
+    """Its annotation cannot be evaluated."""
+
 
 NOWHERE = "127.0.0.1:1"
 INVALID = [
@@ -34,6 +43,7 @@ INVALID = [
     ({"OUTBOX": {"PUBLISHER": 7}}, "is not a publisher", "function"),
     ({"OUTBOX": {"PUBLISHER": "quorate.transactions.RabbitMQ"}}, "'url'", "OPTIONS"),
     ({"OUTBOX": {"PUBLISHER": lambda message: None}}, "cannot be called", "publish(topic, message"),
+    ({"OUTBOX": {"PUBLISHER": publish_without_topic}}, "cannot be called", "publish(topic, message"),
     ({"OUTBOX": {"ATTEMPTS": 0}}, "positive integer, got 0", "20"),
     ({"OUTBOX": {"LEASE": float("inf")}}, "positive number of seconds", "60"),
     ({"DATABASES": {"default": {"URL": {"NAME": "shop"}}}}, "must be a URL", "without parsing"),
