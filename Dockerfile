@@ -3,12 +3,9 @@
 # The option --build-arg COMPILED=true selects the compiled build.
 
 # The wheel is built in a stage of its own, so the final image has no C compiler.
-FROM python:3.11-slim-bookworm AS wheel
+FROM python:3.15-slim-bookworm AS wheel
 ARG COMPILED=false
-# The official image has Python's headers. A base image with Debian's Python needs a package for them.
-RUN if [ "$COMPILED" = true ]; then \
-      apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev $([ -e /usr/bin/python3 ] && echo python3-dev); \
-    fi
+RUN if [ "$COMPILED" = true ]; then apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev; fi
 
 WORKDIR /build
 COPY . ./
@@ -17,7 +14,7 @@ RUN cp --remove-destination docs/operations/runbooks.md cluster/dashboard/templa
  && install -D --mode=644 docker-compose.proxy.toml /etc/quorate/proxy.toml \
  && pip wheel --disable-pip-version-check --no-cache-dir --no-deps --wheel-dir wheel --config-settings compiled="$COMPILED" .
 
-FROM python:3.11-slim-bookworm
+FROM python:3.15-slim-bookworm
 
 # The node runs as an unprivileged user who owns only the data directories. A named volume inherits this owner.
 # The Compose files keep the data of each engine in /engines/ENGINE, which for the default engine leads to /data.

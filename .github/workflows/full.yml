@@ -57,7 +57,7 @@ jobs:
           sudo chown -R root:root .
           docker run --rm --init --privileged --volume /var/lib/docker \
             --volume "$RUNNER_TEMP/bin/micromamba:/usr/local/bin/micromamba:ro" \
-            --volume "$PWD:/quorate" --workdir /quorate debian:12 ${{ matrix.script }} ${AREA:+"$AREA"}
+            --volume "$PWD:/quorate" --workdir /quorate python:3.15-slim-bookworm ${{ matrix.script }} ${AREA:+"$AREA"}
       - uses: actions/upload-artifact@v4
         if: ${{ !cancelled() }}
         with:

@@ -16,7 +16,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     container:
-      image: debian:12
+      image: python:3.15-slim-bookworm
       options: --init # Tests kill processes and wait until they are gone, so something has to reap orphans.
     steps:
       - name: Install git, without which the checkout has no history

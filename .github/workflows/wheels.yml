@@ -17,7 +17,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Build the sdist, and the pure wheel from it
         run: pipx run build
       - name: Test the wheel
@@ -40,7 +40,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - name: Build and test a wheel for each Python, as [tool.cibuildwheel] in pyproject.toml says
         run: |
           pip install cibuildwheel==4.4.0

@@ -42,9 +42,6 @@ def atomic_transactions() -> list["_Transaction"]:
     connections = getattr(sys.modules.get("django.db"), "connections", None)
     if connections is None or not django.conf.settings.configured:
         return []
-    if django.VERSION < (4, 1):
-        warn_once("a lock is released before an enclosing atomic block commits, because Django is too old; upgrade it to 4.2 or later")
-        return []
     return [
         vars(each).get("_quorate_transaction") or _Transaction(each)
         for each in connections.all(initialized_only=True)

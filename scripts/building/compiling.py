@@ -111,7 +111,7 @@ def require_tools(compiler_requirement: str) -> None:
         problem = error.stderr.strip() or f"exit code {error.returncode}"
     sys.exit(
         f"error: the compiled build needs a C compiler and Python's headers, but `{compiler}` failed: {problem}\n"
-        "Install them (Debian: apt-get install gcc libc6-dev python3-dev; macOS: xcode-select --install), or omit compiled=true."
+        "Install them (Debian: apt-get install gcc libc6-dev; macOS: xcode-select --install), or omit compiled=true."
     )
 
 

@@ -216,6 +216,19 @@ def test_the_environment_script_needs_neither_flock_nor_sha256sum(tmp_path: Path
     assert "installed\n" == (tmp_path / "log").read_text()
 
 
+def test_the_environment_script_leaves_an_active_environment_with_an_older_python_alone(tmp_path: Path) -> None:
+    python = tmp_path / "bin/python"
+    python.parent.mkdir()
+    python.write_text(source := '#!/bin/sh\n[ "$1" = --version ] && echo Python 3.11.2\n')
+    python.chmod(0o755)
+
+    environment = {**os.environ, "VIRTUAL_ENV": str(tmp_path)}
+    done = subprocess.run([ROOT / "scripts/environment"], env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
+
+    assert (1, True) == (done.returncode, "has Python 3.11.2, but 3.15 or newer is needed" in done.stderr), done.stderr
+    assert source == python.read_text()
+
+
 def test_a_checkout_without_symbolic_links_builds_a_wheel_that_works(windows: Imitation, tmp_path: Path) -> None:
     source = tmp_path / "source"
     for path in tracked():

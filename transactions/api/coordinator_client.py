@@ -566,10 +566,7 @@ class Coordinator:
         return aiohttp_server(self)
 
     aiohttp_client = staticmethod(aiohttp_client)
-    """The aiohttp client middleware that propagates the current transaction: `ClientSession(middlewares=[coordinator.aiohttp_client])`.
-
-    It requires aiohttp 3.12 or later.
-    """
+    """The aiohttp client middleware that propagates the current transaction: `ClientSession(middlewares=[coordinator.aiohttp_client])`."""
     httpx = HTTPX
     """The httpx event hooks that propagate the current transaction: `httpx.AsyncClient(event_hooks=coordinator.httpx)`.
 

@@ -1,5 +1,5 @@
 # PostgreSQL, MariaDB and RabbitMQ from Debian's packages, with the databases already created. docker-compose.yml selects the server to run.
-FROM python:3.11-slim-bookworm
+FROM python:3.15-slim-bookworm
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends mariadb-server postgresql rabbitmq-server \
  && rm -rf /var/lib/apt/lists/*

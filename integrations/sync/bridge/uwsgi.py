@@ -68,8 +68,6 @@ class _PausingSelector(DefaultSelector):
 
 def new_loop(is_idle: Callable[[], bool]) -> BridgeLoop:
     """Returns the event loop that this process needs, and warns about unsuitable options of uWSGI."""
-    if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
-        warn_once("uWSGI pauses Quorate's thread between requests, which delays releases and renewals; pass --enable-threads")
     if not _forks_unsafely():
         return BridgeLoop()
     warn_once("Quorate was called before uWSGI forked, and a thread can make a worker hang; pass --py-call-uwsgi-fork-hooks or --lazy-apps")

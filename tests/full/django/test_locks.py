@@ -2,7 +2,6 @@
 
 import os
 
-import django
 import pytest
 
 from tests.support.databases import mariadb, mysql, postgresql
@@ -65,7 +64,6 @@ def test_a_declaration_does_not_connect_and_missing_tables_ask_for_a_migration(p
     project.python(JOB + "Lock('a', on=backend)")
 
 
-@pytest.mark.skipif(django.VERSION < (5, 1), reason="Django has had a connection pool since version 5.1")
 @only("postgresql")
 def test_the_backend_does_not_use_the_pool_of_django(project: Project) -> None:
     project.manage("migrate")

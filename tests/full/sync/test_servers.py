@@ -1,7 +1,6 @@
 """Locks and queues under real WSGI servers and job queues. gunicorn and Celery are in test_framework_guides.py."""
 
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -28,15 +27,14 @@ __all__ = ["cluster", "name", "redis_server", "site"]
 
 COUNT = 40
 MODULES = Path("/usr/lib/apache2/modules")
+MOD_WSGI = Path.home() / ".cache/quorate/mod-wsgi/mod_wsgi/server"
 IMPORT_CALL = pytest.mark.parametrize("call", ["", "yes"], ids=["declared at import", "called at import"])
 
 
 @pytest.fixture
 def serve(tmp_path, cluster, site, name):
     """Returns a function that starts a server, in a directory that has the application as the module `app`."""
-    # Debian's uWSGI and mod_wsgi embed the system's interpreter, which does not know this environment.
-    paths = f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n"
-    (tmp_path / "app.py").write_text(paths + (ROOT / "tests/support/sync/served.py").read_text())
+    (tmp_path / "app.py").write_text((ROOT / "tests/support/sync/served.py").read_text())
     site.on.put(name, "0")
     with ExitStack() as running:
 
@@ -71,25 +69,24 @@ def send_requests(port):
 
 
 @IMPORT_CALL
-@pytest.mark.parametrize("options", ["", "--enable-threads", "--threads 2", "--enable-threads --max-requests 3 --min-worker-lifetime 0"])
+@pytest.mark.parametrize("options", ["", "--threads 2", "--max-requests 3 --min-worker-lifetime 0"])
 def test_the_workers_of_uwsgi_exclude_each_other(serve, site, name, options, call, capfd):
-    uwsgi, port = shutil.which("uwsgi_python3") or pytest.skip("install uwsgi-plugin-python3"), reserved_port()
+    uwsgi, port = Path(sysconfig.get_path("scripts"), "pyuwsgi"), reserved_port()
     serve(uwsgi, *f"--http-socket 127.0.0.1:{port} --master --processes 4 --wsgi-file app.py {options}".split(), call=call)
     send_requests(port)
     assert check_increments(site, name) > 1
-    log = capfd.readouterr().err
-    assert (not options, bool(call)) == ("pauses Quorate's thread" in log, "before uWSGI forked" in log)
+    assert bool(call) == ("before uWSGI forked" in capfd.readouterr().err)
 
 
 @pytest.mark.parametrize("interpreter", ["%{GLOBAL}", "%{RESOURCE}"])
 def test_the_processes_of_mod_wsgi_exclude_each_other(serve, site, name, tmp_path, interpreter):
-    if not (MODULES / "mod_wsgi.so").exists():
-        pytest.skip("install apache2-bin and libapache2-mod-wsgi-py3")
+    module = next(MOD_WSGI.glob("*.so"), None) or pytest.skip("mod_wsgi is not built; run `.ci/full sync`")
     port = reserved_port()
     (tmp_path / "httpd.conf").write_text(f"""
         LoadModule mpm_prefork_module {MODULES}/mod_mpm_prefork.so
         LoadModule authz_core_module {MODULES}/mod_authz_core.so
-        LoadModule wsgi_module {MODULES}/mod_wsgi.so
+        LoadModule wsgi_module {module}
+        WSGIPythonHome {sys.prefix}
         ServerName localhost
         Listen 127.0.0.1:{port}
         PidFile httpd.pid

@@ -1,6 +1,5 @@
 """The rate limit decorator on every form of asynchronous view. This module is also its own URL configuration."""
 
-import django
 from asgiref.sync import async_to_sync
 from django.db.transaction import non_atomic_requests
 from django.http import HttpResponse
@@ -44,8 +43,6 @@ VIEWS = {
     "async-key": limit("async-key", async_key)(function),
     "sync-view": limit("sync-view", async_key)(lambda _: HttpResponse()),
 }
-if django.VERSION < (5, 2):  # Its `method_decorator` turns an asynchronous method into a synchronous one, whatever the decorator is.
-    del VIEWS["get"]
 urlpatterns = [path(name, non_atomic_requests(view)) for name, view in VIEWS.items()]
 
 
