@@ -26,11 +26,19 @@ def traefik_program() -> str:
 
 
 def python_clients() -> Path:
-    """Returns the directory with Patroni, etcd3gw, etcd-client-py and their dependencies."""
+    """Returns the directory with Patroni, etcd3gw and their dependencies."""
     directory = CACHE / "etcd-clients"
-    if not (directory / "etcd_client").exists():
-        pytest.skip(f"etcd's clients are missing: pip install --target {directory} 'patroni[etcd3]' psycopg2-binary etcd3gw etcd-client-py")
+    if not (directory / "etcd3gw").exists():
+        pytest.skip(f"etcd's clients are missing: pip install --target {directory} 'patroni[etcd3]' psycopg2-binary etcd3gw")
     return directory
+
+
+def python_with_rust_client() -> Path:
+    """Returns an interpreter that has etcd-client-py, the binding of Rust's client."""
+    python = CACHE / "etcd-rust-client/bin/python"
+    if not python.exists():
+        pytest.skip("etcd-client-py is missing; run `.ci/full cluster/etcd`")
+    return python
 
 
 @pytest.fixture

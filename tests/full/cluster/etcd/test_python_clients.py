@@ -1,13 +1,14 @@
 """Keys, transactions, watches, leases and locks through aetcd (gRPC), etcd3gw (JSON) and Rust's client, on a real etcd and on our port."""
 
 import asyncio
+import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
 
 import aetcd
 import pytest
 
-from tests.support.etcd.third_party import address, python_clients
+from tests.support.etcd.third_party import address, python_clients, python_with_rust_client
 from tests.support.waiting import PATIENCE_S, until, wait_until
 
 __all__ = ["address"]
@@ -106,13 +107,26 @@ def test_a_lock_of_etcd3gw_excludes_another_until_it_expires(gateway) -> None:
     assert [False, True] == [first.is_acquired(), second.is_acquired()]
 
 
-async def test_the_rust_client_stores_values_of_any_size(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "path", [*sys.path, str(python_clients())])
-    from etcd_client import Client
+RUST_CLIENT = """
+import asyncio, sys
+from etcd_client import Client
 
-    async with asyncio.timeout(PATIENCE_S), Client([f"http://{address}"]).connect() as client:
-        for size_bytes in 1_000, *range(65_515, 65_525), 100_000, 1_400_000:
+async def main():
+    async with Client([sys.argv[1]]).connect() as client:
+        for size_bytes in map(int, sys.argv[2:]):
             await client.put(b"rust", bytes(size_bytes))
-            assert size_bytes == len(await client.get(b"rust"))
+            print(len(await client.get(b"rust")))
         await client.delete(b"rust")
-        assert await client.get(b"rust") is None
+        print(await client.get(b"rust"))
+
+asyncio.run(main())
+"""
+
+
+def test_the_rust_client_stores_values_of_any_size(address: str) -> None:
+    sizes = [str(size_bytes) for size_bytes in (1_000, *range(65_515, 65_525), 100_000, 1_400_000)]
+    command = [python_with_rust_client(), "-I", "-c", RUST_CLIENT, f"http://{address}", *sizes]
+
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
+
+    assert [*sizes, "None"] == done.stdout.split(), done.stderr
