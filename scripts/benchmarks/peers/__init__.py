@@ -28,15 +28,15 @@ PACKAGES = {
     "redis": ("redis-server", "golang-go"),
 }
 # The versions are pinned so that later runs compare with the same clients.
-PYTHON_CLIENTS = ("aetcd==1.0.0", "grpcio==1.85.1", "protobuf==7.36.2", "kazoo==2.11.0", "redis==8.1.0", "hiredis>=3", "uvloop>=0.19")
+PYTHON_CLIENTS = ("aetcd==1.0.0", "grpcio==1.86.1", "protobuf==7.37.1", "kazoo==2.11.0", "redis==8.2.1", "hiredis>=3", "uvloop>=0.19")
 LOCAL_LIBRARIES = (  # The libraries for scripts/bench local. Quorate itself needs the last two.
     "aiobreaker==1.2.0",
     "aiolimiter==1.3.0",
-    "circuitbreaker==2.1.3",
+    "circuitbreaker==2.3.0",
     "hyx==0.0.2",
     "ketama==0.1.1",  # Requires a C compiler.
     "limits==5.8.0",
-    "pyrate-limiter==4.6.0",
+    "pyrate-limiter==4.8.0",
     "purgatory==3.0.1",
     "throttled-py==3.5.0",
     "uhashring==2.5",

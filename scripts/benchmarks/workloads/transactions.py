@@ -83,7 +83,7 @@ from quorate.transactions.records import GROUP, Branch, BranchState, Mode
 ACCOUNTS = 10_000
 """The number of accounts. It is large enough that two transactions rarely contend for a row."""
 IMAGE = text("SELECT id, balance, held FROM account WHERE id = :account FOR UPDATE")
-DBOS = ("dbos==3.4.0",)
+DBOS = ("dbos==3.9.0",)
 """The version is pinned so that later runs compare with the same release."""
 DBOS_START_TIMEOUT_S = 60.0
 COMPARED = (
