@@ -197,7 +197,7 @@ class AsyncBlockFactory[R](BlockPolicy):
     def __repr__(self) -> str:
         return self._name
 
-    __enter__ = __exit__ = NEEDS_ASYNC_WITH
+    __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> R:
         async with AsyncExitStack() as entered:

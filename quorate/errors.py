@@ -223,8 +223,9 @@ def from_wire(body: object) -> QuorateError:
 
 
 class WrongStatement:
-    """A stand-in for a method of `with` or `async with` that a class lacks. It explains the mistake instead of Python's TypeError.
+    """A stand-in for the `__exit__` or `__aexit__` method that a class lacks. It explains the mistake instead of Python's TypeError.
 
+    A `with` statement looks this method up first. A stand-in for the other method too would make the class an `AbstractContextManager`.
     The method still does not exist for `hasattr`, because the error is also an AttributeError.
     """
 

@@ -54,7 +54,7 @@ class AwaitableClient:
     def __await__(self) -> Generator[object, None, "Client"]:
         return self._client.start().__await__()
 
-    __enter__ = __exit__ = NEEDS_ASYNC_WITH
+    __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> "Client":
         return await self._client.start()

@@ -91,7 +91,7 @@ class Barrier(RenamedMembers):
     def __repr__(self) -> str:
         return f"<Barrier {self.name} parties={self.parties} on {self.backend!r}>"
 
-    __enter__ = __exit__ = NEEDS_ASYNC_WITH
+    __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> int:
         party = Party(self)

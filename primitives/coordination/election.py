@@ -239,7 +239,7 @@ class Candidacy:
         """The current term of leadership. It is kept until the end of the term has been reported."""
         self._failure: BaseException | None = None
 
-    __enter__ = __exit__ = NEEDS_ASYNC_WITH
+    __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> "Candidacy":
         if self._stream is not None:

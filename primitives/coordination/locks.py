@@ -243,7 +243,7 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
         if not is_holder:
             raise BadRequest(f"`owner` does not hold {wanted} on {self._backend!r}; pass a grant from the same group or server")
 
-    __enter__ = __exit__ = NEEDS_ASYNC_WITH
+    __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> Grant:
         if (grant := self._owner) is None:

@@ -122,7 +122,7 @@ class Registration(RenamedMembers):
     def __repr__(self) -> str:
         return f"<Registration {self.name} at {self.instance}{'' if self.is_healthy else ', unhealthy'} on {self._backend!r}>"
 
-    __enter__ = __exit__ = NEEDS_ASYNC_WITH
+    __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> "Registration":
         """Registers the instance. Raises Unavailable if the cluster cannot be reached, and BadRequest if this object's `async with` block

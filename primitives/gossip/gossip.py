@@ -205,7 +205,7 @@ class Gossip:
 
     # --- Life cycle ---
 
-    __enter__ = __exit__ = NEEDS_ASYNC_WITH
+    __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> "Gossip":
         """Joins the cluster. Entering the `async with` block a second time restarts the member with an empty member list and no shared

@@ -134,7 +134,7 @@ class WaitingLimiter(Policy):
     @abstractmethod
     async def wait(self) -> None: ...
 
-    __enter__ = __exit__ = NEEDS_ASYNC_WITH
+    __exit__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> Self:
         await self.wait()

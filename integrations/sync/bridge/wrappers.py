@@ -74,9 +74,7 @@ class Wrapper[A]:
         return repr(self._object)
 
     if not TYPE_CHECKING:
-        __aenter__ = __aexit__ = WrongStatement(
-            "is synchronous; use a plain `with` statement, or import it from `quorate` for asyncio code"
-        )
+        __aexit__ = WrongStatement("is synchronous; use a plain `with` statement, or import it from `quorate` for asyncio code")
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(f"a {type(self).__name__} cannot be pickled or copied; create it in each process, for example at import time")

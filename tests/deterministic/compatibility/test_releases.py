@@ -50,6 +50,11 @@ def with_current_bases(promise: Promise) -> Promise:
     return promise._replace(detail=" ".join(RENAMED_BASES.get(base, base) for base in promise.detail.split()))
 
 
+def is_stand_in(promise: Promise) -> bool:
+    """Returns True for a `WrongStatement`, which programs cannot use because reading it raises AttributeError."""
+    return promise.kind == "attribute" and promise.name.endswith((".__enter__", ".__aenter__"))
+
+
 @pytest.fixture(scope="module")
 def current() -> list[Promise]:
     return list(describe_installed())
@@ -62,7 +67,7 @@ def test_the_releases_are_recorded() -> None:
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
 @pytest.mark.interpreted("inspects the bytecode of Replica's methods")
 def test_the_public_interface_of_a_release_is_kept(release: Path, current: list[Promise]) -> None:
-    recorded = list(map(with_current_bases, from_text(release.read_text("utf-8"))))
+    recorded = [with_current_bases(promise) for promise in from_text(release.read_text("utf-8")) if not is_stand_in(promise)]
 
     assert {"class", "coroutine", "command", "option", "setting"} <= {promise.kind for promise in recorded}
     assert ACCEPTED.get(release.stem, []) == breaking_changes(recorded, current)

@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
 import pytest
 
@@ -30,14 +31,17 @@ def test_a_with_statement_on_an_asyncio_object_names_the_synchronous_api(kind: s
     with pytest.raises(TypeError, match=r"`async with`.*`quorate\.sync`"), manager:
         pass
 
-    assert not hasattr(manager, "__enter__")
+    assert not hasattr(manager, "__enter__") and not hasattr(manager, "__exit__")
+    assert not isinstance(manager, AbstractContextManager)
 
 
 @pytest.mark.parametrize("kind", MANAGERS)
 async def test_an_async_with_statement_on_a_synchronous_object_names_the_asyncio_api(kind: str) -> None:
     with pytest.raises(TypeError, match=r"`with`.*import it from `quorate`"):
-        async with MANAGERS[kind](sync):
+        async with (manager := MANAGERS[kind](sync)):
             pass
+
+    assert not isinstance(manager, AbstractAsyncContextManager)
 
 
 async def test_a_call_in_a_running_event_loop_names_the_asyncio_api_and_works_in_a_thread() -> None:
