@@ -425,5 +425,7 @@ async def test_asyncio_run_releases_the_locks_of_the_tasks_that_it_cancels_and_l
     url = new_sql_world.url.render_as_string(hide_password=False)
     ended = await asyncio.to_thread(subprocess.run, [sys.executable, "-X", "dev", "-c", EXITING, url], capture_output=True, text=True)
 
-    assert 0 == ended.returncode and not re.search("pending|never|unclosed|Traceback", ended.stderr), ended.stderr
+    # aiosqlite drops the new, unused sqlite3 connection of a cancelled `connect`. It has its own warning for one that Quorate has received.
+    faults = "pending|never|unclosed(?! database in <sqlite3)|deleted before being closed|Traceback"
+    assert 0 == ended.returncode and not re.search(faults, ended.stderr), ended.stderr
     assert [] == await new_sql_world.execute("SELECT name FROM quorate_locks WHERE token > 0")
