@@ -262,7 +262,7 @@ class _Decoder:
     def _operation(self, array: Any, *, is_extended: bool) -> Step:
         is_checked_early = False
         try:
-            match array:  # In Python 3.11, the pattern `int(flags)` takes several times as long as `int() as flags`.
+            match array:  # The pattern `int(flags)` is slower than `int() as flags`.
                 case [codes.PUT, key, value]:
                     return Put(codes.PUT, checked_key(key), checked_value(value, self._value_bytes_max))
                 case [codes.PUT, key, value, _, int() as flags]:

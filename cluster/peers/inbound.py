@@ -128,7 +128,7 @@ class PeerInbound(Stream):
         if self.hello is None:
             self._on_hello(frame)
             return
-        match frame:  # In Python 3.11, the pattern `str(group)` takes several times as long as `str() as group`.
+        match frame:  # The pattern `str(group)` is slower than `str() as group`.
             case [2, "m", [str() as group, int() as crc, bytes() as payload, *rest]]:
                 sequence = rest[0] if rest and isinstance(rest[0], int) else 0
                 if zlib.crc32(payload) ^ sequence != crc:

@@ -41,6 +41,7 @@ BUILT_IN: Mapping[type, Callable[[Any], object]] = {
     float: float.__float__,
     bytes: lambda value: bytes(memoryview(value)),
     dict: lambda value: dict(value.items()),
+    frozendict: lambda value: frozendict(value.items()),
     **{base: base for base in COLLECTIONS.values()},
 }
 """The built-in types whose subclasses are accepted, each with the function that converts an instance of a subclass to that type."""
@@ -62,7 +63,9 @@ def check_fits(value: object, subject: str) -> None:
 def pack_value(value: object) -> bytes:
     """Encodes a value. Raises BadRequest if `unpack_value` could not restore it."""
     with suppress(*UNENCODABLE):
-        return packb(value, strict_types=True)
+        plain = packb(value, strict_types=True)
+        if not _has_frozendict(value):
+            return plain
     try:
         tree = packb(_encode(value))
         _decode(unpackb(tree))
@@ -73,6 +76,13 @@ def pack_value(value: object) -> bytes:
     except (*UNENCODABLE, AttributeError, LookupError) as error:
         raise BadRequest(str(error)) from None
     return TYPED + tree
+
+
+def _has_frozendict(value: Any) -> bool:
+    """Returns True if plain lists and dicts contain a frozendict, which msgpack stores as a dict even with `strict_types`."""
+    if (cls := type(value)) is dict:
+        return frozendict in map(type, value) or any(map(_has_frozendict, value.values()))
+    return any(map(_has_frozendict, value)) if cls is list else cls is frozendict
 
 
 def pack_arguments(action: str, args: Sequence[object], kwargs: Mapping[str, object], *extra: object) -> bytes:
@@ -101,7 +111,8 @@ def _has_repeated_keys(value: Any) -> bool:
     """Returns True if the value contains a multi-value dict that would lose values as a plain dict."""
     if isinstance(value, dict) and hasattr(value, "getlist") and any(len(value.getlist(key)) > 1 for key in value):
         return True
-    return isinstance(value, dict | list | tuple) and any(map(_has_repeated_keys, value.values() if isinstance(value, dict) else value))
+    contents = value.values() if isinstance(value, dict | frozendict) else value if isinstance(value, list | tuple) else ()
+    return any(map(_has_repeated_keys, contents))
 
 
 @lru_cache(CACHED_COUNT_MAX)
@@ -125,8 +136,8 @@ def _encode(value: Any) -> object:
         return value
     if cls is int:
         return ["int", value.to_bytes(value.bit_length() // 8 + 1, signed=True)]
-    if cls is dict:
-        return ["dict", *(_encode(each) for pair in value.items() for each in pair)]
+    if cls is dict or cls is frozendict:
+        return [cls.__name__, *(_encode(each) for pair in value.items() for each in pair)]
     if cls in COLLECTIONS.values():
         return [cls.__name__, *map(_encode, value)]
     if hasattr(cls, "__mapper__") or isinstance(value, _imported("django.db.models", "Model") or ()):
@@ -168,6 +179,8 @@ def _parts(value: object) -> Collection[object]:
         return ()
     if isinstance(value, Decimal) or _is_url(type(value)):
         return (str(value),)
+    if isinstance(value, frozendict):
+        return value.items()
     with suppress(AttributeError):  # `_encode` explains the error.
         return value if isinstance(value, set | frozenset) else _attributes(value)
     return ()
@@ -356,6 +369,7 @@ def _row_class(name: str, fields: tuple[str, ...]) -> Any:
 CONSTRUCTORS: Mapping[str, Callable[..., object]] = {
     "int": lambda data: int.from_bytes(data, signed=True),
     "dict": lambda *items: dict(zip(items[::2], items[1::2], strict=True)),
+    "frozendict": lambda *items: frozendict(zip(items[::2], items[1::2], strict=True)),
     "defaultdict": lambda factory, items: defaultdict(FACTORIES[factory], items),
     "row": lambda name, fields, values: _row_class(name, fields)(*values),
     "uuid": lambda data: UUID(bytes=data),

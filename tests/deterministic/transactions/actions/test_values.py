@@ -111,6 +111,10 @@ class Precise(datetime):
         return True
 
 
+class Labels(frozendict):
+    pass
+
+
 BERLIN = ZoneInfo("Europe/Berlin")
 VALUES = [
     *(UUID(int=7), Decimal("9.90"), Decimal("-0E+3"), 2**64, -(2**63) - 1, -(2**200), date(2030, 1, 2), timedelta(-1, 2, 3)),
@@ -122,6 +126,7 @@ VALUES = [
     *(Line(Price(Decimal("1.5")), 2, 3), {Price(Decimal(1)): 1, (1, 2): 2, UUID(int=1): 3, Level.LOW: 4}),
     *(Customer(customerId=UUID(int=7), visits=1, extra=(1,)), Tags(["a"]), Webhook(url="https://example.com/a?b")),
     *(defaultdict(list, a=[1]), defaultdict(None, a=1), defaultdict(Counter, a=Counter("b"))),
+    *(frozendict(a=1), [{"a": frozendict(b=[1])}], {frozendict(a=1): 2}, {frozendict(a=(1,))}, Labels(a=1)),
 ]
 
 
@@ -305,7 +310,17 @@ def with_private(content: object) -> Form:
     return form
 
 
-WRAPPERS = [list, set, frozenset, Basket, dict.fromkeys, Holder, lambda content: Form(content=content), lambda content: Form(extra=content)]
+WRAPPERS = [
+    list,
+    set,
+    frozenset,
+    Basket,
+    dict.fromkeys,
+    frozendict.fromkeys,
+    Holder,
+    lambda content: Form(content=content),
+    lambda content: Form(extra=content),
+]
 
 
 @pytest.mark.parametrize("wrap", [*WRAPPERS, with_private, lambda content: Price(Holder({"key": Seat(content, "")}))])
