@@ -20,6 +20,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import ComposeOption, JsonOption, common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import ACCESS_GROUP
+from quorate.inputs.files import exists
 from quorate.text import counted
 
 if TYPE_CHECKING:
@@ -247,7 +248,7 @@ def _take_from_disk(
     from quorate.cluster.node.services import settings_of_services
     from quorate.cluster.storage import errors
 
-    if Directory(data).record_path.exists() and not (data / "identity.json").exists():
+    if exists(Directory(data).record_path) and not exists(data / "identity.json"):
         raise UsageError(
             f"{data} contains a local cluster, but here --data names the directory of one node, such as {data / 'n1/data'}. To back up "
             f"the running cluster, run `quorate --data {shlex.quote(str(data))} backup FILE`"

@@ -23,11 +23,12 @@ from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP, OWN_GROU
 from quorate.cluster.storage.directory import EMBEDDED, DataDirectory
 from quorate.cluster.storage.errors import DirectoryInUse
 from quorate.cluster.storage.files import RealFiles
+from quorate.inputs.files import exists
 
 
 def create_from(source: Path, path: Path, create: Callable[[], LocalCluster]) -> LocalCluster:
     """Calls `create` to make a stopped cluster in `path`, and restores the source on each of its nodes."""
-    if Directory(path).record_path.exists():
+    if exists(Directory(path).record_path):
         raise UsageError(
             f"--from creates a new cluster, but {path} already has one; omit --from to resume it, choose another directory with --data, "
             "or delete it and its data with `quorate down --wipe`"

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
+from quorate.inputs.files import exists
 from quorate.platforms import is_own_file
 
 if TYPE_CHECKING:
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 
 def with_coordinator[T](invocation: Invocation, work: "Callable[[Client], Awaitable[T]]") -> T:
     """Like `Invocation.with_client`, but --data can also be the directory of an embedded node."""
-    if not invocation.data or not (identity_file := invocation.directory() / "identity.json").exists():
+    if not invocation.data or not exists(identity_file := invocation.directory() / "identity.json"):
         return invocation.with_client(work)
     import asyncio
 

@@ -26,6 +26,7 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.targets.records import LocalError as LocalError
 from quorate.cluster.targets.records import NotReady as NotReady
 from quorate.cluster.targets.records import Process
+from quorate.inputs.files import exists
 from quorate.inputs.values import merged
 from quorate.platforms import lock_file
 
@@ -142,7 +143,7 @@ class ClusterRecord:
     def certificates(self) -> Path | None:
         """The certificate directory that `LocalCluster.secure` created, or None if there is none."""
         match self.settings.get("tls"):
-            case {"authority": str(authority)} if Path(authority).with_name(f"{ADMINISTRATOR}.pem").exists():
+            case {"authority": str(authority)} if exists(Path(authority).with_name(f"{ADMINISTRATOR}.pem")):
                 return Path(authority).parent
         return None
 
@@ -286,7 +287,7 @@ class Directory:
         except OSError as error:
             raise LocalError(f"{error.filename}: {error.strerror}; choose another directory with --data") from None
         with self.locked():
-            if self.record_path.exists():
+            if exists(self.record_path):
                 raise LocalError(
                     f"{self.path} already contains a local cluster; resume it with `quorate up`, or remove it with `quorate down --wipe`"
                 )
@@ -431,6 +432,6 @@ def remove_atomically(folder: Path) -> None:
     """
     leaving = folder.with_name(f"{folder.name}.leaving")
     shutil.rmtree(leaving, ignore_errors=True)
-    if folder.exists():
+    if exists(folder):
         folder.rename(leaving)
         shutil.rmtree(leaving, ignore_errors=True)

@@ -14,6 +14,7 @@ from quorate.clock import monotonic, sleep_blocking, utc_now
 from quorate.cluster.local.directory import ClusterRecord, Directory, LocalError, node_settings, process_state
 from quorate.cluster.local.process import Identity, identity_of, leave_to_parent, node_command, reap, send, spawn, wait_for_exit
 from quorate.cluster.targets.exits import ExitMonitor
+from quorate.inputs.files import exists
 
 KILL_S = 5.0
 """How long to wait for a killed process to exit. A killed process exits immediately unless it is blocked on disk I/O."""
@@ -85,8 +86,8 @@ class NodeProcesses:
     def _has_only_later_disks(self, record: ClusterRecord) -> bool:
         """Returns True if the initial members have lost the cluster's data and a later node has not. They must not bootstrap again."""
         data_path, nodes = self._directory.data_path, record.remaining
-        return any(node.join and (data_path(name) / "groups.json").exists() for name, node in nodes.items()) and not any(
-            (data_path(name) / file).exists() for name in nodes for file in ("bootstrap.json", "restored.backup")
+        return any(node.join and exists(data_path(name) / "groups.json") for name, node in nodes.items()) and not any(
+            exists(data_path(name) / file) for name in nodes for file in ("bootstrap.json", "restored.backup")
         )
 
     def stop(self, names: Sequence[str], timeout_s: float) -> None:

@@ -51,6 +51,15 @@ def expand_path(path: str | os.PathLike[str], *, marker: str = "") -> Path:
         raise ValueError(f"cannot find the home directory {written.parts[0]!r} on this machine; specify the full path") from None
 
 
+def exists(path: Path) -> bool:
+    """Returns False only if the file is missing. `Path.exists` also returns False after other errors, such as a denied permission."""
+    try:
+        path.stat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    return True
+
+
 def read_bytes(stream: IO[bytes], *, bytes_max: int) -> bytes:
     """Reads a stream to the end. Raises InputTooLarge as soon as more than `bytes_max` bytes have been read."""
     data = bytearray()

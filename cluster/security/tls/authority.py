@@ -28,6 +28,7 @@ from quorate.cluster.security.tls.contexts import AUTHORITY, TlsFiles, handshake
 from quorate.cluster.security.tls.issuer import Issuer, certificates_in, extension_of
 from quorate.cluster.security.tls.names import NODE_URI, USER_URI
 from quorate.errors import BadRequest
+from quorate.inputs.files import exists
 
 AUTHORITY_VALIDITY = timedelta(days=3_650)
 VALIDITY = timedelta(days=365)
@@ -63,7 +64,7 @@ def create(
         raise BadRequest(f"two certificates would be written to {twice[0]}.pem: use a different name for each")
     pairs: dict[str, _Pair] = {}
     source = signed_by or directory
-    if signed_by is not None or TlsFiles.in_directory(directory, AUTHORITY).authority.exists():
+    if signed_by is not None or exists(TlsFiles.in_directory(directory, AUTHORITY).authority):
         issuer = Issuer.read(source)
     else:
         pairs[AUTHORITY] = _sign(f"Quorate authority {secrets.token_hex(4)}", None, max(life, AUTHORITY_VALIDITY), [])
@@ -74,7 +75,7 @@ def create(
     for user in users:
         pairs[user] = _sign(user, issuer, life, [_names(USER_URI + user, (), issuer), x509.ExtendedKeyUsage([as_client])])
     files = _files(directory, pairs)
-    if taken := [path for path in files if path.exists()]:
+    if taken := [path for path in files if exists(path)]:
         raise BadRequest(
             f"{taken[0]} already exists and will not be overwritten; to renew it, specify a new directory and "
             f"--signed-by {shlex.quote(str(source))}"

@@ -12,7 +12,7 @@ from quorate.cluster.security.tls.connecting import Connector
 from quorate.cluster.security.tls.contexts import FileReloader, TlsFiles
 from quorate.errors import BadRequest
 from quorate.inputs.arguments import flag
-from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, expand_path, read_text
+from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, exists, expand_path, read_text
 
 TOKEN_PREFIX = "quorate_"
 """The prefix of every token. It lets secret scanners recognize leaked tokens."""
@@ -127,7 +127,7 @@ def files_of(credentials: Credentials) -> TlsFiles | None:
         return TlsFiles(authority)
     certificate = Path(credentials.certificate)
     key = Path(credentials.key or certificate.with_suffix(".key"))
-    return TlsFiles(authority, certificate, key if credentials.key or key.exists() else None)
+    return TlsFiles(authority, certificate, key if credentials.key or exists(key) else None)
 
 
 def connector_to(host: str, credentials: Credentials) -> Connector | None:

@@ -13,6 +13,7 @@ from quorate.clock import utc_now
 from quorate.cluster.security.tls.contexts import reason_of
 from quorate.cluster.security.tls.pem import CERTIFICATE, KEY, PemFile
 from quorate.errors import BadRequest
+from quorate.inputs.files import exists
 
 FILE_NAMES = {"authority.key": "authority.pem", "ca.key": "ca.crt", "ca-key.pem": "ca.pem", "tls.key": "tls.crt"}
 """The file names that Quorate, kubeadm, cfssl and cert-manager use for a CA's key and certificate."""
@@ -31,7 +32,7 @@ class Issuer(NamedTuple):
     def read(directory: Path) -> "Issuer":
         """Reads the CA whose key is in this directory. Raises BadRequest if the CA cannot sign certificates."""
         try:
-            key_name = next((name for name in FILE_NAMES if (directory / name).exists()), None)
+            key_name = next((name for name in FILE_NAMES if exists(directory / name)), None)
             if key_name is None:
                 raise OSError(f"the directory must contain {', or '.join(f'{name} and {key}' for key, name in FILE_NAMES.items())}")
             issuer = _read(directory / FILE_NAMES[key_name], directory / key_name)
