@@ -8,7 +8,7 @@ COMMANDS = {
     "a client's key": ("user.key", "--endpoints 127.0.0.1:1 --authority {0}/authority.pem --certificate {0}/user.pem get a"),
     "an authority": ("authority.pem", "certificates create {0} --user user"),
     "an authority's key": ("authority.key", "certificates create {0}/new --user user --signed-by {0}"),
-    "an embedded node's identity": ("identity.json", "transactions list --data {0}"),
+    "an embedded node's identity": ("identity.json", "transactions locks --data {0}"),
 }
 
 
