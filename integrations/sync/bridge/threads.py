@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from quorate.errors import BadRequest
 from quorate.sync.bridge.loop import BridgeLoop
-from quorate.sync.bridge.uwsgi import new_loop
+from quorate.sync.bridge.uwsgi import forks_unsafely, new_loop
 
 IDLE_S = 60.0
 """How long an idle worker thread is kept. Reusing a thread also reuses its thread-local database connections."""
@@ -65,6 +65,8 @@ class SystemThreads:
         while True:
             try:
                 inbox.get(timeout=IDLE_S)()
+                if forks_unsafely():
+                    break
                 self._idle[inbox] = True
             except Empty:
                 if self._idle.pop(inbox, False):  # Otherwise `start_worker` has just chosen this thread.
