@@ -6,6 +6,7 @@ on the in-memory backend, and those of locks, semaphores, elections and periodic
 
 import asyncio
 import gc
+import inspect
 import signal
 import sys
 from contextlib import ExitStack, contextmanager, suppress
@@ -65,7 +66,7 @@ APIS = {"asyncio": quorate, "sync": quorate.sync}
 
 def crossed(endings):
     """Crosses the endings with both APIs. A thread cannot be cancelled."""
-    pairs = [(api, name) for api in APIS for name in endings if api == "asyncio" or not asyncio.iscoroutinefunction(ENDINGS[name])]
+    pairs = [(api, name) for api in APIS for name in endings if api == "asyncio" or not inspect.iscoroutinefunction(ENDINGS[name])]
     return pytest.mark.parametrize(("api", "ending"), pairs)
 
 
