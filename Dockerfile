@@ -12,7 +12,7 @@ COPY . ./
 # Git on Windows checks out a symbolic link as a text file that holds the link's target.
 RUN cp --remove-destination docs/operations/runbooks.md cluster/dashboard/templates/runbooks.md \
  && install -D --mode=644 docker-compose.proxy.toml /etc/quorate/proxy.toml \
- && pip wheel --disable-pip-version-check --no-cache-dir --no-deps --wheel-dir wheel --config-settings compiled="$COMPILED" .
+ && pip wheel --disable-pip-version-check --no-cache-dir --no-deps --wheel-dir /wheels --config-settings compiled="$COMPILED" .
 
 FROM python:3.15-slim-bookworm
 
@@ -31,8 +31,8 @@ RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb
 print(*project['dependencies'], *project['optional-dependencies']['etcd'], sep='\n')" >requirements.txt \
  && pip install -r requirements.txt
 
-COPY --from=wheel /build/wheel wheel
-RUN pip install --no-deps wheel/*.whl && rm -rf /build/*
+COPY --from=wheel /wheels wheels
+RUN pip install --no-deps wheels/*.whl && rm -rf /build/*
 COPY --from=wheel /etc/quorate /etc/quorate
 
 WORKDIR /data
