@@ -97,7 +97,8 @@ def _generate(folder: Path, optimization: str) -> list[Extension]:
 
 def require_tools(compiler_requirement: str) -> None:
     """Exits with advice unless the pinned mypy, a C compiler and Python's headers are installed."""
-    installed = [f"mypy=={each.version}" for each in importlib.metadata.distributions(name="mypy")]
+    # pip's finder for an in-tree backend ignores the name in a search, and also returns this project.
+    installed = [f"mypy=={each.version}" for each in importlib.metadata.distributions(name="mypy") if each.name == "mypy"]
     if installed[:1] != [compiler_requirement]:
         sys.exit(f"error: the compiled build needs {compiler_requirement}; install it, or omit --no-build-isolation")
     compiler = os.environ.get("CC") or sysconfig.get_config_var("CC")
