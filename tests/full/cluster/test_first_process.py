@@ -19,7 +19,8 @@ class Importing:
     def find_spec(self, name, path, target=None):
         if name == "quorate.cli.cluster.node_start":
             print("importing", flush=True)
-            time.sleep(3600)
+            while True:  # One long sleep would delay the handler of a signal that arrived just before it.
+                time.sleep(0.05)
 
 sys.meta_path.insert(0, Importing())
 main(["node"])
