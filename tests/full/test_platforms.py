@@ -216,17 +216,19 @@ def test_the_environment_script_needs_neither_flock_nor_sha256sum(tmp_path: Path
     assert "installed\n" == (tmp_path / "log").read_text()
 
 
-def test_the_environment_script_leaves_an_active_environment_with_an_older_python_alone(tmp_path: Path) -> None:
-    python = tmp_path / "bin/python"
-    python.parent.mkdir()
-    python.write_text(source := '#!/bin/sh\n[ "$1" = --version ] && echo Python 3.11.2\n')
-    python.chmod(0o755)
+@pytest.mark.parametrize(("target", "found"), [("older", "Python 3.11.2"), ("uninstalled", "no working Python")])
+def test_the_environment_script_never_clears_an_active_environment(target: str, found: str, tmp_path: Path) -> None:
+    (tmp_path / "older").write_text('#!/bin/sh\n[ "$1" = --version ] && echo Python 3.11.2\n')
+    (tmp_path / "older").chmod(0o755)
+    python = tmp_path / "environment/bin/python"
+    python.parent.mkdir(parents=True)
+    python.symlink_to(tmp_path / target)
 
-    environment = {**os.environ, "VIRTUAL_ENV": str(tmp_path)}
+    environment = {**os.environ, "VIRTUAL_ENV": str(python.parents[1])}
     done = subprocess.run([ROOT / "scripts/environment"], env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
 
-    assert (1, True) == (done.returncode, "has Python 3.11.2, but 3.15 or newer is needed" in done.stderr), done.stderr
-    assert source == python.read_text()
+    assert (1, True) == (done.returncode, f"has {found}, but 3.15 or newer is needed" in done.stderr), done.stderr
+    assert tmp_path / target == python.readlink()
 
 
 def test_a_checkout_without_symbolic_links_builds_a_wheel_that_works(windows: Imitation, tmp_path: Path) -> None:
