@@ -20,6 +20,7 @@ from quorate.cli.options import JsonOption, common_options
 from quorate.cli.output import Column
 from quorate.cli.testkit.verification import VerifyCommand
 from quorate.errors import BadRequest
+from quorate.inputs.files import exists
 from quorate.testkit.chaos.faults.kinds import NotAFault
 from quorate.text import counted
 
@@ -173,7 +174,7 @@ def _run_options(
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise Misused(f"cannot create {directory}: {error.strerror}") from None
-    if (directory / HISTORY).exists():
+    if exists(directory / HISTORY):
         raise Misused(f"{directory} already contains the history of another run; specify a new directory with --out")
     budget = Budget(check_limit, STATES_MAX)
     return RunOptions(scenario, engine, chosen, duration_s, directory.absolute(), word, budget, workload or KEYS)

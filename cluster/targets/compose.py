@@ -23,6 +23,7 @@ from quorate.cluster.targets.docker import Compose, Container
 from quorate.cluster.targets.records import Capability, LocalError, Process
 from quorate.cluster.targets.target import OPERATOR_ACTION_MARKER, POLL_S, REMEDY_DEFAULT, STOP_S, Target
 from quorate.errors import QuorateError, Unavailable
+from quorate.inputs.files import exists
 from quorate.platforms import lock_file
 from quorate.waits import waiting_for
 
@@ -327,7 +328,7 @@ class ComposeCluster(Target):
         proxy = [self._proxy] if self._proxy is not None else []
         self._apply(proxy, ["paused"], "unpause")
         self.check_exits()
-        is_claimed = any((self.claims_path / name).exists() for name in nodes)  # A fault claims a node before it changes its files.
+        is_claimed = any(exists(self.claims_path / name) for name in nodes)  # A fault claims a node before it changes its files.
         with self._preventing_starts() if is_claimed else nullcontext():
             started = self._apply([*proxy, *nodes.values()], ["down"], "start")
         names = tuple(name for name, node in nodes.items() if node.service in started)

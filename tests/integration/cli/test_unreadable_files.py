@@ -9,6 +9,7 @@ COMMANDS = {
     "an authority": ("authority.pem", "certificates create {0} --user user"),
     "an authority's key": ("authority.key", "certificates create {0}/new --user user --signed-by {0}"),
     "an embedded node's identity": ("identity.json", "transactions locks --data {0}"),
+    "a chaos run's history": ("history.jsonl", "chaos run leader-kill-loop --out {0}"),
 }
 
 
