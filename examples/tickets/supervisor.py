@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from quorate.cluster.local import LocalCluster
@@ -47,19 +48,21 @@ def stop(process: subprocess.Popen[bytes]) -> None:
 
 
 def supervise(cluster: LocalCluster, data: Path, port: int) -> None:
-    programs, running = commands(data, port), {}
+    programs, running, signals = commands(data, port), {}, []
+    for number in signal.SIGINT, signal.SIGTERM:  # A KeyboardInterrupt within `start` or `stop` would leave a process running.
+        signal.signal(number, lambda number, _: signals.append(number))
     try:
         for name, command in programs.items():
             running[name] = start(name, command, data)
         print(f"The shop is starting at http://127.0.0.1:{port}/. Its logs and data are in {data}. Press Ctrl-C to stop it.", flush=True)
-        while True:
-            time.sleep(RESTART_S)
+        while not signals:
             for name in cluster.start():
                 print(f"Restarted node {name}.", flush=True)
             for name, process in running.items():
                 if process.poll() is not None:
                     running[name] = start(name, programs[name], data)
                     print(f"Restarted {name}; see {data / name}.log.", flush=True)
+            time.sleep(RESTART_S)
     finally:
         for process in reversed(running.values()):
             stop(process)
@@ -84,7 +87,6 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
+    with suppress(KeyboardInterrupt):
         main()
-    except KeyboardInterrupt:
-        print("Stopped.")
+    print("Stopped.")

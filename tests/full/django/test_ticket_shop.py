@@ -116,6 +116,38 @@ def test_the_readme_is_true_and_the_limits_and_reservations_hold_across_processe
         assert 4 == wait_until(shop.settled, "the records agree after a restart")["sold"]
 
 
+INTERRUPTED_SUPERVISOR = """
+import signal, sys, supervisor
+from contextlib import suppress
+from pathlib import Path
+from quorate.cluster.local import LocalCluster
+
+def interrupted(*arguments, step=getattr(supervisor, sys.argv[1])):
+    result = step(*arguments)
+    signal.raise_signal(signal.SIGINT)
+    return result
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+setattr(supervisor, sys.argv[1], interrupted)
+supervisor.commands = lambda data, port: {name: ["sleep", "600"] for name in ("web", "worker")}
+supervisor.time.sleep = lambda seconds: signal.raise_signal(signal.SIGINT)
+LocalCluster.start = lambda self: ()
+with suppress(KeyboardInterrupt):
+    supervisor.supervise(LocalCluster.create(Path(sys.argv[2], "cluster")), Path(sys.argv[2]), 0)
+"""
+
+
+@pytest.mark.parametrize("step", ["start", "stop"])
+def test_ctrl_c_while_the_supervisor_starts_or_stops_a_process_leaves_none_running(step: str, tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-c", INTERRUPTED_SUPERVISOR, step, tmp_path], cwd=ROOT / "examples/tickets", check=True)
+
+    pids = [int(path.read_text()) for path in tmp_path.glob("*.pid")]
+    running = [pid for pid in pids if Path(f"/proc/{pid}").exists()]
+    for pid in running:
+        os.kill(pid, signal.SIGKILL)
+    assert (2, []) == (len(pids), running)
+
+
 @pytest.fixture(params=["sqlite", "postgresql"])
 def database(request: pytest.FixtureRequest) -> dict[str, str]:
     if request.param == "sqlite":
