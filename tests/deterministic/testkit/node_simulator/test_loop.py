@@ -3,6 +3,7 @@
 import asyncio
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from random import Random
 
 import pytest
@@ -182,7 +183,12 @@ async def _socket(loop: SimulatedLoop) -> None:
     await loop.create_connection(asyncio.Protocol, "127.0.0.1", 1)
 
 
-@pytest.mark.parametrize("outside", [_signal, _datagrams, _name, _process, _thread, _socket])
+async def _eager_task(loop: SimulatedLoop) -> None:
+    with closing(asyncio.sleep(0)) as coroutine:
+        await asyncio.create_task(coroutine, eager_start=True)
+
+
+@pytest.mark.parametrize("outside", [_signal, _datagrams, _name, _process, _thread, _socket, _eager_task])
 def test_nondeterministic_operations_are_refused(loop: SimulatedLoop, outside: object) -> None:
     with pytest.raises(NotSimulated):
         loop.run_until_complete(outside(loop))  # type: ignore[operator]
