@@ -217,15 +217,18 @@ def test_the_environment_script_needs_neither_flock_nor_sha256sum(tmp_path: Path
 
 
 @pytest.mark.parametrize(("target", "found"), [("older", "Python 3.11.2"), ("uninstalled", "no working Python")])
-def test_the_environment_script_never_clears_an_active_environment(target: str, found: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_active", [False, True])
+def test_the_environment_script_never_clears_an_environment(target: str, found: str, is_active: bool, tmp_path: Path) -> None:
+    (tmp_path / "scripts").mkdir()
+    script = shutil.copy(ROOT / "scripts/environment", tmp_path / "scripts")
     (tmp_path / "older").write_text('#!/bin/sh\n[ "$1" = --version ] && echo Python 3.11.2\n')
     (tmp_path / "older").chmod(0o755)
-    python = tmp_path / "environment/bin/python"
+    python = tmp_path / ("active" if is_active else ".venv") / "bin/python"
     python.parent.mkdir(parents=True)
     python.symlink_to(tmp_path / target)
 
-    environment = {**os.environ, "VIRTUAL_ENV": str(python.parents[1])}
-    done = subprocess.run([ROOT / "scripts/environment"], env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
+    environment = {**os.environ, "PYTHON": sys.executable, "VIRTUAL_ENV": str(python.parents[1]) if is_active else ""}
+    done = subprocess.run([script], env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
 
     assert (1, True) == (done.returncode, f"has {found}, but 3.15 or newer is needed" in done.stderr), done.stderr
     assert tmp_path / target == python.readlink()
