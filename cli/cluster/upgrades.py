@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import typer
 
 from quorate.cli import output
+from quorate.cli.exits import HintedError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
@@ -156,7 +157,12 @@ def finish(invocation: Invocation) -> None:
             raise ChangeRefused(f"an older release is still running on {', '.join(older)}; upgrade every member to this release first")
         await client.group(DEFAULT_GROUP).call("finish_upgrade")
 
-    invocation.with_client(work)
+    try:
+        invocation.with_client(work)
+    except HintedError as hinted:
+        if not isinstance(hinted.error, ChangeRefused):
+            raise
+        raise HintedError(hinted.error, "`quorate upgrade status` shows each member's release and the next step") from None
     invocation.report({"finished": True}, FINISHED)
 
 

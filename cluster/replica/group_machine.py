@@ -61,7 +61,8 @@ HEAD_BYTES: Final = 32
 This is enough to include the operation code without copying a large value.
 """
 
-UPGRADE_ADVICE: Final = "install the newer release on this node"
+UPGRADE_ADVICE: Final = "install the newer release on this machine"
+"""The advice for a log that is too new. The reader is a node, or a command that verifies a backup."""
 UNFINISHED_UPGRADE: Final = "the upgrade of this cluster is not finished: once all members run this release, run `quorate upgrade finish`"
 
 _DONE: Final = bytes((Status.DONE,))
@@ -145,7 +146,7 @@ class GroupMachine(Sessions):
 
     def _refuse(self, versioned: VersionedMachine, required_version: int | None) -> None:
         if required_version is None or required_version > versioned.newest_version:
-            raise BadRequest(f"this node does not support the command; if the client is from a newer release, {UPGRADE_ADVICE}")
+            raise BadRequest("this node does not support the command; if the client is from a newer release, upgrade the node")
         if self.version and required_version > self._machine_version_at(self._allowed_version):
             raise BadRequest(f"the command cannot be used yet, because {UNFINISHED_UPGRADE}")
         raise Unavailable(

@@ -281,7 +281,10 @@ class ClusterUnderTest:
             ):
                 answered: object = await response.json()
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise UnsuitableCluster(f"the fault proxy at {self.control} is not responding: {str(error) or 'timed out'}") from None
+            raise UnsuitableCluster(
+                f"a request to the fault proxy at {self.control} failed ({str(error) or 'timed out'}); restart the proxy, in a local "
+                "cluster with `quorate down` and `quorate up`"
+            ) from None
         if response.status >= 400:
             raise UnsuitableCluster(f"the fault proxy rejected the request for {path}: {answered!r:.300}")
         return answered

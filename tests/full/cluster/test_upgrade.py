@@ -102,7 +102,8 @@ async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tm
             Workload(cluster.endpoints, writers=4, readers=1) as load,
             older_load(cluster.endpoints, older),
         ):
-            assert 5 == (await asyncio.to_thread(quorate, "upgrade", "finish")).code
+            refused = await asyncio.to_thread(quorate, "upgrade", "finish")
+            assert (5, True) == (refused.code, "upgrade status` shows" in refused.err), refused.err
             await restart("n1")
             assert ["may go back", "older release", "older release"] == await asyncio.to_thread(states, quorate)
             await restart("n2")

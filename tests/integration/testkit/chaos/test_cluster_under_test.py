@@ -35,6 +35,14 @@ def test_clients_go_through_the_proxy_if_their_links_are_to_fail(tmp_path: Path,
     assert (proxied if is_proxied else direct) == stand.addresses
 
 
+async def test_a_failed_request_to_the_proxy_says_how_to_restart_it(tmp_path: Path) -> None:
+    scenario = scenario_files.from_text("name: x\ndoc: y.\nschedule: [{at: 0s, fault: isolate n1}]\n", "x.yaml")
+    stopped = ClusterUnderTest.of(scenario, "raft", tmp_path / "cluster")
+
+    with pytest.raises(UnsuitableCluster, match=f"fault proxy at {stopped.control} failed .*`quorate down` and `quorate up`"):
+        await stopped.calibration()
+
+
 async def test_after_a_run_an_existing_cluster_stops_capturing_frames_and_a_temporary_one_stops(tmp_path: Path) -> None:
     asked: list[tuple[str, str, object]] = []
 
