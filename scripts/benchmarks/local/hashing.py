@@ -2,10 +2,7 @@
 
 from collections.abc import Callable
 from itertools import cycle, islice
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
-from ketama import Ketama as LibKetama
 from uhashring import HashRing as UHashRing
 from xxhash import xxh64_intdigest
 
@@ -24,13 +21,6 @@ def lookup_workload(find: Callable[[str], object]) -> Workload:
     return work
 
 
-def libketama() -> LibKetama:
-    with TemporaryDirectory() as folder:
-        path = Path(folder) / "nodes"
-        path.write_text("".join(f"{node}\t1\n" for node in NODES))
-        return LibKetama(str(path))
-
-
 DICTIONARY = dict.fromkeys(KEYS, "10.0.0.1:11211")
 
 
@@ -46,14 +36,8 @@ COMPARISONS = [
         {
             "quorate": lookup_workload(HashRing(NODES).node),
             "uhashring": lookup_workload(UHashRing(NODES).get_node),
-        },
-    ),
-    Comparison(
-        "ring: look-up, beside a library in C",
-        {
-            "quorate": lookup_workload(HashRing(NODES).node),
             "quorate (Ketama)": lookup_workload(Ketama(NODES).node),
-            "ketama": lookup_workload(libketama().get_server),
+            "uhashring (Ketama)": lookup_workload(UHashRing(NODES, hash_fn="ketama").get_node),
         },
     ),
     Comparison(

@@ -34,7 +34,6 @@ LOCAL_LIBRARIES = (  # The libraries for scripts/bench local. Quorate itself nee
     "aiolimiter==1.3.0",
     "circuitbreaker==2.3.0",
     "hyx==0.0.2",
-    "ketama==0.1.1",  # Requires a C compiler.
     "limits==5.8.0",
     "pyrate-limiter==4.8.0",
     "purgatory==3.0.1",
