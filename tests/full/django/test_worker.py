@@ -76,7 +76,7 @@ def test_a_sqlalchemy_process_finishes_the_branches_and_relays_the_messages_of_d
 
     async def finish() -> None:
         async with coordinator:
-            await until(lambda: published and len(entries(project)) == 2, blocking=True)
+            await until(lambda: len(published) > 0 and len(entries(project)) == 2, blocking=True)
 
     asyncio.run(finish())
 
