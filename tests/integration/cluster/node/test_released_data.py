@@ -1,8 +1,8 @@
 """Data that earlier releases stored can be opened and has the same meaning as it had in those releases.
 
 The fixtures come from the commits 799a95c (`released`), 512c06d (`format2`), 29d1e7e (`format3`), 108a68b3 (`format4`), 7f293b63
-(`format5`) and fd22ae7b (`format6`). A directory whose upgrade was never finished has the format of an earlier release. The make.py in each
-folder describes the contents, and that of `format4` also made the later ones.
+(`format5`), fd22ae7b (`format6`) and a72fa86d (`format7`). A directory whose upgrade was never finished has the format of an earlier
+release. The make.py in each folder describes the contents, and that of `format4` also made the later ones.
 """
 
 import json
@@ -37,7 +37,7 @@ from tests.support.seeds import first_in_gate
 from tests.support.waiting import PATIENCE_S, until
 
 FIXTURES = Path(__file__).parent / "fixtures"
-DIRECTORY_FORMATS = {"released": 2, "format2": 2, "format3": 3, "format4": 4, "format5": 5, "format6": 6}
+DIRECTORY_FORMATS = {"released": 2, "format2": 2, "format3": 3, "format4": 4, "format5": 5, "format6": 6, "format7": 7}
 KEYS_OF_29D1E7E = {b"before": b"the snapshot", b"after": b"the snapshot", b"leased": b"1", b"swapped": b"2"}
 MISTYPED_ID = "9f1c2e7ab04d4c55a3e86f0d1b7c4e21"
 
@@ -140,14 +140,14 @@ async def test_a_backup_of_29d1e7e_is_restored_as_a_cluster_that_needs_no_upgrad
 
 
 @pytest.mark.parametrize("group", ["default", "orders", "_transactions", "_topics"])
-@pytest.mark.parametrize("fixture", ["format4", "format5", "format6"])
+@pytest.mark.parametrize("fixture", ["format4", "format5", "format6", "format7"])
 def test_replaying_the_logs_of_all_groups_gives_the_same_state(tmp_path: Path, fixture: str, group: str) -> None:
     assert (FIXTURES / fixture / "images" / group).read_bytes() == image(replayed(tmp_path, fixture, group))
 
 
 @pytest.mark.full  # A new leader waits for several seconds before it enforces deadlines.
 @pytest.mark.parametrize("source", ["directory", "backup"])
-@pytest.mark.parametrize(("fixture", "version"), [("format4", 3), ("format5", 4), ("format6", 5)])
+@pytest.mark.parametrize(("fixture", "version"), [("format4", 3), ("format5", 4), ("format6", 5), ("format7", 6)])
 async def test_released_transactions_continue_and_survive_the_upgrade(tmp_path: Path, fixture: str, version: int, source: str) -> None:
     config = alone(tmp_path, cluster="released", groups=["orders"])
     if source == "directory":
