@@ -39,6 +39,7 @@ FORMATS = {
     4: Formats(protocol=8, directory=5),
     5: Formats(protocol=9, directory=6),
     6: Formats(protocol=10, directory=7),
+    7: Formats(protocol=11, directory=8),
 }
 """Maps each command version to its formats. A command version covers the commands of the built-in state machines and the command wrappers
 in replica/group_machine.py.
@@ -53,6 +54,7 @@ A release that adds commands or groups, or changes the effect of a command, must
   of stored results.
 - Version 5 added long batches and durable sagas, and lets idle groups sleep.
 - Version 6 added restarts, repeated signals, handled failures and concurrency limits to durable sagas.
+- Version 7 changed how the coordinator tells a repeated request from a new one, and how signals reach durable sagas.
 """
 
 COMMANDS_VERSION = max(FORMATS)

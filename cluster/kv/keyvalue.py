@@ -62,7 +62,7 @@ class KeyValueMachine(ExtendedMachine):
 
     state_hash_version: ClassVar[int] = 1
     newest_version: ClassVar[int] = limits.NEWEST_VERSION
-    earlier_versions: ClassVar[Mapping[int, int]] = {1: 1, 2: 2, 3: 3, 4: 4, 5: 4}
+    earlier_versions: ClassVar[Mapping[int, int]] = {1: 1, 2: 2, 3: 3, 4: 4, 5: 4, 6: 4}
     """The version of this state machine at each earlier command version."""
 
     def __init__(self, rules: Rules | None = None) -> None:

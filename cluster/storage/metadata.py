@@ -19,7 +19,7 @@ FORMAT = FORMATS[COMMANDS_VERSION].directory
 """The newest format version of the data directory.
 
 - 1: The log has no command versions, and there is no groups.json. Such a directory is opened as it is and becomes format 2.
-- 2 to 7: The files are the same, but each format allows a newer command version in the logs (`FORMATS`). A release that cannot read those
+- 2 to 8: The files are the same, but each format allows a newer command version in the logs (`FORMATS`). A release that cannot read those
   commands therefore refuses to open the directory.
 """
 

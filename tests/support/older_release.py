@@ -10,8 +10,9 @@ import pytest
 from tests.support.packages import describe
 from tests.support.paths import ROOT
 
-LATEST_RELEASE = "fd22ae7b"
-"""Release 0.5.0."""
+LATEST_RELEASE = "a72fa86d"
+"""Release 0.6.0."""
+RELEASE_0_5 = "fd22ae7b"
 RELEASE_0_4 = "7f293b63"
 RELEASE_0_3 = "108a68b3"
 RELEASE_0_2 = "29d1e7e"

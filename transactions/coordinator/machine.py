@@ -52,7 +52,7 @@ from quorate.transactions.encoding import (
 )
 from quorate.transactions.records import KEYS_MAX, TransactionRecord, pack, unscoped
 from quorate.transactions.sagas.commands import GetRun, ListRuns, RunCommand, RunQuery, Runs, WorkflowCommand
-from quorate.transactions.sagas.records import SAGA_VERSION, WORKFLOW_VERSION, Run
+from quorate.transactions.sagas.records import SAGA_VERSION, STRICT_VERSION, WORKFLOW_VERSION, Run
 
 LIST_ITEMS_MAX, LIST_BYTES_MAX = 1_000, 2 << 20
 """The maximum number of items in one response, and the maximum memory size of the transactions in it."""
@@ -93,7 +93,7 @@ _VERSIONS: Mapping[int, int] = {
 }
 _COMMANDS: Mapping[int | None, Mapping[int, type[AnyCommand | RunCommand]]] = {
     version: {tag: kind for tag, kind in by_tag(AnyCommand | RunCommand).items() if version is None or _VERSIONS.get(tag, 0) <= version}
-    for version in (None, *range(WORKFLOW_VERSION + 1))
+    for version in (None, *range(STRICT_VERSION + 1))
 }
 """The commands that each version of the log accepts, by tag."""
 _FIRST_COMMANDS: Mapping[int, type[FirstCommand]] = by_tag(FirstCommand)
@@ -145,8 +145,8 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
     """One replica of the coordinator."""
 
     state_hash_version = 1
-    newest_version = WORKFLOW_VERSION
-    earlier_versions: Mapping[int, int] = {3: BATCH_VERSION, 4: CLOCK_VERSION, 5: SAGA_VERSION}
+    newest_version = STRICT_VERSION
+    earlier_versions: Mapping[int, int] = {3: BATCH_VERSION, 4: CLOCK_VERSION, 5: SAGA_VERSION, 6: WORKFLOW_VERSION}
 
     def __init__(self) -> None:
         super().__init__()

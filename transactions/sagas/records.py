@@ -27,6 +27,8 @@ from quorate.transactions.resources import BRANCH_LENGTH_MAX
 
 SAGA_VERSION, WORKFLOW_VERSION = 3, 4
 """The versions of the coordinator's commands that introduced durable sagas, and restarts, signal IDs, failed steps and late results."""
+STRICT_VERSION = 5
+"""The version of the coordinator's commands from which a repeat is never taken for a new request, or a new request for a repeat."""
 DURATION_MS_MAX = 366 * 24 * 3_600_000
 """The longest timeout and wait, which allows for a leap year. Before `WORKFLOW_VERSION`, it is that of any transaction."""
 STEPS_MAX, JOURNAL_BYTES_MAX = 1_000, 1 << 20

@@ -57,7 +57,7 @@ class Accounts(ExtendedMachine):
 
     state_hash_version = 1
     newest_version = CODED_ERRORS_VERSION
-    earlier_versions: Mapping[int, int] = {3: SIGNING_KEYS_VERSION, 4: CODED_ERRORS_VERSION, 5: CODED_ERRORS_VERSION}
+    earlier_versions: Mapping[int, int] = {3: SIGNING_KEYS_VERSION, **dict.fromkeys((4, 5, 6), CODED_ERRORS_VERSION)}
     version: int | None = None
 
     def __init__(self) -> None:

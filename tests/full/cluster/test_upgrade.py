@@ -1,4 +1,4 @@
-"""Rolling upgrades with the real code of the four releases before this one."""
+"""Rolling upgrades with the real code of the five releases before this one."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, FIRS
 from quorate.cluster.storage.metadata import FORMAT
 from quorate.transactions import Coordinator
 from tests.support.documentation.tours import Tour
-from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, install_older_release
+from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, install_older_release
 from tests.support.terminal import Terminal
 from tests.support.upgrades import hosts, older_program, states
 from tests.support.waiting import PATIENCE_S, until
@@ -26,7 +26,7 @@ from tests.support.workload import Workload
 pytestmark = [pytest.mark.failover, pytest.mark.timeout(300)]
 
 CONCURRENT_WRITES = 40
-DIRECTORY_FORMATS = {LATEST_RELEASE: 6, RELEASE_0_4: 5, RELEASE_0_3: 4, RELEASE_0_2: 3}
+DIRECTORY_FORMATS = {LATEST_RELEASE: 7, RELEASE_0_5: 6, RELEASE_0_4: 5, RELEASE_0_3: 4, RELEASE_0_2: 3}
 OLDER_LOAD = """
 import asyncio, json, sys
 import quorate

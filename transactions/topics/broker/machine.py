@@ -117,7 +117,7 @@ class TopicsMachine(ExtendedMachine):
 
     state_hash_version = 1
     newest_version = CLOCK_VERSION
-    earlier_versions: Mapping[int, int] = {4: CLOCK_VERSION, 5: CLOCK_VERSION}
+    earlier_versions: Mapping[int, int] = {4: CLOCK_VERSION, 5: CLOCK_VERSION, 6: CLOCK_VERSION}
     version: int | None = None
 
     def __init__(self) -> None:

@@ -34,6 +34,7 @@ RELEASED_VERSIONS = {
     3: {DEFAULT_GROUP: 3, "_transactions": 1},
     4: {DEFAULT_GROUP: 4, "_transactions": 2, "_topics": 1},
     5: {DEFAULT_GROUP: 4, "_transactions": 3, "_topics": 1},
+    6: {DEFAULT_GROUP: 4, "_transactions": 4, "_topics": 1},
 }
 """The version of each group's state machine, if it is not 0, in the release with each earlier command version."""
 

@@ -1,4 +1,4 @@
-"""The runs that release fd22ae7b has stored continue unchanged, and the new features wait for the end of the upgrade."""
+"""The runs that the releases fd22ae7b and a72fa86d have stored continue unchanged, and the new features wait for the end of the upgrade."""
 
 import asyncio
 from pathlib import Path
@@ -11,51 +11,85 @@ from quorate.protocols.core import Entry, Kind
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.records import GROUP
 from quorate.transactions.sagas.commands import Intervention
-from quorate.transactions.sagas.records import SAGA_VERSION, WORKFLOW_VERSION
+from quorate.transactions.sagas.records import SAGA_VERSION, STRICT_VERSION, WORKFLOW_VERSION
 from tests.deterministic.transactions.sagas.commands import snapshot
-from tests.deterministic.transactions.sagas.fixtures.make import IDS, order
+from tests.deterministic.transactions.sagas.fixtures.make import IDS
+from tests.deterministic.transactions.sagas.fixtures.make_workflows import WORKFLOW_IDS, declare_once, workflow
 from tests.deterministic.transactions.sagas.service import Service, reached, shop
 from tests.support.transactions.simulated_shop import simulated
 
 __all__ = ["shop"]
-ENTRIES, SNAPSHOT = unpackb((Path(__file__).parent / "fixtures/fd22ae7b.msgpack").read_bytes())
+RELEASES = {"fd22ae7b": SAGA_VERSION, "a72fa86d": WORKFLOW_VERSION}
+SNAPSHOT_FORMATS = {SAGA_VERSION: 4, WORKFLOW_VERSION: 5, STRICT_VERSION: 5}
 
 
-def test_the_log_and_the_snapshot_give_the_bytes_that_the_release_has_written():
-    replayed, restored = CoordinatorMachine(), CoordinatorMachine()
-    replayed.version = SAGA_VERSION
-    for index, data in enumerate(ENTRIES):
-        replayed.apply(Entry(index, 1, 1, Kind.COMMAND, data))
-    list(restored.restore([SNAPSHOT]))
-
-    assert SNAPSHOT == snapshot(replayed) == snapshot(restored)
+def stored_by(release):
+    """Returns the entries of a release's log, and its snapshot after them."""
+    return unpackb((Path(__file__).parent / f"fixtures/{release}.msgpack").read_bytes())
 
 
-@pytest.mark.parametrize("version", [SAGA_VERSION, WORKFLOW_VERSION])
-@simulated
-async def test_stored_runs_continue(shop, version):
+def load(shop, release, version):
     [machine], stored = [each.machine for each in shop.cluster.replicas(GROUP)], CoordinatorMachine()
-    list(stored.restore([SNAPSHOT]))
-    machine.version, shop.function = version, order(shop)
+    list(stored.restore([stored_by(release)[1]]))
+    declare_once(shop)
+    machine.version, shop.function = version, workflow(shop)
     for run in stored.runs:
         machine.runs.put(run._replace(runner=run.runner and "old.1"))
+    return machine
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_log_and_the_snapshot_give_the_bytes_that_the_release_has_written(release):
+    entries, stored = stored_by(release)
+    replayed, restored = CoordinatorMachine(), CoordinatorMachine()
+    replayed.version = RELEASES[release]
+    for index, data in enumerate(entries):
+        replayed.apply(Entry(index, 1, 1, Kind.COMMAND, data))
+    list(restored.restore([stored]))
+
+    assert stored == snapshot(replayed) == snapshot(restored)
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+@pytest.mark.parametrize("release", RELEASES)
+@simulated
+async def test_stored_runs_continue(shop, release, is_upgraded):
+    machine = load(shop, release, STRICT_VERSION if is_upgraded else RELEASES[release])
+    is_oldest = release == "fd22ae7b"
     async with shop.coordinator, shop.coordinator.run_sagas():
         runs = {id: shop.order.get(id) for id in IDS}
         for id, run in runs.items():
             await run.signal("paid", "early" if id in ("sleeping", "ended") else "late")
-        await reached(runs["stuck"], "stuck")
-        await shop.log.intervene("shop/order/stuck", Intervention.RETRY)
+        if is_oldest:  # Otherwise a new worker tries the run by itself.
+            await reached(runs["stuck"], "stuck")
+            await shop.log.intervene("shop/order/stuck", Intervention.RETRY)
         results = {id: await run.result(timeout=30) for id, run in runs.items()}
 
     assert {
         **{id: (f"old {id}", 5, "late") for id in ("waiting", "committed")},
-        **{id: (id, 6, "late") for id in ("retrying", "running", "ready")},
+        **{id: (id, 6, "late") for id in ("retrying", "running")},
+        "ready": ("ready", 6, "late") if is_oldest else ("old ready", 5, "late"),
         "sleeping": ("old sleeping", 6, "early"),
         "refused": ("sold out", 5, "late"),
         "stuck": ("old stuck", 6, "late"),
         "ended": ("old ended", 5, "early"),
     } == results
-    assert (3, 4 if version == SAGA_VERSION else 5) == (len(shop.calls), snapshot(machine)[1])
+    assert (3, SNAPSHOT_FORMATS[machine.version]) == (len(shop.calls), snapshot(machine)[1])
+
+
+@pytest.mark.parametrize("version", [WORKFLOW_VERSION, STRICT_VERSION])
+@simulated
+async def test_stored_restarts_signal_ids_and_failures_continue(shop, version):
+    load(shop, "a72fa86d", version)
+    async with shop.coordinator, shop.coordinator.run_sagas():
+        restarted, *waiting = runs = [shop.order.get(id) for id in WORKFLOW_IDS]
+        for number in 1, 2, 3:
+            await restarted.signal("event", number, id=str(number))
+        for run in waiting:
+            await run.signal("paid", "late")
+
+        assert [(1, 2, 3), ({"flight": 7}, "late"), "late"] == [await run.result(timeout=30) for run in runs]
+    assert {"book"} >= set(shop.calls), "the failed action is neither repeated nor compensated again"
 
 
 @simulated

@@ -11,7 +11,7 @@ import pytest
 
 from tests.contracts.backends import name
 from tests.support.lock_servers import redis_server, zookeeper_server
-from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, install_older_release
+from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, RELEASE_0_5, install_older_release
 from tests.support.primitives import turn_taker
 from tests.support.waiting import PATIENCE_S
 
@@ -19,7 +19,7 @@ __all__ = ["name", "redis_server", "zookeeper_server"]
 
 
 @pytest.mark.exhaustive(keep=4)
-@pytest.mark.parametrize("commit", [LATEST_RELEASE, RELEASE_0_4, RELEASE_0_3, RELEASE_0_2])
+@pytest.mark.parametrize("commit", [LATEST_RELEASE, RELEASE_0_5, RELEASE_0_4, RELEASE_0_3, RELEASE_0_2])
 @pytest.mark.parametrize("permits", [1, 3])
 @pytest.mark.parametrize("backend", ["redis", "zookeeper"])
 def test_old_and_new_clients_exclude_and_wake_each_other(
