@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any, cast
 
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import advise
 from quorate.inputs.signatures import signature_of
 from quorate.interruptions import TIMER_SIGNALS, InterruptionWatch
+from quorate.logs import warn_once
 from quorate.loops import is_missing_loop_error, needs_event_loop
 
 THREAD_COUNT_MAX = 32
@@ -73,8 +73,8 @@ class Function[T]:
             raise BadRequest(
                 f"{self._role} cannot receive the arguments of this call ({problem}); correct the call or the parameters of {self.name}"
             )
-        problem = _binding_error(self.declared, argument_count, keywords, follow_wrapped=True)
-        advise(not problem, f"{self._role} cannot receive the arguments of a call, unless its decorator adapts them", problem)
+        if problem := _binding_error(self.declared, argument_count, keywords, follow_wrapped=True):
+            warn_once(f"{self._role} cannot receive the arguments of a call, unless its decorator adapts them", got=problem)
         self._accepted_shape = shape
 
     async def __call__(self, /, *args: object, **kwargs: object) -> T:

@@ -10,7 +10,8 @@ from functools import partial
 
 from quorate import tracing
 from quorate.errors import BadRequest, Unavailable
-from quorate.inputs.arguments import advise, require
+from quorate.inputs.arguments import require
+from quorate.logs import warn_once
 from quorate.loops import running_loop
 from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.registrar import Registrar
@@ -104,12 +105,12 @@ def require_yes_vote(transaction: ActionHost, header: str | None, service: str) 
 def _record_branches(registrar: Registrar, service: str, ids: Sequence[str], *, has_written: bool) -> None:
     resources = {(service, id.rpartition(".")[0]) for id in ids}
     for _, name in resources & registrar.remote_writes:
-        advise(
-            name == TOPICS or name.rpartition(".")[2].isdecimal(),  # Actions and AT sessions are numbered, and their changes are visible.
-            "each request has its own XA branch or key transaction, so this one cannot see what an earlier request of the transaction "
-            'wrote there; if it depends on those writes, combine the requests or use mode="at"',
-            f"{name} at {service}",
-        )
+        if name != TOPICS and not name.rpartition(".")[2].isdecimal():  # Actions and AT sessions are numbered, and their changes show.
+            warn_once(
+                "each request has its own XA branch or key transaction, so this one cannot see what an earlier request of the transaction "
+                'wrote there; if it depends on those writes, combine the requests or use mode="at"',
+                got=f"{name} at {service}",
+            )
     if ids and has_written:
         registrar.remote_writes |= resources
         registrar.life.scopes.record(Effect(f"a call to {service}"))

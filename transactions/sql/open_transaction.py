@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.sql.expression import RollbackToSavepointClause
 
 from quorate.errors import BadRequest, own_refusal
-from quorate.inputs.arguments import advise
+from quorate.logs import warn_once
 from quorate.loops import running_loop
 from quorate.sql_engines import first_line
 from quorate.transactions.resources import BranchId
@@ -223,7 +223,7 @@ class OpenTransaction:
         own = self.session.sync_session
         if self.stage is SessionStage.OPEN and not self._end_reason and (own.new or (own.identity_map and (own.dirty or own.deleted))):
             if before_commit_listeners(own):
-                advise(False, NOT_FLUSHED, type(own))
+                warn_once(NOT_FLUSHED, got=repr(type(own)))
             else:
                 await self.session.run_sync(lambda session: session.flush())
 
