@@ -19,9 +19,9 @@ from quorate.transactions.commands import (
     Resolve,
 )
 from quorate.transactions.encoding import Done, ResultTag
-from quorate.transactions.errors import DuplicateTransaction, Outcome, UnknownRun
-from quorate.transactions.log import CALL_TIMEOUT_S, TEXT_LENGTH_MAX, CoordinatorLog, check_same_service
-from quorate.transactions.owners import REASSIGNED_MAX, gid_suffix, names_action, owner_of, scoped_key
+from quorate.transactions.errors import Outcome, UnknownRun
+from quorate.transactions.log import CALL_TIMEOUT_S, TEXT_LENGTH_MAX, CoordinatorLog
+from quorate.transactions.owners import REASSIGNED_MAX, names_action, owner_of, scoped_key
 from quorate.transactions.records import ACTIVE, OUTCOMES, BranchState, TransactionRecord, describe_row
 from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sagas.records import Run, RunState
@@ -71,15 +71,12 @@ class Administration(CoordinatorLog):
         Such a transaction is not rolled back when a process dies, but it is rolled back when its timeout (`lasts`, in seconds) expires. The
         call is not idempotent, so a retry begins another transaction.
         """
+        if idempotency_key and not service:
+            raise BadRequest('an idempotency key is unique within a service, so it needs a named service; add "service" to the request')
         if not self.id:
             await self.open()
-        suffix = gid_suffix() if idempotency_key and not service else ""
-        opening, gid = await self.opening(label or idempotency_key, scoped_key(service, idempotency_key)), self.new_gid(suffix)
-        try:
-            await self._register(Begin(gid, "", max(1, int(lasts * 1000)), 2, []), CALL_TIMEOUT_S, opening)
-        except DuplicateTransaction as duplicate:
-            check_same_service(duplicate, suffix)
-            raise
+        opening, gid = await self.opening(label or idempotency_key, scoped_key(service, idempotency_key)), self.new_gid()
+        await self._register(Begin(gid, "", max(1, int(lasts * 1000)), 2, []), CALL_TIMEOUT_S, opening)
         return gid
 
     async def status(self, *, gid: str = "", limit: int, timeout: float = CALL_TIMEOUT_S) -> StatusReport:

@@ -130,9 +130,9 @@ class CoordinatorLog:
         self.id, self._ahead_ms = identity.id, identity.now_ms - int(loop.time() * 1000)
         track(self)
 
-    def new_gid(self, suffix: str = "") -> str:
-        """Returns a new transaction id, which begins with the current time. `suffix` replaces its last random digits."""
-        return f"{self.now_ms():012x}{self._make_id(10 - len(suffix) // 2)}{suffix}"
+    def new_gid(self) -> str:
+        """Returns a new transaction id, which begins with the current time."""
+        return f"{self.now_ms():012x}{self._make_id(10)}"
 
     @property
     def client_loop(self) -> asyncio.AbstractEventLoop | None:
@@ -410,16 +410,6 @@ def _duplicate(key: str, taken: KeyTaken) -> DuplicateTransaction:
     outcome = Outcome.MIXED if taken.is_mixed else outcome
     message = f"the idempotency key {key.splitlines()[-1]!r} belongs to transaction {taken.gid}, which is {outcome.value}"
     return DuplicateTransaction(message, gid=taken.gid, outcome=outcome.value)
-
-
-def check_same_service(duplicate: DuplicateTransaction, suffix: str) -> None:
-    """Raises BadRequest unless the transaction that has an idempotency key has the caller's `owners.gid_suffix`."""
-    if not duplicate.gid.endswith(suffix):
-        raise BadRequest(
-            f"{duplicate.message}, but its caller had other actions or had reached other databases, so it might belong to another service. "
-            "Nothing was run. If it is this service's transaction, do not repeat the request. Otherwise, name each service with `service` "
-            "or QUORATE_SERVICE, which gives it a new, empty set of keys"
-        ) from None
 
 
 def _closed(gid: str, result: Ended | Unknown) -> Closed:

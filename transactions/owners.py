@@ -9,7 +9,6 @@ The qualified name takes the place of the name in the log, so nodes of older rel
 
 import re
 from collections.abc import Iterable, Mapping
-from hashlib import blake2b
 
 from quorate.errors import BadRequest
 
@@ -65,15 +64,6 @@ def check_service(name: str | None) -> str:
 def scoped_key(service: str, idempotency_key: str) -> str:
     """Returns the form in which the log stores an idempotency key. A key cannot contain the separator."""
     return f"{service}\n{idempotency_key}" if service and idempotency_key else idempotency_key
-
-
-def gid_suffix(declared: Iterable[str] = ()) -> str:
-    """Returns the last digits of the gid of a transaction with an idempotency key, given what its unnamed service has declared.
-
-    Such services share their keys, because a derived scope would change with a release and let a repeated request run twice. The suffix
-    shows whether the transaction that has a key might be another service's, so that its outcome says nothing about the caller's request.
-    """
-    return blake2b(" ".join(sorted(set(declared))).encode(), digest_size=3).hexdigest()
 
 
 def as_owner(text: str) -> str:

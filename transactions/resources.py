@@ -161,8 +161,6 @@ class ResourceManager(ABC):
 class DatabaseResource(ResourceManager):
     """A database outside the cluster, which stores its own `identity` and the records of its branches."""
 
-    address = ""
-    """A digest of the server's address and the database's name. Unlike `identity`, it is known without a connection."""
     may_fail_over = False
     """True if the database must be scanned for branches that a replica has brought back. See client/recovery.py."""
 

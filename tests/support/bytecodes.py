@@ -84,7 +84,7 @@ async def repeat(operation: Operation, task_count: int, repeat_count: int) -> No
 def count_loads(cluster: SimulatedCluster) -> dict[str, dict[str, float]]:
     client, process = cluster.client("c1")
     ids = random.Random(0)
-    coordinator = Coordinator(client, make_id=lambda size: ids.randbytes(size).hex())
+    coordinator = Coordinator(client, make_id=lambda size: ids.randbytes(size).hex(), service="shop")
 
     @coordinator.action
     async def step() -> None: ...

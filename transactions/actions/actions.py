@@ -33,12 +33,11 @@ from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.current import detached
 from quorate.transactions.client.host import ActionHost, HostedAction
 from quorate.transactions.client.life_cycle import LifeCycle
-from quorate.transactions.client.origins import origin_of, source_checksum
 from quorate.transactions.client.scopes import Scope, Stage
 from quorate.transactions.errors import Closed, NotJoined
 from quorate.transactions.log import unfinished_upgrade
-from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name, qualified
-from quorate.transactions.records import REASSIGNED, UNREPORTED_RESULT, Branch, BranchState
+from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name
+from quorate.transactions.records import UNREPORTED_RESULT, Branch, BranchState
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 
 Handler = Callable[..., object]
@@ -123,9 +122,6 @@ class CompensableAction[**P, T](Action[P, T], HostedAction):
 
     def __init__(self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], ActionHost]) -> None:
         super().__init__(name, function, current)
-        self.origins = {"": origin_of(self.function.declared)}
-        self.checksums = {"": source_checksum(self.function.declared)}
-        self._previous_checksums: set[str] = set()
         self._confirm: Function[object] | None = None
         self._cancel: Function[object] | None = None
         self._result_takers: set[Function[object]] = set()
@@ -139,17 +135,6 @@ class CompensableAction[**P, T](Action[P, T], HostedAction):
         :meta private:
         """
         return ("confirm",) * (self._confirm is not None) + ("cancel",) * (self._cancel is not None)
-
-    @property
-    def description(self) -> Mapping[str, str]:
-        """The respects in which another service's action of the same name would differ.
-
-        :meta private:
-        """
-        if self._cancel is None:
-            return {}
-        required = [name for name, parameter in _parameters(self.function.declared).items() if parameter.default is parameter.empty]
-        return {"parameters": f"({', '.join(required)})", "cancel handler": self._cancel.name}
 
     def confirm[H: Handler](self, handler: H) -> H:
         """Declares the confirm handler, which runs after the transaction has been committed. Use it as a decorator.
@@ -173,20 +158,18 @@ class CompensableAction[**P, T](Action[P, T], HostedAction):
 
         Args:
             name: The previous name of the function. If the action has another owner now, pass the name with its previous owner, as
-                `quorate transactions` shows it, for example "book@travel". If the source has changed too, that command shows a name
-                that ends with a checksum.
+                `quorate transactions` shows it, for example "book@travel".
 
         Raises:
             BadRequest: If the name is invalid.
         """
         require(isinstance(name, str), "name", "the previous name as a string", name)
-        name, _, checksum = name.partition("#")
+        name = name.partition("#")[0]  # The name of an unnamed service's action can end with a checksum.
         database, _, function = plain_name(name).rpartition(".")
         check_name(function, "action", 40)
         if as_owner(owner := owner_of(name)) != owner or handlers_of(name):
             raise BadRequest(f"the previous name of {self.name} must have the form `name` or `name@owner`, got {name!r:.200}")
         self.previous_names += (f"{self.database}.{name}" if self.database and not database else name,)
-        self._previous_checksums.add(checksum)
 
     def retire(self) -> None:
         """Refuses further calls of the action. Its handlers continue to finish the calls that earlier releases made."""
@@ -195,8 +178,6 @@ class CompensableAction[**P, T](Action[P, T], HostedAction):
     def _handler(self, kind: str, handler: Handler) -> Function[object]:
         function = super()._handler(kind, handler)
         advise(kind not in self.handlers, f"{self.name} already has a {kind} handler, which will no longer run", function.name)
-        self.origins[kind] = origin_of(function.declared)
-        self.checksums[kind] = source_checksum(function.declared)
         if _takes_result(function.declared, self.function.declared, role=f"the {kind} handler of {self.name}"):
             self._result_takers.add(function)
         return function
@@ -209,9 +190,8 @@ class CompensableAction[**P, T](Action[P, T], HostedAction):
         handler = self._confirm if commit else self._cancel
         if commit and owner_of(branch.action) and "confirm" not in handlers_of(branch.action):
             handler = None  # The release that made the call had no confirm handler, so its function has done all the work.
-        args, kwargs, *recorded = unpack_value(branch.arguments) if handler is not None else ([], dict[str, object]())
-        if recorded and branch.note != REASSIGNED:
-            self._check_source(branch.action, "confirm" if commit else "cancel", recorded[0])
+        # The call of an unnamed service has a third item, the checksums of its source.
+        args, kwargs, *_ = unpack_value(branch.arguments) if handler is not None else ([], dict[str, object]())
         if takes_result := handler in self._result_takers and RESULT not in kwargs:
             kwargs[RESULT] = unpack_value(branch.details) if branch.details else None
         is_unreported = takes_result and branch.details == UNREPORTED_RESULT
@@ -224,16 +204,6 @@ class CompensableAction[**P, T](Action[P, T], HostedAction):
             raise Unavailable(
                 f"the {'confirm' if commit else 'cancel'} handler of {self.name} timed out after {HANDLER_TIMEOUT_S:g} s"
             ) from error
-
-    def _check_source(self, action: str, kind: str, checksums: Mapping[str, int]) -> None:
-        """Raises BadRequest if the caller had neither this action's function nor its handler, so that it might be another service."""
-        name, checksum = qualified(plain_name(action), owner_of(action)), f"{checksums['']:08x}"
-        if checksum not in self._previous_checksums and all(checksums.get(each) != self.checksums[each] for each in ("", kind)):
-            raise BadRequest(
-                f"{name} was called by a process whose step and {kind} handler both have other code, so it might belong to another "
-                f"service. If that process was an earlier release of this service, call `{self.name}.renamed_from('{name}#{checksum}')`. "
-                "To avoid this in future, name each service with `service` or QUORATE_SERVICE"
-            )
 
     @abstractmethod
     async def _finish(
@@ -255,9 +225,7 @@ class CompensableAction[**P, T](Action[P, T], HostedAction):
         """:meta private:"""
         self.check_call(branches.life, args, kwargs, phases=branches.registrar.phases)
         check_size((args, kwargs), f"the argument list of {self.name}")
-        # Without a name or a database, only a path identifies the service, and containers tend to share one path.
-        is_identified = branches.registrar.participants.service or branches.registrar.participants.databases
-        packed = pack_arguments(self.name, args, kwargs, *(() if is_identified else (self.checksums,)))
+        packed = pack_arguments(self.name, args, kwargs)
         return await branches.register_action(self, packed, resource="" if self._is_logged_as_step else self.database)
 
     @abstractmethod

@@ -83,8 +83,8 @@ class Coordinator:
         make_id: A function that returns the given number of random bytes as hexadecimal digits. Tests can replace it to get reproducible
             ids.
         service: The name of the service that this process belongs to. Only processes of the same service finish each other's actions, and
-            idempotency keys are unique within it. The default is the environment variable QUORATE_SERVICE. A service with actions logs a
-            warning if it has no name, because its next release might not be recognized as the same service.
+            idempotency keys are unique within it. The default is the environment variable QUORATE_SERVICE. Saga steps, TCC actions, durable
+            sagas, idempotency keys, consumer groups and publishers need a name.
 
     Example:
         ```python
@@ -253,8 +253,8 @@ class Coordinator:
             The step. Await it inside a transaction, even if `function` is synchronous.
 
         Raises:
-            BadRequest: If `function` is a generator function, its name is already declared, the retry policy is invalid, or the coordinator
-                has already been entered.
+            BadRequest: If `function` is a generator function, its name is already declared, the retry policy is invalid, the service has
+                no name, or the coordinator has already been entered.
 
         Example:
             ```python
@@ -374,13 +374,15 @@ class Coordinator:
             The transaction, which is an asynchronous context manager. See `Transaction` for the errors that the block can raise.
 
         Raises:
-            BadRequest: If an argument is invalid, or the coordinator has not been entered.
+            BadRequest: If an argument is invalid, a service without a name passes a key, or the coordinator has not been entered.
         """
         if phases not in (2, 3, None):
             raise BadRequest(f"phases must be 2 or 3, got {phases!r}")
         check_number(timeout, "timeout")
         advise(timeout > 0, "timeout should be positive; otherwise the transaction times out at once", timeout)
         key = "" if idempotency_key is None else check_tag(idempotency_key, "idempotency_key")
+        if key:
+            self._participants.require_service("an idempotency key")
         label = key if label is None else check_tag(label, "label")
         key = scoped_key(self._participants.service, key)
         observer = None
@@ -543,7 +545,7 @@ class Coordinator:
             running process of another service is in the same group.
 
         Raises:
-            BadRequest: If the coordinator has not been entered.
+            BadRequest: If the service has no name, or the coordinator has not been entered.
 
         Example:
             ```python
@@ -553,6 +555,7 @@ class Coordinator:
             ```
         """
         self._opened()
+        self._participants.require_service(f"the consumer group {group!r:.80}")
         return self._messages.opened().messages(topic, group, window=window, lease=lease, claim=self._worker.join_group)
 
     # HTTP

@@ -16,7 +16,6 @@ from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.xa import XaAction
 from quorate.transactions.api.write_guard import guard_engines
 from quorate.transactions.client.host import ActionHost
-from quorate.transactions.client.origins import origin_of
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.request_session import RequestSession
 from quorate.transactions.outbox.inbox import Inbox
@@ -153,8 +152,8 @@ class Database[S: AsyncSession = AsyncSession](RenamedMembers):
             The action. Await it inside a transaction, without the session argument.
 
         Raises:
-            BadRequest: If the function is synchronous, a TCC action with its name is already declared, or the coordinator has already been
-                entered.
+            BadRequest: If the function is synchronous, a TCC action's name is already declared or its service has no name, or the
+                coordinator has already been entered.
         """
         name = f"{self.name}.{check_name(name_of(function), 'action', 40)}"
         self._check_declaring(f"action {name!r}")
@@ -190,7 +189,8 @@ class Database[S: AsyncSession = AsyncSession](RenamedMembers):
             The outbox.
 
         Raises:
-            BadRequest: If an argument is invalid, the database already has an outbox, or the coordinator has already been entered.
+            BadRequest: If an argument is invalid, the database already has an outbox, a service without a name passes a publisher,
+                or the coordinator has already been entered.
         """
         check_number(attempts, "attempts", "an integer")
         if attempts < 1:
@@ -205,13 +205,15 @@ class Database[S: AsyncSession = AsyncSession](RenamedMembers):
             raise BadRequest(
                 f"database {self.name} already has an outbox; use the existing outbox, and let its publisher route messages by topic"
             )
+        if publisher is not None:
+            self._participants.require_service(f"the publisher of the outbox of {self.name!r}")
         sagas = self._sagas
         assert sagas is not None, "`Coordinator.database` passes its sagas"
         self._outbox = Outbox(self._resource.connections, publisher, RelaySettings(attempts, lease, backoff), lambda: sagas.log)
         sagas.companions[self.name] = self._outbox._relaying_sagas  # noqa: SLF001
         self._participants.services.append(self._outbox)
         if publisher is not None:
-            self._participants.relays[self.name] = _kind_of(publisher)
+            self._participants.relays.append(self.name)
         return self._outbox
 
     async def is_first_delivery(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
@@ -233,10 +235,3 @@ class Database[S: AsyncSession = AsyncSession](RenamedMembers):
                 inbox table.
         """
         return await self._inbox.is_first_delivery(session, consumer, message_id)
-
-
-def _kind_of(publisher: object) -> str:
-    """Describes a publisher by its class if it is built in, and otherwise by the package that defines it."""
-    declared = getattr(publisher, "declared", publisher)  # The synchronous API wraps the application's publisher.
-    is_built_in = type(declared).__module__.startswith("quorate.")
-    return type(declared).__name__ if is_built_in else f"one of {origin_of(declared, whole_package=True)}"

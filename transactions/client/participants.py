@@ -24,7 +24,7 @@ from quorate.logs import application_logger
 from quorate.transactions.client.late_steps import LateSteps, saga_steps
 from quorate.transactions.client.open_transactions import OpenTransactions
 from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.owners import AGAIN, Claims, gid_suffix, owner_of, plain_name, qualified
+from quorate.transactions.owners import AGAIN, Claims, owner_of, plain_name, qualified
 from quorate.transactions.records import Branch, BranchState, Mode, capability
 from quorate.transactions.resources import BranchId, BranchResult, DatabaseResource, ResourceManager, UndoingResource
 
@@ -42,10 +42,6 @@ class BranchFinisher(ABC):
     """The name under which the action is recorded in the coordinator's log."""
     database = ""
     """The name of the database in which the action runs, or an empty string for a saga step."""
-    origins: dict[str, str]
-    """The origin (origins.py) of each handler by its kind, and that of the action's function under the empty key."""
-    checksums: dict[str, int]
-    """The checksums of their sources, under the same keys."""
     previous_names: tuple[str, ...] = ()
     """The plain or qualified names under which earlier releases recorded the action."""
 
@@ -53,11 +49,6 @@ class BranchFinisher(ABC):
     @abstractmethod
     def handlers(self) -> tuple[str, ...]:
         """The kinds of handlers that are declared: "confirm", "cancel" or both, in that order."""
-
-    @property
-    @abstractmethod
-    def description(self) -> Mapping[str, str]:
-        """The respects in which another service's action of the same name would differ. See `owners.is_collision`."""
 
     @abstractmethod
     async def finish(self, id: BranchId, branch: Branch, *, commit: bool) -> BranchState:
@@ -85,8 +76,8 @@ class Participants:
         """One lock for each resource, so that an unreachable database does not delay the first use of another database."""
         self.on_opened: Callable[[], None] = lambda: None
         """Called when a resource has been opened, which can change the result of `offers`."""
-        self.relays: dict[str, str] = {}
-        """A description of the publisher of each outbox that this process relays, by database name."""
+        self.relays: list[str] = []
+        """The names of the databases whose outbox this process relays."""
         self.consumer_groups: set[str] = set()
         """Descriptions of the consumer groups that this process has joined."""
         self.actions: dict[str, BranchFinisher] = {}
@@ -96,11 +87,19 @@ class Participants:
         self.transactions = OpenTransactions()
         self.late_steps = LateSteps()
 
+    def require_service(self, work: str) -> None:
+        """Raises BadRequest unless the service has a name, by which its other processes and later releases recognize the work."""
+        if not self.service:
+            raise BadRequest(
+                f'{work} needs a named service; use Coordinator(service="..."), QUORATE_SERVICE or Django\'s QUORATE["SERVICE"]'
+            )
+
     def add_resource(self, resource: ResourceManager) -> None:
         if self.resources.setdefault(resource.name, resource) is not resource:
             raise BadRequest(f"database {resource.name!r} is already declared; use the existing declaration, or choose another name")
 
     def add_action(self, action: BranchFinisher) -> None:
+        self.require_service(f"action {action.name!r}")
         if self.actions.setdefault(action.name, action) is not action:
             raise BadRequest(f"action {action.name!r} is already declared; the log identifies actions by name, so rename this function")
 
@@ -152,25 +151,17 @@ class Participants:
 
     # Ownership
 
-    def _owners(self, action: BranchFinisher, handlers: Iterable[str]) -> list[str]:
-        """Returns the owners for which this process finishes the calls that need these handlers. Its own calls have the first of them.
-
-        A service without a name is identified by its code and its databases. A saga step must not depend on a database's availability, so
-        addresses stand in for the identities until every database has been reached.
-        """
-        service = self.service or ",".join(dict.fromkeys(action.origins[kind] for kind in ("", *handlers)))
-        databases = [each for each in self.databases if each.name == action.database or not (action.database or self.service)]
-        if not databases:
-            return [service]
-        identities = [sorted({each.identity for each in databases})] if all(map(self.is_open, databases)) else []
-        addresses = [] if action.database else [sorted({each.address for each in databases})]
-        return [f"{service}/{','.join(each)}" for each in identities + addresses]
+    def _owners(self, action: BranchFinisher) -> list[str]:
+        """Returns the owner of the action's calls, or nothing while the identity of its database is unknown."""
+        if not isinstance(database := self.resources.get(action.database), DatabaseResource):
+            return [self.service]
+        return [f"{self.service}/{database.identity}"] if self.is_open(database) else []
 
     async def qualified_name(self, action: BranchFinisher, coordinator: str) -> str:
         """Returns the name under which a call is registered. Raises Unavailable if the action's own database has never been reached."""
         if action.database in self.resources:
             await self.open(self.resources[action.database], coordinator)
-        return qualified(action.name, self._owners(action, handlers := action.handlers)[0], handlers)
+        return qualified(action.name, self._owners(action)[0], action.handlers)
 
     def offers(self) -> dict[str, ResourceManager | BranchFinisher]:
         """Returns the participant for each kind of branch that this process can finish. See `records.capability`."""
@@ -179,8 +170,8 @@ class Participants:
             found[f"database:{name}"] = found[f"database:{qualified(name, resource.identity * self.is_open(resource))}"] = resource
         for action in self.actions.values():
             handlers = action.handlers
+            owners = ["", *self._owners(action)]
             for subset in (subset for count in range(len(handlers) + 1) for subset in combinations(handlers, count)):
-                owners = ["", *self._owners(action, subset)]
                 for name in (action.name, *action.previous_names):
                     for owner in [owner_of(name)] if owner_of(name) else owners:
                         offered = f"action:{qualified(plain_name(name), owner, subset)}"
@@ -190,27 +181,11 @@ class Participants:
                                 found[offered + AGAIN] = action
         return found
 
-    def gid_suffix(self) -> str:
-        """Returns this process's `owners.gid_suffix`, or an empty string if its service has a name."""
-        if self.service:
-            return ""
-        databases = [each.identity or each.address for each in self.databases]
-        sources = [str(each.checksums[""]) for each in self.actions.values()]
-        return gid_suffix([*(databases or sources), *(each.origins[""] for each in self.actions.values())])
-
     def claims(self) -> Claims:
-        """Describes what this process has that no other service may have under the same name. A service's name overrides all guesses."""
-        named = {"service": self.service} if self.service else {}
-        is_known = self.databases and all(map(self.is_open, self.databases))
-        identities = {"databases": "\n".join(sorted({each.identity for each in self.databases}))} if is_known else {}
-        found = dict.fromkeys(sorted(self.consumer_groups), named or identities)
-        for name, publisher in self.relays.items():
-            if self.is_open(database := self.resources[name]):
-                found[f"the outbox of the database {database.identity}"] = named or {"publisher": publisher}
-        for action in () if self.service else self.actions.values():
-            for owner in self._owners(action, action.handlers)[:1]:
-                found[f"the action {qualified(action.name, owner)}"] = dict(action.description)
-        return {subject: description for subject, description in found.items() if description}
+        """Returns the consumer groups and outboxes of this process, which no other service may use."""
+        relayed = (self.resources[name] for name in self.relays)
+        outboxes = [f"the outbox of the database {each.identity}" for each in relayed if self.is_open(each)]
+        return {subject: {"service": self.service} for subject in (*sorted(self.consumer_groups), *outboxes)}
 
     # Phase two
 

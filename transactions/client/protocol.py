@@ -19,7 +19,7 @@ from quorate.transactions.client.late_steps import saga_steps
 from quorate.transactions.client.life_cycle import Status
 from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
 from quorate.transactions.errors import DuplicateTransaction, InDoubt, Mixed, Outcome, RolledBack, RollingBack, error_text
-from quorate.transactions.log import CoordinatorLog, Opening, check_same_service
+from quorate.transactions.log import CoordinatorLog, Opening
 from quorate.transactions.records import Branch, BranchState, Mode, began_ms
 from quorate.transactions.resources import TOPICS, BranchId, DecidingResource, ResourceManager
 from quorate.transactions.topics.client.branch import MessagesWork, TopicsResource
@@ -52,7 +52,7 @@ class CommitProtocol:
         Branches that followed a decision to commit are omitted, because they cannot affect the outcome.
         """
 
-    async def take_idempotency_key(self, suffix: str) -> None:
+    async def take_idempotency_key(self) -> None:
         """Begins the transaction in the log. If another transaction has the key, waits for that one to commit or to release the key."""
         life, registrar = self._life, self._registrar
         pause_s = POLL_BACKOFF_S.first
@@ -64,7 +64,6 @@ class CommitProtocol:
                     return
                 except DuplicateTransaction as duplicate:
                     if duplicate.outcome in (Outcome.COMMITTED, Outcome.MIXED) or life.left < pause_s + POLL_BACKOFF_S.after(pause_s):
-                        check_same_service(duplicate, suffix)
                         raise
                 await asyncio.sleep(pause_s)
                 pause_s = POLL_BACKOFF_S.after(pause_s)

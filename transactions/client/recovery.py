@@ -149,10 +149,10 @@ class Recovery(BackgroundService):
         """
         participants, (kind, _, name) = self._participants, pending.participant.partition(" ")
         if kind == "action" and name in participants.actions:
-            name = participants.actions[name].database  # A saga step has none, and its unnamed service is known by all its databases.
+            name = participants.actions[name].database
         elif kind != "database":
             return False
-        databases = [each for each in participants.databases if name in ("", each.name)]
+        databases = [each for each in participants.databases if each.name == name]
         needed = REASSIGNMENT_ADVICE.sub("", pending.error)  # The advice names this process's identities.
         is_comparable = _IDENTITY.search(needed) is not None and all(map(participants.is_open, databases))
         return is_comparable and any(each.identity not in needed for each in databases)

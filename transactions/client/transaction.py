@@ -50,7 +50,6 @@ class Transaction(TransactionContext):
     Raises:
         Closed: On entry, in a task that was created in a transaction that has been rolled back. See `detached`.
         DuplicateTransaction: On entry, if another transaction has the idempotency key.
-        BadRequest: On entry, if the service has no name, and a transaction that might be another service's has the idempotency key.
         RolledBack: If the transaction timed out, an operation in it failed, or a participant voted no.
         RollingBack: If the transaction will not commit, but some of its changes have not been undone yet.
         InDoubt: If it is unknown whether the transaction committed.
@@ -106,8 +105,7 @@ class Transaction(TransactionContext):
 
     async def _begin(self) -> None:
         life, registrar = self._life, self._registrar
-        suffix = registrar.idempotency_key and registrar.participants.gid_suffix()
-        life.gid = life.log.new_gid(suffix)
+        life.gid = life.log.new_gid()
         registrar.participants.transactions.add(life, self)
         life.become(Status.ACTIVE)
         if isolation.on_begin is not None:
@@ -115,7 +113,7 @@ class Transaction(TransactionContext):
         life.span = tracing.span("transaction", {"quorate.transaction.id": life.gid, "quorate.transaction.label": registrar.label})
         try:
             if registrar.idempotency_key:
-                await self._protocol.take_idempotency_key(suffix)
+                await self._protocol.take_idempotency_key()
         except BaseException:
             registrar.participants.transactions.remove(life)
             raise

@@ -13,7 +13,7 @@ from quorate import tracing
 from quorate.cluster.client import Subscription
 from quorate.errors import BadRequest, QuorateError
 from quorate.interruptions import exits_as_errors
-from quorate.logs import application_logger, warn_once
+from quorate.logs import application_logger
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_set
 from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.participants import Participants
@@ -34,11 +34,6 @@ ORDERS_MAX = 32
 The limit protects a recovering database from being flooded. Each participant has its own limit, because a single hanging participant could
 use up a shared limit.
 """
-UNNAMED = (
-    "this service has actions but no name, so a release with another path or other databases will not finish the actions that this one "
-    'leaves behind; name it with Coordinator(service="..."), QUORATE_SERVICE or Django\'s QUORATE["SERVICE"]. If it is already deployed, '
-    'first read "Unnamed services" in docs/reference/compatibility.md'
-)
 
 
 class Order(NamedTuple):
@@ -75,14 +70,12 @@ class Worker:
         """Raises BadRequest if a connected process of another service uses one of this process's names."""
         claims = self._participants.claims()
         for subject, theirs in (await self._log.claim(claims, checks=True) if claims else {}).items():
-            differences = "; ".join(f"{key}: {claims[subject][key]} here, {theirs[key]} there" for key in theirs if key in claims[subject])
             remedy = (
                 "let only one service pass a publisher, or give each its own schema" if "outbox" in subject.split()[:2] else "rename it"
             )
             raise BadRequest(
-                f"{subject} is in use by a running process that appears to be another service "
-                f"({' and '.join(differences.splitlines())}), and each would take the other's work; {remedy}. "
-                "If both processes are one service, give them the same `service` or QUORATE_SERVICE"
+                f"{subject} is in use by a running process of the service {theirs.get('service')}, and each service would take the other's "
+                f"work; {remedy}. If both processes are one service, give them the same `service` or QUORATE_SERVICE"
             )
 
     async def join_group(self, topic: str, group: str) -> None:
@@ -102,8 +95,6 @@ class Worker:
                 await self._log.claim({}, checks=False, timeout=RELEASE_TIMEOUT_S)
 
     async def run(self) -> None:
-        if self._participants.actions and not self._participants.service:
-            warn_once(UNNAMED)
         try:
             while True:
                 with suppress(QuorateError):  # The leader has changed, or there is none, so the worker subscribes again.

@@ -1,4 +1,4 @@
-"""Detects two services that use the same name for something that only one of them may have, such as an action or a consumer group.
+"""Detects two services that use the same name for something that only one of them may have, such as an outbox or a consumer group.
 
 Invariant: a process that is refused has not been recorded, so it cannot cause the refusal of the process that was there first. The leader
 keeps the claims in memory, and every process repeats its claims when it subscribes to a new leader.

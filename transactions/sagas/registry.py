@@ -59,11 +59,7 @@ class SagaRegistry:
         return SagaLog(self._opened())
 
     def declare(self, name: str, version: int, declaration: Declaration) -> None:
-        if not self.service:
-            raise BadRequest(
-                f'the durable saga {name!r} needs a named service; use Coordinator(service="..."), QUORATE_SERVICE or Django\'s '
-                'QUORATE["SERVICE"]'
-            )
+        self._participants.require_service(f"the durable saga {name!r}")
         if len(self.functions) >= SAGAS_MAX:
             raise BadRequest(f"a process can declare at most {SAGAS_MAX} versions of sagas; remove those that have no runs")
         if self.functions.setdefault(f"{self.service}/{name}/{version}", declaration) is not declaration:

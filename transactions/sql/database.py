@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
-from hashlib import blake2b
 from typing import Literal, get_args
 
 from sqlalchemy.engine import URL, Connection
@@ -62,8 +61,6 @@ class SqlDatabase(DecidingResource, LocalResource):
             raise self.connections.bad(f'mode must be "xa", "at" or "local", got {mode!r}. TCC actions use mode="local"')
         guard_autogenerate()
         self.name = name
-        url = self.engine.url
-        self.address = blake2b(repr((url.host, url.port, url.database, url.query.get("host"))).encode(), digest_size=6).hexdigest()
         self.mode = mode
         self.dialect = self.connections.dialect
         self.has_details = self.dialect.is_prepared_bound and mode == "xa"

@@ -55,8 +55,8 @@ class Coordinator:
         make_id: A function that returns the given number of random bytes as hexadecimal digits. Tests can replace it to get reproducible
             ids.
         service: The name of the service that this process belongs to. Only processes of the same service finish each other's actions, and
-            idempotency keys are unique within it. The default is the environment variable QUORATE_SERVICE. A service with actions logs a
-            warning if it has no name, because its next release might not be recognized as the same service.
+            idempotency keys are unique within it. The default is the environment variable QUORATE_SERVICE. Saga steps, TCC actions, durable
+            sagas, idempotency keys, consumer groups and publishers need a name.
 
     Example:
         ```python

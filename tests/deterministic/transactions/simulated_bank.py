@@ -26,7 +26,7 @@ class Teller:
         self.bank = bank
         client, self.process = bank.cluster.client(name)
         self.rng = Random(f"{bank.seed}/{name}")
-        self.tx = Coordinator(client, make_id=lambda size: self.rng.randbytes(size).hex())
+        self.tx = Coordinator(client, make_id=lambda size: self.rng.randbytes(size).hex(), service="shop")
         self.databases = [MemoryDatabase(server, bank.servers[server]) for server in bank.servers]
         for database in self.databases:
             self.tx._participants.add_resource(database)

@@ -35,7 +35,7 @@ class Caller:
         self.world = world
         client, self.process = world.cluster.client(name)
         self.rng = Random(f"{world.seed}/{name}")
-        self.tx = Coordinator(client, make_id=lambda size: self.rng.randbytes(size).hex())
+        self.tx = Coordinator(client, make_id=lambda size: self.rng.randbytes(size).hex(), service="shop")
         self.groups = {group: self.tx.keys(group) for group in GROUPS}
         self.places = [(group, key) for group in GROUPS for key in KEYS]
         self.process.spawn(self._live())

@@ -142,7 +142,7 @@ class Application(Actor):
         self.service, self.release = service, release
         self.wall_clock_offset_ms = 0
         self.is_ready = False
-        self.tx = Coordinator(self.client, make_id=self.make_id, service=service if world.names_services else None)
+        self.tx = Coordinator(self.client, make_id=self.make_id, service=service)
         self.keys = self.tx.keys()
         self.databases = {name: SimulatedDatabase(name, world.servers[service, name], mode, self.reach) for name, mode in DATABASES.items()}
         for database in self.databases.values():
@@ -285,8 +285,6 @@ class World:
     def __init__(self, cluster: SimulatedCluster, patch: pytest.MonkeyPatch) -> None:
         self.cluster = cluster
         self.patch = patch
-        self.names_services = False
-        """True if the processes that are started from now on pass `service` to their Coordinator."""
         self.servers = {
             (service, name): Server(f"{service}.{name}", self._on_change)
             for service in (*SERVICES, "other")
@@ -305,7 +303,6 @@ class World:
         self._brought_back: set[Key] = set()
         """The rows that a failover has brought back. They may be visible until the run ends."""
         self.operator = Operator(self)
-        patch.delenv("QUORATE_SERVICE", raising=False)
         patch.setattr("time.time_ns", self._application_time_ns)
 
     # Set-up
@@ -495,7 +492,7 @@ def simulated_world(seed: int, nodes: int) -> Iterator[World]:
 
 
 class Campaign:
-    """Random requests and faults. The seed also chooses whether services have names, and whether outcomes are evicted."""
+    """Random requests and faults. The seed also chooses whether outcomes are evicted."""
 
     OFFSETS_MS = (3_000, 90_000, 7_200_000, 100 * 24 * 3_600_000, 20 * YEAR_MS)
 
@@ -506,7 +503,6 @@ class Campaign:
         self._evicts = world.cluster.seed % 2 == 1
         self._clock_fault_s = 0.0
         """The earliest time of the next clock fault on a node."""
-        world.names_services = world.cluster.seed % 4 >= 2
         world.clean_up_early()
         if self._evicts:
             world.retain_few_outcomes()

@@ -31,7 +31,7 @@ def has_undecided_branch(cluster: SimulatedCluster) -> bool:
 def start_process(cluster: SimulatedCluster, name: str) -> tuple[Coordinator, Process]:
     client, process = cluster.client(name)
     rng = Random(name)
-    return Coordinator(client, make_id=lambda size: rng.randbytes(size).hex()), process
+    return Coordinator(client, make_id=lambda size: rng.randbytes(size).hex(), service="shop"), process
 
 
 async def die(process: Process) -> None:

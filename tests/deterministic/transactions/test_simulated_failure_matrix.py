@@ -89,7 +89,7 @@ class Application:
     def __init__(self, bank: "Bank", name: str, faults: dict[str, Fault]) -> None:
         client, self.process = bank.cluster.client(name)
         rng = Random(name)
-        self.tx = Coordinator(client, make_id=lambda size: rng.randbytes(size).hex())
+        self.tx = Coordinator(client, make_id=lambda size: rng.randbytes(size).hex(), service="shop")
         self.databases = [FaultyDatabase(database, server, faults) for database, server in bank.servers.items()]
         for database in self.databases:
             self.tx._participants.add_resource(database)

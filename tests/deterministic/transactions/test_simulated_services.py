@@ -114,11 +114,6 @@ def another_service_has_a_step_with_the_same_name(world: World) -> None:
     abandon(world, world.start(), STEP)
 
 
-def another_named_service_has_a_step_with_the_same_name(world: World) -> None:
-    world.names_services = True
-    another_service_has_a_step_with_the_same_name(world)
-
-
 def only_a_release_without_the_confirm_handlers_is_running(world: World) -> None:
     world.start(release=1)
     caller = world.start(release=2)
@@ -544,8 +539,8 @@ def no_key_holder(patch: Patch) -> None:
     patch.setattr("quorate.transactions.coordinator.idempotency.IdempotencyKeys.take", lambda *_: None)  # It expects one holder.
 
 
-def no_gid_suffix(patch: Patch) -> None:
-    patch.setattr(Participants, "gid_suffix", lambda _: "")
+def all_services_share_their_keys(patch: Patch) -> None:
+    patch.setattr("quorate.transactions.api.coordinator_client.scoped_key", lambda service, key: key)
 
 
 def no_recorded_count(patch: Patch) -> None:
@@ -668,7 +663,6 @@ MATRIX = [
     Row(another_service_has_the_same_name_for_a_deciding_database, no_database_identity, VISIBLE),
     Row(another_service_has_a_tcc_action_with_the_same_name, no_service, VISIBLE),
     Row(another_service_has_a_step_with_the_same_name, no_service, VISIBLE),
-    Row(another_named_service_has_a_step_with_the_same_name, no_service, VISIBLE),
     Row(only_a_release_without_the_confirm_handlers_is_running, no_recorded_handlers, MISSING),
     Row(a_proxy_leads_a_standby_to_another_database, no_verification, VISIBLE),
     Row(the_callers_url_changes_before_its_rollback, no_check_of_new_connections, VISIBLE),
@@ -678,7 +672,7 @@ MATRIX = [
     Row(a_query_is_paused_while_a_transaction_begins_and_starts_to_roll_back, the_decision_counts_as_the_outcome, VISIBLE),
     Row(http_asks_to_roll_back_a_transaction_that_committed_without_the_log, http_records_any_rollback, VISIBLE),
     Row(a_request_is_repeated_with_its_idempotency_key, no_key_holder, REPEATED),
-    Row(another_service_has_used_the_same_idempotency_key, no_gid_suffix, MISSING),
+    Row(another_service_has_used_the_same_idempotency_key, all_services_share_their_keys, MISSING),
     Row(a_caller_is_paused_until_its_rollback_has_been_evicted, no_recorded_count, MIXED),
     Row(a_commit_request_is_repeated_after_its_outcome_has_been_evicted, an_unknown_commit_is_rolled_back, MIXED),
     Row(outcomes_are_evicted_while_the_clock_is_ahead, the_horizon_never_goes_back, Violation.REFUSES_NEW),
@@ -710,7 +704,7 @@ MATRIX = [
 VARIANTS = {
     another_service_has_the_same_name_for_a_prepared_branch,
     another_service_has_a_tcc_action_with_the_same_name,
-    another_named_service_has_a_step_with_the_same_name,
+    another_service_has_a_step_with_the_same_name,
     the_callers_url_changes_before_its_try_phase,
     the_clock_is_set_back_after_a_caller_has_died,
     an_applications_clock_jumps_ahead_before_a_cleanup,

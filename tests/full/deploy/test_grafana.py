@@ -110,7 +110,7 @@ def has_data(prometheus: httpx.Client, target: dict, variables: dict[str, str]) 
 
 
 async def write_consume_and_back_up(cluster: LocalCluster, folder: Path) -> None:
-    async with connect(cluster.endpoints, credentials=cluster.credentials) as client, Coordinator(client) as coordinator:
+    async with connect(cluster.endpoints, credentials=cluster.credentials) as client, Coordinator(client, service="shop") as coordinator:
         await client.put("greeting", "hello")
         await coordinator.send("orders", 7)
         async with aclosing(coordinator.messages("orders", group="billing")) as messages:

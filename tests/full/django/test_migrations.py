@@ -18,7 +18,7 @@ def use_without_django(project: Project) -> None:
     """Lets Quorate create its tables, and leaves one message in the outbox."""
 
     async def use() -> None:
-        coordinator = Coordinator(data=project.folder / "data")
+        coordinator = Coordinator(data=project.folder / "data", service="shop")
         database = coordinator.database("shop", project.async_url, mode="local")
         outbox = database.outbox()
         async with coordinator, SqlBackend(project.async_url) as backend, Lock("a", on=backend):

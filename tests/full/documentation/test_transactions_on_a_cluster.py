@@ -123,7 +123,7 @@ class Mistakes:
 
     @asynccontextmanager
     async def coordinator(self, url: str = "", user: str | None = None) -> AsyncIterator[Coordinator]:
-        tx = Coordinator(data=self._folder)
+        tx = Coordinator(data=self._folder, service="shop")
         self.bank = tx.database("bank", url or self._server.url(self._database, "asyncpg", user), mode="xa")
         self.book = tx.action(book)
         async with tx:

@@ -9,7 +9,7 @@ from sqlalchemy import text
 
 from quorate.transactions import Coordinator, TransactionMiddleware
 
-tx = Coordinator(os.environ.get("ENDPOINTS"))
+tx = Coordinator(os.environ.get("ENDPOINTS"), service="shop")
 shop = tx.database("shop", os.environ["SHOP"], mode=os.environ["MODE"])
 
 

@@ -21,6 +21,7 @@ from sqlalchemy import text
 from quorate.transactions import Coordinator
 
 endpoints, url, role = sys.argv[1:]
+os.environ["QUORATE_SERVICE"] = "shop"
 coordinator = Coordinator(endpoints)
 shop = coordinator.database("shop", url, mode="at")
 
@@ -85,7 +86,7 @@ async def test_a_new_process_finishes_old_branches_and_an_old_one_leaves_new_bra
                 assert 10 == await stock_of(url)
                 if are_nodes_older:
                     with pytest.raises(BadRequest, match="an idempotency key cannot be used until"):
-                        async with Coordinator(client) as coordinator, coordinator.begin(idempotency_key="7"):
+                        async with Coordinator(client, service="shop") as coordinator, coordinator.begin(idempotency_key="7"):
                             pass
         finally:
             for process in processes:

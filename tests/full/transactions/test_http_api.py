@@ -154,7 +154,7 @@ async def test_a_service_in_another_language_takes_part_in_the_transaction_of_a_
         registered = await nodes[2].post(f"/transactions/{gid}/branches", RESERVE | {"try": False})
         return web.Response(headers={"Quorate-Transaction": f"{gid}; branches=1; voted={registered.body['branch']}"})
 
-    async with listening(answer, world.port), Coordinator(world.cluster.endpoints) as tx:
+    async with listening(answer, world.port), Coordinator(world.cluster.endpoints, service="shop") as tx:
         async with aiohttp.ClientSession(middlewares=[tx.aiohttp_client]) as session, tx.begin(timeout=20) as deal:
             await session.post(f"http://127.0.0.1:{world.port}/order")
         await nodes[0].finished(deal.gid)
@@ -213,7 +213,7 @@ async def test_a_rollback_is_reported_as_complete_only_after_the_cancel_call(wor
 
 
 async def test_a_repeated_begin_with_an_idempotency_key_names_the_first_transaction(nodes: list[Node]) -> None:
-    body = {"idempotency_key": "checkout-1", "label": "order <7>"}
+    body = {"idempotency_key": "checkout-1", "service": "shop", "label": "order <7>"}
     gid = (await nodes[0].post("/transactions", body)).body["gid"]
     running, page = await nodes[1].post("/transactions", body), await nodes[2].page()
     await nodes[0].post(f"/transactions/{gid}/commit")
@@ -267,7 +267,7 @@ async def test_a_refused_step_of_a_python_service_needs_no_vote(world: World, no
         return web.Response(headers={"Quorate-Transaction": vote})
 
     async with connect(world.cluster.endpoints) as client, listening(answer, world.port):
-        service = Coordinator(client)
+        service = Coordinator(client, service="shop")
 
         @service.action
         async def book() -> None:

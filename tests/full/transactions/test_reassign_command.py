@@ -1,12 +1,10 @@
-"""A release dies in a saga, and the command that `quorate transactions` prints makes the next release refund the charge."""
+"""A release dies in a saga, and the command that `quorate transactions` prints makes the renamed service refund the charge."""
 
 import re
 import shlex
 import subprocess
 import sys
 from pathlib import Path
-
-import pytest
 
 from tests.full.transactions.live_cluster import World
 from tests.support.cli.command import Command
@@ -16,7 +14,7 @@ PROGRAM = """
 import os, sys
 from quorate.sync.transactions import Coordinator
 
-coordinator = Coordinator(sys.argv[1])
+coordinator = Coordinator(sys.argv[1], service='store')
 
 @coordinator.action
 def charge(path):
@@ -32,15 +30,9 @@ with coordinator:
             charge(receipt)
             os._exit(0)
 """
-NEXT_RELEASES = {
-    "moved": PROGRAM,
-    "named and rewritten": PROGRAM.replace("argv[1]", "argv[1], service='shop'").replace("path", "file"),
-    "with a database": PROGRAM.replace("argv[1])", "argv[1]); coordinator.database('main', 'sqlite:///main.db', mode='local')"),
-}
 
 
-@pytest.mark.parametrize("change", NEXT_RELEASES)
-def test_the_printed_command_makes_the_next_release_refund(world: World, quorate: Command, tmp_path: Path, change: str) -> None:
+def test_the_printed_command_makes_the_renamed_service_refund(world: World, quorate: Command, tmp_path: Path) -> None:
     def deploy(folder: str, source: str) -> list[object]:
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "steps.py").write_text(source)
@@ -51,7 +43,7 @@ def test_the_printed_command_makes_the_next_release_refund(world: World, quorate
 
     receipt = tmp_path / "receipt"
     subprocess.run(deploy("shop-41", PROGRAM), input=bytes(receipt), check=True, timeout=PATIENCE_S)
-    with subprocess.Popen(deploy("shop-42", NEXT_RELEASES[change]), stdin=subprocess.PIPE, cwd=tmp_path):
+    with subprocess.Popen(deploy("shop-42", PROGRAM.replace("'store'", "'shop'")), stdin=subprocess.PIPE, cwd=tmp_path):
         wait_until(printed, "the list suggests a command")
         [command] = printed()
         assert receipt.exists()

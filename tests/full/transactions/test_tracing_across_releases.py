@@ -17,6 +17,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from quorate.transactions import Coordinator
 
 trace.set_tracer_provider(TracerProvider())
+os.environ["QUORATE_SERVICE"] = "shop"
 coordinator, undone = Coordinator(sys.argv[1]), asyncio.Event()
 
 def show_trace():

@@ -64,7 +64,7 @@ def steps(folder: Path) -> list[str]:
 
 @pytest.mark.full
 def test_a_module_in_the_working_directory_is_served_until_ctrl_c_even_without_sagas(tmp_path: Path) -> None:
-    (tmp_path / "shop.py").write_text("from quorate.transactions import Coordinator\ncoordinator = Coordinator()")
+    (tmp_path / "shop.py").write_text("from quorate.transactions import Coordinator\ncoordinator = Coordinator(service='shop')")
     with worker(tmp_path, "shop:coordinator") as process:
         assert {"event": "started", "outboxes": [], "actions": [], "sagas": []} == json.loads(process.stdout.readline())
         process.send_signal(signal.SIGINT)

@@ -96,7 +96,6 @@ def test_the_mixin_works_with_pytest_django(project: Project, fixtures: str) -> 
 
 @pytest.mark.full
 @only("sqlite")
-@pytest.mark.parametrize(("service", "count"), [(None, 1), ("shop", 0)])
-def test_a_project_with_actions_warns_once_unless_it_is_named(project: Project, service: str | None, count: int) -> None:
-    project.settings["QUORATE"]["SERVICE"] = service
-    assert count == project.manage("test", "--noinput", "cases.tracing").count("has actions but no name")
+def test_a_project_with_actions_needs_a_name(project: Project) -> None:
+    del project.settings["QUORATE"]["SERVICE"]
+    assert 'QUORATE["SERVICE"]' in project.manage("check", code=1)

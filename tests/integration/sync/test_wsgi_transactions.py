@@ -36,7 +36,7 @@ class Shop:
     """A service and its caller, each with a coordinator of its own. A duplicate order fails only when its transaction is prepared."""
 
     def __init__(self, client, url: str) -> None:
-        self.caller, self.service = Coordinator(client), Coordinator(client)
+        self.caller, self.service = Coordinator(client, service="shop"), Coordinator(client, service="shop")
         self.database = self.service.database("shop", url, mode="xa")
 
     def order(self, number: int) -> None:
@@ -149,7 +149,7 @@ def test_a_service_without_the_middleware_fails_the_transaction_even_if_the_erro
 
 @pytest.mark.full
 def test_a_compensation_can_use_the_client_of_the_steps_and_begin_a_transaction(shop, http, tmp_path):
-    coordinator, app, seen = Coordinator(data=tmp_path), shop.flask(), []
+    coordinator, app, seen = Coordinator(data=tmp_path, service="shop"), shop.flask(), []
     app.get("/")(lambda: request.headers.get(HEADER, "no header"))
 
     @coordinator.action
@@ -418,7 +418,7 @@ def test_arguments_of_the_other_api_are_refused(shop):
     with pytest.raises(BadRequest, match="coordinator must be asynchronous"):
         aio.TransactionMiddleware(asyncio.sleep, shop.service)
     with pytest.raises(BadRequest, match="coordinator must be synchronous"):
-        TransactionMiddleware(print, aio.Coordinator())
+        TransactionMiddleware(print, aio.Coordinator(service="shop"))
     with pytest.raises(BadRequest, match="app must be a plain function"):
         TransactionMiddleware(asyncio.sleep, shop.service)
     with pytest.raises(BadRequest, match=r"must be a requests\.Session"):
@@ -435,7 +435,7 @@ def votes_no(environ, start_response):
 )
 async def test_a_synchronous_client_propagates_an_asyncio_transaction_from_a_thread_and_refuses_to_block_its_loop(make, tmp_path):
     with url_of(votes_no) as url, make() as http:
-        async with aio.Coordinator(data=tmp_path) as coordinator:
+        async with aio.Coordinator(data=tmp_path, service="shop") as coordinator:
             with pytest.raises(RolledBack, match="voted no"):
                 async with coordinator.begin():
                     with pytest.raises(BadRequest, match="would block the event loop"):

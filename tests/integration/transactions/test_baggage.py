@@ -53,7 +53,7 @@ async def test_baggage_arrives_from_every_client(cluster: Client, coordinator: s
             return [each.get(url).json() for each in (first, second)]
 
     async with (
-        Coordinator(cluster) as caller,
+        Coordinator(cluster, service="shop") as caller,
         aiohttp_service(caller) as url,
         aiohttp.ClientSession(middlewares=[caller.aiohttp_client]) as session,
         httpx.AsyncClient(event_hooks=caller.httpx) as http,
@@ -74,7 +74,7 @@ async def test_an_asgi_service_gets_the_baggage_unless_its_instrumentation_remov
             return await httpx.ASGITransport(TransactionMiddleware(view, caller)).handle_async_request(request)
 
     transport = httpx.MockTransport(lambda request: asyncio.create_task(serve(request), context=Context()))
-    async with Coordinator(cluster) as caller, httpx.AsyncClient(transport=transport, event_hooks=caller.httpx) as http:
+    async with Coordinator(cluster, service="shop") as caller, httpx.AsyncClient(transport=transport, event_hooks=caller.httpx) as http:
         with with_baggage() as spans:
             async with caller.begin():
                 assert ({} if is_filtered else SENT) == (await http.get("http://warehouse.invalid/")).json()

@@ -75,7 +75,7 @@ def test_the_spans_of_a_threads_steps_and_handlers_are_children(coordinator: syn
 
 
 async def test_a_failure_on_entry_or_on_exit_ends_the_span(cluster: Client, spans: Spans) -> None:
-    keys = (coordinator := Coordinator(cluster)).keys()
+    keys = (coordinator := Coordinator(cluster, service="shop")).keys()
     async with coordinator:
         for _ in range(2):
             with suppress(DuplicateTransaction):
@@ -122,7 +122,7 @@ async def test_a_called_service_continues_the_trace(cluster: Client, spans: Span
 
     transport = httpx.MockTransport(lambda request: asyncio.create_task(serve(request), context=Context()))
     async with (
-        Coordinator(cluster) as coordinator,
+        Coordinator(cluster, service="shop") as coordinator,
         httpx.AsyncClient(transport=transport, event_hooks=coordinator.httpx) as http,
         coordinator.begin(),
     ):
@@ -159,7 +159,7 @@ CONSUMED = {"send orders > process orders > first", "transaction > create orders
 
 
 async def test_a_consumer_continues_the_trace_of_each_message(cluster: Client, spans: Spans) -> None:
-    async with Coordinator(cluster) as coordinator:
+    async with Coordinator(cluster, service="shop") as coordinator:
         await coordinator.send("orders", "first", id="1")
         async with coordinator.begin() as tx:
             await tx.send("orders", "second")
@@ -195,7 +195,7 @@ async def test_older_consumers_and_nodes_get_bodies_without_a_context(
     cluster: Client, spans: Spans, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(topics, "decode_body", bytes)
-    async with Coordinator(cluster) as coordinator:
+    async with Coordinator(cluster, service="shop") as coordinator:
         await coordinator.send("orders", "a")
         await coordinator.send("largest", bytes(BODY_BYTES_MAX - 16))
         monkeypatch.setattr(CoordinatorLog, "is_upgraded", False)

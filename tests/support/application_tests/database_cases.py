@@ -17,7 +17,7 @@ INSERT = text("INSERT INTO orders VALUES (1)")
 
 @pytest.fixture(scope="module", params=["at", "local", "xa"])
 def declared(request):
-    coordinator = Coordinator(ENDPOINTS)
+    coordinator = Coordinator(ENDPOINTS, service="shop")
     database = coordinator.database("shop", URL, mode=request.param)
     yield coordinator, database
     database.engine.dispose()
@@ -40,7 +40,7 @@ def test_rows_and_messages_agree_after_a_crash(quorate_cluster, declared, point,
 
 
 def test_recovery_may_begin_after_the_database_has_rolled_back(quorate_cluster):
-    coordinator = Coordinator(ENDPOINTS)
+    coordinator = Coordinator(ENDPOINTS, service="shop")
     database = coordinator.database("shop", URL, mode="local")
     with quorate_cluster.crash_transaction("before_decision"), coordinator.begin() as transaction:
         with database.session() as session:
@@ -53,7 +53,7 @@ def test_recovery_may_begin_after_the_database_has_rolled_back(quorate_cluster):
     assert ([Outcome.ROLLED_BACK], []) == (quorate_cluster.outcomes(), quorate_cluster.messages("orders"))
 
 
-served = transactions.Coordinator(ENDPOINTS)
+served = transactions.Coordinator(ENDPOINTS, service="shop")
 served_database = served.database("shop", URL, mode="at")
 
 

@@ -23,7 +23,10 @@ def freeze(now):
 def use_sync(client):
     with sync.Lock("report", on=client), suppress(sync.Busy), sync.Lock("report", on=client, timeout=0.01):
         raise AssertionError("the lock has two holders")
-    with Coordinator(client) as coordinator, coordinator.begin(idempotency_key=str(client.put("key", "").revision)) as transaction:
+    with (
+        Coordinator(client, service="shop") as coordinator,
+        coordinator.begin(idempotency_key=str(client.put("key", "").revision)) as transaction,
+    ):
         transaction.send("orders", 1)
 
 

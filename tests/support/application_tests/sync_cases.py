@@ -199,7 +199,7 @@ def test_a_recovery_that_cannot_finish_fails_the_test(quorate_cluster):
 
 
 def test_an_embedded_node_does_not_open_its_directory(tmp_path):
-    with sync.embedded(tmp_path / "data") as embedded, Coordinator(data=tmp_path / "data"):
+    with sync.embedded(tmp_path / "data") as embedded, Coordinator(data=tmp_path / "data", service="shop"):
         embedded.put("key", "1")
     assert ("1", []) == (client.get("key").text, list(tmp_path.iterdir()))
 

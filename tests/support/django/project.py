@@ -47,13 +47,17 @@ class Project:
                 server.url(name, "psycopg" if kind == "postgresql" else "pymysql"),
                 server.url(name, server.drivers[0]),
             )
-        self.quorate: dict[str, Any] = {"DATABASES": {"default": {"NAME": "shop"}}, "OUTBOX": {"PUBLISHER": "shop.publishing.record"}}
+        self.quorate: dict[str, Any] = {
+            "SERVICE": "shop",
+            "DATABASES": {"default": {"NAME": "shop"}},
+            "OUTBOX": {"PUBLISHER": "shop.publishing.record"},
+        }
         self.settings: dict[str, Any] = {"DATABASES": {"default": self.database}, "QUORATE": self.quorate}
 
     def add_sagas(self) -> None:
         """Installs the app that declares durable sagas."""
         self.settings["INSTALLED_APPS"] = ["shop", "orders", "quorate.django"]
-        self.quorate.update(SERVICE="shop", OUTBOX={"PUBLISHER": "orders.actions.publish"})
+        self.quorate.update(OUTBOX={"PUBLISHER": "orders.actions.publish"})
 
     @property
     def engine(self) -> Engine:

@@ -120,6 +120,6 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Store:
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
     """An embedded coordinator that has not started yet."""
-    coordinator = Coordinator(data=tmp_path / "log")
+    coordinator = Coordinator(data=tmp_path / "log", service="shop")
     yield coordinator
     coordinator.close()

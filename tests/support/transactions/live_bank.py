@@ -59,7 +59,7 @@ class Bank:
         self.faults: dict[str, Fault] = {}
         self.gid = ""
         """The transaction ID of the transfer."""
-        self.tx = Coordinator(client)
+        self.tx = Coordinator(client, service="shop")
         self._accounts = [self._open(each) for each in books]
         self._audit = Audit(client, books)
 

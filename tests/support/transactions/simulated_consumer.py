@@ -14,6 +14,6 @@ def simulate(work: Callable[[Coordinator, Client], Coroutine[None, None, object]
     with quiet_cluster(1, RunSettings(groups=2)) as cluster:
         client, process = cluster.client("consumer")
         rng = Random(0)
-        task = process.spawn(work(Coordinator(client, make_id=lambda size: rng.randbytes(size).hex()), client))
+        task = process.spawn(work(Coordinator(client, make_id=lambda size: rng.randbytes(size).hex(), service="shop"), client))
         assert cluster.run_until(task.done, 20 * SECOND), "the consumer receives no more messages"
         return task.result()

@@ -42,7 +42,7 @@ class WebShop:
     """The service, and a caller that either joins it to its own transaction or leaves it to begin one."""
 
     def __init__(self, url: str, data: Path, mode: str) -> None:
-        self.tx = Coordinator(data=data)
+        self.tx = Coordinator(data=data, service="shop")
         self.database = self.tx.database("shop", url, mode=mode)
         self.client: httpx.AsyncClient
         self.joins = False

@@ -73,7 +73,7 @@ async def fill(client: Client, writers: int = 1) -> int:
 
 def coordinator(client: Client) -> Coordinator:
     rng = Random(1)
-    return Coordinator(client, make_id=lambda size: rng.randbytes(size).hex())
+    return Coordinator(client, make_id=lambda size: rng.randbytes(size).hex(), service="shop")
 
 
 @pytest.mark.full

@@ -21,7 +21,7 @@ class Bank:
     def __init__(self, cluster: SimulatedCluster, name: str, one: Server, two: Server) -> None:
         client, self.process = cluster.client(name)
         rng = Random(name)
-        self.tx = Coordinator(client, make_id=lambda size: rng.randbytes(size).hex())
+        self.tx = Coordinator(client, make_id=lambda size: rng.randbytes(size).hex(), service="shop")
         self.one, self.two = MemoryDatabase("one", one), MemoryDatabase("two", two)
         self.tx._participants.add_resource(self.one)
         self.tx._participants.add_resource(self.two)

@@ -176,7 +176,7 @@ def test_a_scenario_takes_its_path(scenario: Callable[[Application], Awaitable[T
         patch.object(LifeCycle, "become", autospec=True, side_effect=LifeCycle.become) as become,
     ):
         client, process = cluster.client("application")
-        application = Application(Coordinator(client))
+        application = Application(Coordinator(client, service="shop"))
 
         async def run() -> TransactionContext:
             async with application.tx:

@@ -51,7 +51,7 @@ def published(request: pytest.FixtureRequest) -> Callable[..., list[object]]:
 
         with quiet_cluster(1) as cluster:
             client, process = cluster.client("application")
-            tx = Coordinator(client)
+            tx = Coordinator(client, service="shop")
             if database is not None:
                 tx._participants.add_resource(database)
             return cluster.run(process.spawn(main(tx)))

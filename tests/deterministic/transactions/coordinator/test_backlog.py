@@ -92,7 +92,7 @@ def test_one_pass_rolls_back_all_branches_whose_transactions_are_not_in_the_log(
 
 def test_a_worker_has_few_tasks_for_many_orders_and_ignores_repeated_orders_until_it_has_reported(cluster: SimulatedCluster) -> None:
     client, process = cluster.client("worker")
-    tx, compensated = Coordinator(client, make_id=lambda size: Random(1).randbytes(size).hex()), []
+    tx, compensated = Coordinator(client, make_id=lambda size: Random(1).randbytes(size).hex(), service="shop"), []
 
     @tx.action
     async def book(number: int) -> None: ...

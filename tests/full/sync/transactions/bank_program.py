@@ -24,7 +24,7 @@ api, role, endpoints, effects, xa_url, at_url, tcc_url = sys.argv[1:]
 ACCOUNT = 0 if role.startswith("join") else 1
 ADD = text("UPDATE account SET balance = balance + :amount WHERE id = :id")
 
-coordinator = (quorate.sync.transactions if api == "sync" else quorate.transactions).Coordinator(endpoints)
+coordinator = (quorate.sync.transactions if api == "sync" else quorate.transactions).Coordinator(endpoints, service="shop")
 
 
 def record(effect: str) -> None:

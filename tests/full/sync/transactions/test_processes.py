@@ -120,7 +120,7 @@ def connection_id(session: Session) -> int:
 @pytest.mark.parametrize("given", ["url", "engine"])
 def test_a_forked_child_has_its_own_connections_actions_and_relay(endpoints: str, store: Store, given: str) -> None:
     client, published, cancelled = sync.connect(endpoints), SimpleQueue(), []
-    coordinator = Coordinator(client)
+    coordinator = Coordinator(client, service="shop")
     bank = coordinator.database("bank", store.url if given == "url" else create_engine(store.engine.url), mode=store.mode)
     outbox, keys = bank.outbox(lambda topic, message: published.put(message.body)), coordinator.keys()
 
@@ -160,7 +160,7 @@ def test_a_forked_child_has_its_own_connections_actions_and_relay(endpoints: str
 
 @pytest.mark.parametrize("store", ["postgresql-xa", "mariadb-xa", "mariadb-at", "postgresql-local"], indirect=True)
 def test_a_child_that_is_forked_inside_a_transaction_can_neither_use_nor_end_it(endpoints: str, store: Store) -> None:
-    coordinator = Coordinator(endpoints)
+    coordinator = Coordinator(endpoints, service="shop")
     bank = coordinator.database("bank", store.url, mode=store.mode)
 
     def own_transaction() -> None:
@@ -184,7 +184,7 @@ def test_a_child_that_is_forked_inside_a_transaction_can_neither_use_nor_end_it(
 def test_a_fork_waits_until_the_loop_has_released_its_sqlite_locks(endpoints: str, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forking, "IDLE_WAIT_S", PATIENCE_S)
     monkeypatch.setattr(forking, "PAUSE_S_MAX", PATIENCE_S)
-    coordinator, is_locked = Coordinator(endpoints), threading.Event()
+    coordinator, is_locked = Coordinator(endpoints, service="shop"), threading.Event()
     bank = coordinator.database("bank", store.url, mode="local")
 
     def deposit(until: Callable[[], object] = lambda: True) -> None:
@@ -208,7 +208,7 @@ from sqlalchemy import create_engine, text
 from quorate import BadRequest
 from quorate.sync.transactions import Coordinator
 
-coordinator = Coordinator(sys.argv[1])
+coordinator = Coordinator(sys.argv[1], service="shop")
 bank = coordinator.database("bank", create_engine(sys.argv[2]), mode="xa")
 try:
     coordinator.database("shop", "sqlite:///shop.db", mode="local")
@@ -237,7 +237,7 @@ PATCHED_IN_THE_WORKER = """
 import os, sys
 from quorate.sync.transactions import Coordinator
 
-coordinator = Coordinator(sys.argv[1])
+coordinator = Coordinator(sys.argv[1], service="shop")
 coordinator.database("bank", sys.argv[2], mode="local")
 if os.fork():
     raise SystemExit(os.waitstatus_to_exitcode(os.wait()[1]))
@@ -268,7 +268,7 @@ import sys, threading
 from sqlalchemy import text
 from quorate.sync.transactions import Coordinator
 
-coordinator = Coordinator(sys.argv[1])
+coordinator = Coordinator(sys.argv[1], service="shop")
 bank = coordinator.database("bank", sys.argv[2], mode=sys.argv[3])
 reached, never = threading.Event(), threading.Event()
 

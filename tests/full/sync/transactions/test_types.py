@@ -25,7 +25,7 @@ class Webhook(Publisher):
     def publish(self, topic: str, message: OutboxMessage) -> None: ...
 
 
-coordinator, engine = Coordinator(), create_engine("sqlite:///shop.db")
+coordinator, engine = Coordinator(service="shop"), create_engine("sqlite:///shop.db")
 bank: Database = coordinator.database("bank", engine, mode="xa")
 shop = coordinator.database("shop", sessionmaker(engine, class_=Audited), mode="local")
 assert_type(coordinator.database("other", "sqlite:///other.db", mode="at", sessionmaker=Audited), Database[Audited])

@@ -38,7 +38,7 @@ class Forgetful(TopicsResource):
 
 
 def shop_of(cluster: LocalCluster, folder: Path, topic: str) -> Shop:
-    return Shop(folder, Coordinator(cluster.endpoints), topic)
+    return Shop(folder, Coordinator(cluster.endpoints, service="shop"), topic)
 
 
 @pytest.mark.parametrize("has_worker", [True, False])
@@ -57,7 +57,7 @@ async def test_messages_of_a_dead_process_are_delivered_if_its_database_has_comm
         held.add(topic, {"order": 2}, key="", id="")
         await held.prepare()  # its database has no record of this transaction
 
-    async with Coordinator(cluster.endpoints) as stranger:
+    async with Coordinator(cluster.endpoints, service="shop") as stranger:
         other = shop_of(cluster, tmp_path / "another", topic)  # its database has the same name, but no records
         (tmp_path / "another").mkdir()
         async with other.tx:
@@ -66,7 +66,7 @@ async def test_messages_of_a_dead_process_are_delivered_if_its_database_has_comm
 
     living = shop_of(cluster, tmp_path, topic)
     if has_worker:
-        worker = Coordinator(cluster.endpoints)
+        worker = Coordinator(cluster.endpoints, service="shop")
         worker.finish_branches_in("shop", living.database.engine.url.render_as_string())
         async with worker:
             await no_more_held(worker)
@@ -97,7 +97,7 @@ async def why_held(tx: Coordinator) -> str:
 
 
 async def test_the_nodes_deliver_what_the_coordinator_has_committed_though_no_process_is_left(cluster: LocalCluster) -> None:
-    dead = Coordinator(cluster.endpoints)
+    dead = Coordinator(cluster.endpoints, service="shop")
     dead._messages = dead._participants.resources[TOPICS] = Forgetful()
     keys = dead.keys()
     async with dead:

@@ -16,7 +16,7 @@ HUGE_BYTES = 32 << 20
 
 async def test_an_oversized_argument_is_refused_before_it_is_copied(tmp_path: Path) -> None:
     async with embedded(tmp_path) as client:
-        coordinator = Coordinator(client)
+        coordinator = Coordinator(client, service="shop")
         keys = coordinator.keys()
 
         @coordinator.action
@@ -86,7 +86,7 @@ async def test_a_number_that_cannot_be_sent_is_a_bad_request(tmp_path: Path) -> 
 
 async def test_a_wrong_count_or_timeout_is_refused_with_its_name(tmp_path: Path) -> None:
     async with embedded(tmp_path) as client:
-        coordinator = Coordinator(client)
+        coordinator = Coordinator(client, service="shop")
 
         @coordinator.action
         async def book() -> None: ...

@@ -59,7 +59,9 @@ async def test_a_transaction_with_a_forbidden_key_or_topic_is_rolled_back_withou
             await deal.send(topic, key)
 
     async with secured(tmp_path) as n1:
-        tx = Coordinator(await n1.user("shop", TAKES_PART + may("read,write", "app/") + may("read,write", "orders", "_topics")))
+        tx = Coordinator(
+            await n1.user("shop", TAKES_PART + may("read,write", "app/") + may("read,write", "orders", "_topics")), service="shop"
+        )
         keys = tx.keys()
         async with tx:
             ended = await asyncio.gather(order("secret", "orders"), order("app/1", "pay"), order("app/2", "orders"), return_exceptions=True)

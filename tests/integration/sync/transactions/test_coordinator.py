@@ -21,7 +21,7 @@ from tests.support.waiting import wait_until
 
 def test_keys_and_messages_commit_together_and_nested_blocks_share_the_outcome(tmp_path: Path) -> None:
     with sync.embedded(tmp_path) as client, client.lease(ttl=60) as lease:
-        coordinator = Coordinator(client)
+        coordinator = Coordinator(client, service="shop")
         keys = coordinator.keys()
         with pytest.raises(RolledBack, match="one of its operations failed"), coordinator.begin() as failed:
             keys.put("lost", "1")
@@ -63,7 +63,7 @@ def test_a_failed_start_is_retried_and_a_closed_coordinator_stays_closed(coordin
         with coordinator.begin() as tx:
             return tx.outcome
 
-    with Coordinator(data=tmp_path / "log"), pytest.raises(DirectoryInUse):
+    with Coordinator(data=tmp_path / "log", service="shop"), pytest.raises(DirectoryInUse):
         coordinator.begin()
     coordinator.keys()
     with ThreadPoolExecutor(8) as pool:
@@ -161,4 +161,4 @@ def test_the_asyncio_api_and_the_synchronous_api_cannot_be_mixed_up(coordinator:
     with pytest.raises(BadRequest, match="use the asyncio API"):
         asyncio.run(begin())
     with pytest.raises(BadRequest, match=r"a client from quorate.sync.connect"):
-        Coordinator(quorate.connect("127.0.0.1:1"))
+        Coordinator(quorate.connect("127.0.0.1:1"), service="shop")

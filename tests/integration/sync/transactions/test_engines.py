@@ -27,7 +27,7 @@ from tests.support.sync.bank import KINDS, Account, Base, Store, add
     ],
 )
 def test_a_url_gives_a_synchronous_and_an_asynchronous_engine(url: str, ordinary: str, transactional: str) -> None:
-    bank = Coordinator().database("bank", url, mode="local")
+    bank = Coordinator(service="shop").database("bank", url, mode="local")
 
     assert (ordinary, transactional) == (bank.engine.url.drivername, bank._inner.engine.url.drivername)
     assert ({"sslmode": "require"} if "=require" in url else {}) == bank.engine.url.query
@@ -45,7 +45,7 @@ def test_a_url_gives_a_synchronous_and_an_asynchronous_engine(url: str, ordinary
 )
 def test_an_unusable_database_is_refused_where_it_is_declared(url: object, maker: object, message: str) -> None:
     with pytest.raises(BadRequest, match=message):
-        Coordinator().database("bank", url, mode="local", sessionmaker=maker)
+        Coordinator(service="shop").database("bank", url, mode="local", sessionmaker=maker)
 
 
 @pytest.mark.full
@@ -138,7 +138,7 @@ def test_a_url_that_requires_tls_is_not_opened_in_plain_text(coordinator: Coordi
 @pytest.mark.full
 def test_an_async_engine_with_the_same_settings_is_the_remedy(coordinator: Coordinator, store: Store, tmp_path) -> None:
     engine = on_connect(create_engine(store.url), "PRAGMA foreign_keys = ON")
-    refused = Coordinator(data=tmp_path / "log")
+    refused = Coordinator(data=tmp_path / "log", service="shop")
     refused.database("bank", engine, mode="local")
     with pytest.raises(BadRequest, match="foreign_keys is 1 and 0"):
         refused.start()

@@ -80,7 +80,7 @@ def test_sending_does_not_wait_for_the_coordinator_and_the_relay_starts_when_it_
 ) -> None:
     bank, published = coordinator.database("bank", store.url, mode="local"), SimpleQueue()
     outbox = bank.outbox(lambda topic, message: published.put(message.body))
-    with Coordinator(data=tmp_path / "log"):
+    with Coordinator(data=tmp_path / "log", service="shop"):
         with bank.engine.begin() as connection:
             outbox.send(connection, "orders", 1)
         wait_until(coordinator._lifetime._inner._change.done, "the first attempt to start has failed")

@@ -16,11 +16,6 @@ from tests.support.sync.bank import KINDS, OPENING, Store, add, only_with_all
 from tests.support.waiting import PATIENCE_S, wait_until
 
 
-@pytest.fixture(autouse=True)
-def service(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("QUORATE_SERVICE", "bank")
-
-
 def reach(run: SagaRun, state: str) -> SagaStatus:
     return wait_until(lambda: (status := run.status()).state == state and status, f"the run is {state}")
 
@@ -54,7 +49,7 @@ def test_waiting_runs_hold_nothing_and_continue_after_a_restart(coordinator: Coo
             reach(run, "waiting")
         assert ([], True, 80) == (inside, store.is_unlocked(), store.balances()[0])
         registry = coordinator._lifetime.coordinator._sagas
-        logged = run_on_bridge(lambda: registry.log.get("bank/pay/a"))
+        logged = run_on_bridge(lambda: registry.log.get("shop/pay/a"))
         assert (3, 700_000, 90_000, 1) == (logged.version, logged.timeout_ms, logged.retention_ms, registry.runner._concurrency)
         runs[1].cancel("unwanted")
         with pytest.raises(RolledBack, match="unwanted"):

@@ -185,7 +185,7 @@ def test_no_block_outlives_a_with_statement_that_is_interrupted_at_any_point(
 @pytest.mark.full
 @pytest.mark.parametrize(("place", "outcome"), [("step", Outcome.ROLLED_BACK), ("confirm", Outcome.COMMITTED)])
 async def test_a_limit_that_expires_in_a_coroutine_reaches_the_caller(tmp_path: Path, place: str, outcome: Outcome) -> None:
-    coordinator, places = transactions.Coordinator(data=tmp_path), [place]
+    coordinator, places = transactions.Coordinator(data=tmp_path, service="shop"), [place]
 
     async def run(name: str) -> None:
         await asyncio.sleep(0)
@@ -211,7 +211,7 @@ async def test_a_limit_that_expires_in_a_coroutine_reaches_the_caller(tmp_path: 
 async def test_a_coroutine_that_replaces_the_soft_time_limit_of_a_celery_worker_is_not_retried(tmp_path: Path) -> None:
     from billiard.pool import SIG_SOFT_TIMEOUT, soft_timeout_sighandler
 
-    coordinator, calls = transactions.Coordinator(data=tmp_path), []
+    coordinator, calls = transactions.Coordinator(data=tmp_path, service="shop"), []
 
     @coordinator.action
     async def charge() -> None:

@@ -26,7 +26,7 @@ def declared(tx: Coordinator, book: Callable[..., object], compensate: Callable[
 @pytest.mark.parametrize("seats", [{12: "A", None: [1.5, b"x"]}, {(1, 2): 2**70, UUID(int=7): Decimal("9.90")}], ids=["plain", "typed"])
 async def test_arguments_round_trip_through_the_log(tmp_path: Path, seats: dict[object, object]) -> None:
     compensated: list[object] = []
-    tx = Coordinator(data=tmp_path)
+    tx = Coordinator(data=tmp_path, service="shop")
 
     async def book(seats: object) -> None: ...
 
@@ -47,7 +47,7 @@ async def test_arguments_round_trip_through_the_log(tmp_path: Path, seats: dict[
 @pytest.mark.parametrize("argument", [object(), {(1, 2): object()}, "\ud800"], ids=["object", "nested object", "surrogate"])
 async def test_arguments_that_cannot_round_trip_are_refused_before_any_action_runs(tmp_path: Path, argument: object) -> None:
     calls: list[object] = []
-    tx = Coordinator(data=tmp_path)
+    tx = Coordinator(data=tmp_path, service="shop")
 
     async def book(seat: object) -> None:
         calls.append(seat)
@@ -66,7 +66,7 @@ async def test_a_refusal_after_an_uncertain_attempt_is_compensated(tmp_path: Pat
     """The first attempt may have taken the seat that the second one finds taken."""
     answers = [ConnectionError("the answer was lost"), Refused("that seat is taken")]
     compensated: list[str] = []
-    tx = Coordinator(data=tmp_path)
+    tx = Coordinator(data=tmp_path, service="shop")
 
     async def book(seat: str) -> None:
         raise answers.pop(0)
@@ -107,7 +107,7 @@ def test_a_confirm_or_cancel_that_hangs_is_interrupted_and_called_again(commit: 
 
     with quiet_cluster(1) as cluster:
         client, process = cluster.client("c1")
-        tx = Coordinator(client, make_id=lambda size: Random(1).randbytes(size).hex())
+        tx = Coordinator(client, make_id=lambda size: Random(1).randbytes(size).hex(), service="shop")
         action = tx.action(book)
         action.confirm(finish)
         action.cancel(finish)
@@ -120,7 +120,7 @@ def test_a_confirm_or_cancel_that_hangs_is_interrupted_and_called_again(commit: 
 async def test_three_phase_commit_refuses_a_step_without_compensation_before_it_runs(tmp_path: Path) -> None:
     """The databases' actions run after it, and may fail."""
     calls: list[str] = []
-    tx = Coordinator(data=tmp_path / "log")
+    tx = Coordinator(data=tmp_path / "log", service="shop")
 
     @tx.action
     async def charge() -> None:
@@ -135,7 +135,7 @@ async def test_three_phase_commit_refuses_a_step_without_compensation_before_it_
 
 
 async def test_an_action_of_a_database_is_declared_before_the_coordinator_runs(tmp_path: Path) -> None:
-    tx = Coordinator(data=tmp_path / "log")
+    tx = Coordinator(data=tmp_path / "log", service="shop")
     shop = tx.database("shop", f"sqlite+aiosqlite:///{tmp_path}/shop.db", mode="local")
 
     async def reserve(session: object) -> None: ...
@@ -146,6 +146,6 @@ async def test_an_action_of_a_database_is_declared_before_the_coordinator_runs(t
 
 
 async def test_an_outcome_query_with_an_invalid_id_is_refused(tmp_path: Path) -> None:
-    async with Coordinator(data=tmp_path) as tx:
+    async with Coordinator(data=tmp_path, service="shop") as tx:
         with pytest.raises(BadRequest, match="32 hexadecimal digits"):
             await tx.outcome("typo")

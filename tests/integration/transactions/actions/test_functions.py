@@ -99,7 +99,7 @@ async def test_a_synchronous_callable_returns_its_result(plain) -> None:
 @pytest.mark.parametrize("plain", [*SYNCHRONOUS.values(), returns_nothing, lambda session: True])
 @pytest.mark.parametrize("place", ["action", "confirm", "cancel", "check"])
 async def test_a_synchronous_function_that_receives_a_session_is_refused_at_its_first_call(plain, place: str) -> None:
-    shop = Coordinator().database("shop", "postgresql+asyncpg:///shop", mode="xa" if place == "check" else "local")
+    shop = Coordinator(service="shop").database("shop", "postgresql+asyncpg:///shop", mode="xa" if place == "check" else "local")
     plain = partial(plain)
     plain.__name__ = "plain"  # An action cannot be anonymous.
     action = shop.action(plain if place == "action" else double)
@@ -152,7 +152,7 @@ async def test_a_function_that_turns_out_to_be_synchronous_with_a_session_is_not
 @pytest.mark.parametrize("wrong", [generator, async_generator, partial(generator), None])
 def test_a_generator_or_a_value_is_refused_when_declared(wrong) -> None:
     with pytest.raises(BadRequest, match=r"is a generator|must be a function"):
-        Coordinator().action(double).cancel(wrong)
+        Coordinator(service="shop").action(double).cancel(wrong)
 
 
 async def test_a_decorated_generator_does_not_count_as_done() -> None:
@@ -181,7 +181,7 @@ async def test_synchronous_steps_and_handlers_run_once_in_a_thread_with_the_cont
     monkeypatch.setattr(
         actions, "HANDLER_TIMEOUT_S", 0
     )  # A handler in a thread cannot be interrupted, so its result counts however late it is.
-    tx, request, calls, keys = Coordinator(data=tmp_path), ContextVar("request"), [], set()
+    tx, request, calls, keys = Coordinator(data=tmp_path, service="shop"), ContextVar("request"), [], set()
 
     def record(kind: str, seat: str) -> str:
         calls.append((kind, request.get(), threading.current_thread() is threading.main_thread()))
@@ -206,7 +206,7 @@ async def test_synchronous_steps_and_handlers_run_once_in_a_thread_with_the_cont
 
 @pytest.mark.parametrize("ending", first_in_gate(["deadline", "cancellation", "the leader's order"]))
 async def test_a_compensation_waits_for_the_thread_of_its_step(tmp_path: Path, ending: str) -> None:
-    tx, events, release = Coordinator(data=tmp_path), [], threading.Event()
+    tx, events, release = Coordinator(data=tmp_path, service="shop"), [], threading.Event()
 
     @tx.action
     def book() -> None:

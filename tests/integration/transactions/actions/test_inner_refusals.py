@@ -22,7 +22,7 @@ __all__ = ["ledger", "mariadb"]
     indirect=["ledger"],
 )
 async def test_the_calling_step_is_compensated(ledger: Ledger, mode: str, place: str) -> None:
-    coordinator, calls = Coordinator(data=ledger.data), []
+    coordinator, calls = Coordinator(data=ledger.data, service="shop"), []
 
     @coordinator.database("bank", ledger.url, mode=mode).action
     async def debit(session) -> None:

@@ -21,7 +21,7 @@ async def test_a_compensation_in_another_process_receives_the_result(cluster: Cl
     received: list[object] = []
 
     def declare(*, fails: bool):
-        coordinator = Coordinator(cluster)
+        coordinator = Coordinator(cluster, service="shop")
 
         @coordinator.action
         async def book(seat: str) -> UUID:
@@ -47,7 +47,7 @@ async def test_a_compensation_in_another_process_receives_the_result(cluster: Cl
 @pytest.mark.full
 async def test_a_confirm_handler_of_a_tcc_action_receives_the_result(cluster: Client, tmp_path: Path) -> None:
     received: list[object] = []
-    coordinator = Coordinator(cluster)
+    coordinator = Coordinator(cluster, service="shop")
     shop = coordinator.database("shop", await new_stock(None, tmp_path, "shop"), mode="local")
 
     @shop.action
@@ -68,7 +68,7 @@ async def test_a_confirm_handler_of_a_tcc_action_receives_the_result(cluster: Cl
 @pytest.mark.full
 async def test_a_parameter_named_result_that_an_argument_fills_keeps_its_meaning(cluster: Client) -> None:
     received: list[object] = []
-    coordinator = Coordinator(cluster)
+    coordinator = Coordinator(cluster, service="shop")
 
     @coordinator.action
     async def record(score: int) -> object:
@@ -84,7 +84,7 @@ async def test_a_parameter_named_result_that_an_argument_fills_keeps_its_meaning
 @pytest.mark.full
 async def test_the_result_may_precede_parameters_that_are_passed_by_keyword(cluster: Client) -> None:
     received: list[object] = []
-    coordinator = Coordinator(cluster)
+    coordinator = Coordinator(cluster, service="shop")
 
     @coordinator.action
     async def book(seat: str, *, meal: str, **extras: object) -> object:
@@ -99,7 +99,7 @@ async def test_the_result_may_precede_parameters_that_are_passed_by_keyword(clus
 
 
 def test_a_result_parameter_that_would_not_receive_the_result_is_reported_where_it_is_declared(caplog: pytest.LogCaptureFixture) -> None:
-    coordinator = Coordinator()
+    coordinator = Coordinator(service="shop")
 
     @coordinator.action
     async def book(seat: str, count: int = 2) -> None: ...
@@ -121,7 +121,7 @@ def test_a_result_parameter_that_would_not_receive_the_result_is_reported_where_
 )
 async def test_a_result_that_cannot_be_stored_fails_the_transaction_and_the_step_is_compensated(cluster: Client, size: int, error) -> None:
     received: list[object] = []
-    coordinator = Coordinator(cluster)
+    coordinator = Coordinator(cluster, service="shop")
 
     @coordinator.action
     async def book() -> object:
@@ -147,7 +147,7 @@ async def test_a_result_that_cannot_be_stored_fails_the_transaction_and_the_step
 )
 async def test_a_step_is_called_as_often_as_its_policy_allows_and_is_then_compensated(cluster: Client, options, call_count: int) -> None:
     calls: list[str] = []
-    coordinator = Coordinator(cluster)
+    coordinator = Coordinator(cluster, service="shop")
 
     @coordinator.action(backoff=0, **options)
     async def book() -> None:

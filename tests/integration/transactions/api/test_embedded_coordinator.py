@@ -13,7 +13,7 @@ from quorate.transactions.errors import RolledBack
 
 
 async def test_a_truncated_id_is_not_reported_as_rolled_back(tmp_path: Path) -> None:
-    async with Coordinator(data=tmp_path) as tx:
+    async with Coordinator(data=tmp_path, service="shop") as tx:
         async with tx.begin() as deal:
             pass
         with pytest.raises(BadRequest, match="32 hexadecimal digits"):
@@ -21,7 +21,7 @@ async def test_a_truncated_id_is_not_reported_as_rolled_back(tmp_path: Path) -> 
 
 
 async def test_a_call_that_cannot_be_logged_rolls_back_the_transaction_even_if_its_error_is_caught(tmp_path: Path) -> None:
-    tx = Coordinator(data=tmp_path)
+    tx = Coordinator(data=tmp_path, service="shop")
     done = []
 
     @tx.action
@@ -43,7 +43,7 @@ async def test_a_call_that_cannot_be_logged_rolls_back_the_transaction_even_if_i
 
 
 async def test_a_transaction_is_announced_only_once_its_first_entry_is_in_the_log(tmp_path: Path) -> None:
-    async with Coordinator(data=tmp_path) as tx:
+    async with Coordinator(data=tmp_path, service="shop") as tx:
         async with tx.begin() as deal, tx.begin():
             first = asyncio.create_task(deal.announce())
             await asyncio.sleep(0)
@@ -55,6 +55,6 @@ async def test_a_transaction_is_announced_only_once_its_first_entry_is_in_the_lo
 
 
 async def test_a_second_embedded_coordinator_on_one_directory_recommends_a_cluster(tmp_path: Path) -> None:
-    async with Coordinator(data=tmp_path):
+    async with Coordinator(data=tmp_path, service="shop"):
         with pytest.raises(DirectoryInUse, match="Several worker processes need a cluster"):
-            await Coordinator(data=tmp_path).__aenter__()
+            await Coordinator(data=tmp_path, service="shop").__aenter__()

@@ -23,7 +23,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Store:
 
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Coordinator:
-    return Coordinator(data=tmp_path / "log")
+    return Coordinator(data=tmp_path / "log", service="shop")
 
 
 @pytest.fixture

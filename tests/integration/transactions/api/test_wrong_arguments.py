@@ -205,12 +205,12 @@ def test_each_wrong_value_is_refused_or_logged(api: Any, tmp_path: Path, monkeyp
             surprises.append(f"{label}({given}): {reaction}")
 
     for label, given, expected in calls(DECLARING):
-        coordinator = api.Coordinator()
+        coordinator = api.Coordinator(service="shop")
         shop = label.startswith(("Database", "Outbox")) and coordinator.database("shop", URL, mode="local")
         outbox = label.startswith("Outbox") and shop.outbox()
         check(label, given, expected, Coordinator=coordinator, Database=shop, Outbox=outbox, SagaStep=coordinator.action(repr))
 
-    shop = (coordinator := api.Coordinator(data=tmp_path / "log")).database("shop", URL, mode="local")
+    shop = (coordinator := api.Coordinator(data=tmp_path / "log", service="shop")).database("shop", URL, mode="local")
     objects = {"Coordinator": coordinator, "Database": shop, "Outbox": shop.outbox(print, backoff=inf), "Keys": coordinator.keys()}
     with entered(coordinator):
         for topic in "aaaaab":
@@ -284,7 +284,7 @@ def test_an_outcome_in_a_condition_and_a_second_handler_are_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logs, "_warned", set())
-    step = transactions.Coordinator().action(print)
+    step = transactions.Coordinator(service="shop").action(print)
     for outcome in Outcome:
         assert outcome
         step.cancel(print)

@@ -20,7 +20,7 @@ class Shop:
     """A program with a database and two actions."""
 
     def __init__(self, folder: Path) -> None:
-        self.tx = Coordinator(data=folder)
+        self.tx = Coordinator(data=folder, service="shop")
         self.server = Server({"a": 10, "b": 10})
         self.database = MemoryDatabase("shop", self.server)
         self.tx._participants.add_resource(self.database)
@@ -136,7 +136,7 @@ async def test_a_session_that_opens_while_the_block_ends_leaves_nothing_open(sho
 
 @pytest.mark.full
 async def test_a_try_phase_that_fails_after_the_end_of_the_block_prevents_the_commit(tmp_path: Path) -> None:
-    coordinator, started = Coordinator(data=tmp_path / "log"), asyncio.Event()
+    coordinator, started = Coordinator(data=tmp_path / "log", service="shop"), asyncio.Event()
     stock = coordinator.database("stock", f"sqlite:///{tmp_path}/stock.db", mode="local")
 
     @stock.action

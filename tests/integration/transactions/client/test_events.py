@@ -8,7 +8,7 @@ from quorate.transactions import Coordinator, Mixed, Outcome, TransactionEvent
 
 
 async def test_a_commit_is_reported_in_order_although_the_function_fails(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    coordinator, events = Coordinator(data=tmp_path), []
+    coordinator, events = Coordinator(data=tmp_path, service="shop"), []
     keys = coordinator.keys()
 
     def on_event(event: TransactionEvent) -> None:
@@ -24,7 +24,7 @@ async def test_a_commit_is_reported_in_order_although_the_function_fails(tmp_pat
 
 
 async def test_a_no_vote_and_a_branch_that_cannot_be_undone_have_an_error(tmp_path: Path) -> None:
-    coordinator, events = Coordinator(data=tmp_path), []
+    coordinator, events = Coordinator(data=tmp_path, service="shop"), []
     keys = coordinator.keys()
 
     @coordinator.action

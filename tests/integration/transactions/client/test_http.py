@@ -69,7 +69,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     world = World()
     async with AsyncExitStack() as running:
         client = await running.enter_async_context(embedded(tmp_path))
-        world.shop_tx, world.stock_tx = Coordinator(client), Coordinator(client)
+        world.shop_tx, world.stock_tx = Coordinator(client, service="shop"), Coordinator(client, service="shop")
         world.shop_tx._participants.add_resource(world.shop)
         world.stock_tx._participants.add_resource(world.stock)
         await running.enter_async_context(world.shop_tx)
@@ -176,7 +176,7 @@ async def test_outside_of_a_transaction_requests_are_unchanged(world: World) -> 
 
 @pytest.mark.parametrize("commit", [pytest.param(True, marks=pytest.mark.full), False])
 async def test_a_handler_runs_outside_the_transaction_that_it_finishes(tmp_path: Path, commit: bool) -> None:
-    tx, seen = Coordinator(data=tmp_path), []
+    tx, seen = Coordinator(data=tmp_path, service="shop"), []
 
     @tx.action
     async def book() -> None: ...

@@ -23,7 +23,7 @@ async def request(caller: TransactionContext, service: Coordinator) -> AsyncIter
 
 
 async def test_the_messages_of_every_service_are_published(tmp_path: Path) -> None:
-    async with embedded(tmp_path) as client, Coordinator(client) as shop, Coordinator(client) as stock:
+    async with embedded(tmp_path) as client, Coordinator(client, service="shop") as shop, Coordinator(client, service="shop") as stock:
         async with shop.begin() as tx:
             await tx.send("events", "ordered")
             for body in ("packed", "shipped"):
@@ -63,7 +63,7 @@ async def test_a_service_can_try_an_alternative_after_a_refused_step(tmp_path: P
     compensated: list[str] = []
     async with embedded(tmp_path) as client:
         airline, book = service_with_step(client, "airline", compensated)
-        async with Coordinator(client) as shop, airline, shop.begin() as tx, request(tx, airline):
+        async with Coordinator(client, service="shop") as shop, airline, shop.begin() as tx, request(tx, airline):
             with suppress(Refused):
                 await book("taken")
             await book("free")
@@ -72,7 +72,7 @@ async def test_a_service_can_try_an_alternative_after_a_refused_step(tmp_path: P
 
 
 async def test_branch_ids_differ_despite_long_names_and_24_equal_random_bits(tmp_path: Path) -> None:
-    shop = Coordinator(data=tmp_path / "log", make_id=lambda count: "abcdef" + token_hex(count - 3))
+    shop = Coordinator(data=tmp_path / "log", make_id=lambda count: "abcdef" + token_hex(count - 3), service="shop")
     database, calls = shop.database("d" * 32, f"sqlite+aiosqlite:///{tmp_path}/shop.db", mode="local"), []
 
     @database.action
@@ -92,7 +92,7 @@ async def test_branch_ids_differ_despite_long_names_and_24_equal_random_bits(tmp
 
 async def test_the_next_operation_does_not_overtake_the_messages_and_keys_of_a_joined_service(tmp_path: Path) -> None:
     async with embedded(tmp_path) as client:
-        shop, stock = Coordinator(client), Coordinator(client)
+        shop, stock = Coordinator(client, service="shop"), Coordinator(client, service="shop")
         _, keys = shop.keys(), stock.keys()
         async with shop, aclosing(shop.messages("events", group="audit")) as messages:
             async with shop.begin() as tx, stock, request(tx, stock) as joined:  # The service exits before the decision.

@@ -27,7 +27,11 @@ TAKE = text("UPDATE stock SET n = n - 3")
 @pytest.mark.full
 async def test_a_query_neither_affects_a_running_transaction_nor_guesses_its_outcome(cluster: Client, tmp_path: Path) -> None:
     url = await new_stock(None, tmp_path, "shop")
-    caller, colleague, stranger = Coordinator(cluster), Coordinator(cluster), Coordinator(cluster)
+    caller, colleague, stranger = (
+        Coordinator(cluster, service="shop"),
+        Coordinator(cluster, service="shop"),
+        Coordinator(cluster, service="shop"),
+    )
     shop = caller.database("shop", url, mode="local")
     colleague.database("shop", url, mode="local")
 
@@ -56,7 +60,7 @@ async def test_the_caller_settles_a_commit_that_is_in_doubt_for_everyone(
         raise Uncertain("the request was lost")
 
     url = await new_stock(None, tmp_path, "shop")
-    caller, other = Coordinator(cluster), Coordinator(cluster)
+    caller, other = Coordinator(cluster, service="shop"), Coordinator(cluster, service="shop")
     keys, shop = caller.keys(), caller.database("shop", url, mode="local")
     other.database("shop", url, mode="local")
     for kind in CoordinatorLog, MessagesWork, LocalWork:
@@ -76,14 +80,14 @@ async def test_the_caller_settles_a_commit_that_is_in_doubt_for_everyone(
 
 @pytest.mark.full
 async def test_a_key_is_released_by_a_rollback_and_kept_by_a_commit(tmp_path: Path) -> None:
-    async with Coordinator(data=tmp_path) as coordinator:
+    async with Coordinator(data=tmp_path, service="shop") as coordinator:
         with pytest.raises(Stop):
             async with coordinator.begin(idempotency_key="order 7"):
                 raise Stop
         async with coordinator.begin(idempotency_key="order 7") as tx:
             await tx.send("orders", 7)
 
-    async with Coordinator(data=tmp_path) as restarted:
+    async with Coordinator(data=tmp_path, service="shop") as restarted:
         with pytest.raises(DuplicateTransaction, match=f"'order 7' belongs to transaction {tx.gid}, which is committed") as duplicate:
             async with restarted.begin(idempotency_key="order 7"):
                 pytest.fail("the block must not run")
@@ -101,7 +105,7 @@ async def test_of_concurrent_requests_with_one_key_the_first_that_succeeds_is_th
             if len(runs) < 3:
                 raise Stop
 
-    async with Coordinator(cluster) as coordinator:
+    async with Coordinator(cluster, service="shop") as coordinator:
         results = await asyncio.gather(*(request() for _ in range(10)), return_exceptions=True)
 
     assert [0, 1, 2] == runs
@@ -109,7 +113,7 @@ async def test_of_concurrent_requests_with_one_key_the_first_that_succeeds_is_th
 
 
 async def test_a_key_stays_taken_until_the_compensation_has_run(cluster: Client) -> None:
-    coordinator = Coordinator(cluster)
+    coordinator = Coordinator(cluster, service="shop")
 
     @coordinator.action
     async def book() -> None: ...
@@ -120,7 +124,7 @@ async def test_a_key_stays_taken_until_the_compensation_has_run(cluster: Client)
 
     async with coordinator:
         with pytest.raises(Stop):
-            async with coordinator.begin(idempotency_key="trip"):
+            async with coordinator.begin(idempotency_key="trip", service="shop"):
                 await book()
                 raise Stop
         with pytest.raises(DuplicateTransaction) as duplicate:
@@ -153,7 +157,7 @@ async def test_the_outcome_and_the_key_follow_a_resolution(cluster: Client, deci
         except DuplicateTransaction as duplicate:
             return duplicate.outcome
 
-    async with Coordinator(cluster) as coordinator:
+    async with Coordinator(cluster, service="shop") as coordinator:
         await log.resolve(gid, "book.1", note)
         if expected is Outcome.MIXED:
             assert [expected] * 2 == [await coordinator.outcome(gid), await repeated()]
@@ -164,7 +168,7 @@ async def test_the_outcome_and_the_key_follow_a_resolution(cluster: Client, deci
 
 
 async def test_a_repeated_request_does_not_wait_for_a_heuristic_outcome(cluster: Client) -> None:
-    coordinator = Coordinator(cluster)
+    coordinator = Coordinator(cluster, service="shop")
 
     @coordinator.action
     async def transfer() -> None: ...
@@ -182,7 +186,7 @@ async def test_messages_that_an_operator_drops_after_a_local_commit_make_the_out
     cluster: Client, tmp_path: Path, monkeypatch
 ) -> None:
     url = await new_stock(None, tmp_path, "shop")
-    caller, other = Coordinator(cluster), Coordinator(cluster)
+    caller, other = Coordinator(cluster, service="shop"), Coordinator(cluster, service="shop")
     shop = caller.database("shop", url, mode="local")
     other.database("shop", url, mode="local")
     commit = LocalWork.commit
@@ -202,7 +206,7 @@ async def test_messages_that_an_operator_drops_after_a_local_commit_make_the_out
 
 
 async def test_the_all_zero_id_is_unknown(cluster: Client) -> None:
-    async with Coordinator(cluster) as coordinator:
+    async with Coordinator(cluster, service="shop") as coordinator:
         assert Outcome.UNKNOWN == await coordinator.outcome("0" * 32)
     assert ResultTag.UNKNOWN == (await Administration(cluster).known("0" * 32)).tag
 
@@ -220,25 +224,8 @@ async def test_named_services_have_keys_of_their_own(cluster: Client) -> None:
         await Administration(cluster).begin_without_caller(lasts=60, idempotency_key="7", service="orders")
 
 
-@pytest.mark.full
-async def test_an_unnamed_service_does_not_see_a_commit_when_another_service_has_its_key(cluster: Client, tmp_path) -> None:
-    async def order(database: str) -> None:
-        coordinator = Coordinator(cluster)
-        coordinator.database("main", f"sqlite+aiosqlite:///{tmp_path}/{database}.db", mode="local")
-        async with coordinator, coordinator.begin(idempotency_key="7"):
-            pass
-
-    await order("orders")
-
-    for other in order("billing"), Administration(cluster).begin_without_caller(lasts=60, idempotency_key="7"):
-        with pytest.raises(BadRequest, match="might belong to another service"):
-            await other
-    with pytest.raises(DuplicateTransaction):
-        await order("orders")
-
-
 async def test_a_key_is_refused_where_it_would_have_no_effect(cluster: Client, tmp_path: Path) -> None:
-    coordinator = Coordinator(cluster)
+    coordinator = Coordinator(cluster, service="shop")
     shop = coordinator.database("shop", await new_stock(None, tmp_path, "shop"), mode="local")
     async with coordinator:
         for key in "", 7, "x" * 101, "a\nb":
@@ -254,7 +241,7 @@ async def test_a_key_is_refused_where_it_would_have_no_effect(cluster: Client, t
 
 @pytest.mark.full
 async def test_a_transaction_is_found_by_its_label_while_it_runs_and_after_it_has_ended(cluster: Client) -> None:
-    log, coordinator = Administration(cluster), Coordinator(cluster)
+    log, coordinator = Administration(cluster), Coordinator(cluster, service="shop")
     keys = coordinator.keys()
     async with coordinator:
         async with coordinator.begin(label="order 7") as first:

@@ -1,16 +1,10 @@
 """Only the owner of a branch finishes it: the same database, the same service, and a release that has the branch's handlers."""
 
 import asyncio
-import linecache
-import re
 import shutil
-import sys
-from collections.abc import Callable
 from contextlib import aclosing
 from contextvars import Context
-from functools import partial
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 from sqlalchemy import text
@@ -39,7 +33,7 @@ class Shop:
     """A process that declares the database "main". If it `fails`, it leaves its rollbacks unfinished."""
 
     def __init__(self, cluster: Client, url: str, mode: str, *, fails: bool = False) -> None:
-        self.coordinator = Coordinator(cluster)
+        self.coordinator = Coordinator(cluster, service="shop")
         self.database = self.coordinator.database("main", url, mode=mode)
 
         @self.database.action
@@ -265,194 +259,40 @@ async def test_another_service_leaves_a_step_alone_and_a_retired_one_is_still_co
     assert ["cancel"] == calls
 
 
-@pytest.mark.parametrize(
-    ("own", "others"),
-    [
-        pytest.param("orders", "billing", marks=pytest.mark.full),
-        ("shared orders", "shared billing"),
-        pytest.param("shared", "shared billing", marks=pytest.mark.full),
-        pytest.param("", "billing", marks=pytest.mark.full),
-    ],
-)
-async def test_the_steps_of_unnamed_services_are_distinguished_by_their_databases(cluster: Client, tmp_path: Path, own, others) -> None:
-    calls: list[str] = []
-
-    def with_databases(names: list[str], *, fails: bool = False):
-        coordinator, step = release(cluster, calls, "cancel", fails=fails)
-        for index, name in enumerate(names):
-            coordinator.database(f"db{index}", f"sqlite+aiosqlite:///{tmp_path}/{name}.db", mode="local")
-        return coordinator, step
-
-    owner, book = with_databases(own.split(), fails=True)
-    async with owner:
-        gid = await rolled_back(owner, book)
-
-    async with only_connected(cluster, with_databases(others.split())[0]):
-        assert (await reason_of(cluster, gid)).startswith(NO_PROCESS)
-        async with with_databases(own.split()[::-1])[0]:
-            assert Outcome.ROLLED_BACK == await until_ended(cluster, gid)
-
-
-async def test_a_shared_step_belongs_to_the_service_that_defines_its_handler(cluster: Client, tmp_path: Path, monkeypatch) -> None:
-    def service(name: str, cancel: Callable[[], object]):
-        monkeypatch.setitem(sys.modules, name, module := ModuleType(name))
-        module.__file__, cancel.__module__ = str(tmp_path / name / "main.py"), name
-        coordinator, step = release(cluster, [])
-        step.cancel(cancel)
-        return coordinator, step
-
-    owner, book = service("flights", lambda: 1 / 0)
-    async with owner:
-        gid = await rolled_back(owner, book)
-
-    async with only_connected(cluster, service("hotels", lambda: None)[0]):
-        assert "/flights/main with a cancel handler" in await reason_of(cluster, gid)
-        async with service("flights", lambda: None)[0]:
-            assert Outcome.ROLLED_BACK == await until_ended(cluster, gid)
-
-
 @pytest.mark.full
-async def test_a_step_runs_and_is_compensated_although_the_database_of_its_process_was_unreachable(cluster: Client, tmp_path: Path) -> None:
-    calls: list[str] = []
-
-    def with_database(name: str, *, fails: bool = False):
-        coordinator, step = release(cluster, calls, "cancel", fails=fails)
-        coordinator.database("main", f"sqlite+aiosqlite:///{tmp_path}/{name}/main.db", mode="local")
-        return coordinator, step
-
-    owner, book = with_database("orders", fails=True)
-    async with owner:
-        gid = await rolled_back(owner, book)
-
-    async with only_connected(cluster, with_database("billing")[0]):
-        assert (await reason_of(cluster, gid)).startswith(NO_PROCESS)
-        (tmp_path / "orders").mkdir()
-        async with with_database("orders")[0]:
-            assert (Outcome.ROLLED_BACK, ["cancel"]) == (await until_ended(cluster, gid), calls)
-
-
-CONTAINER = """
-@coordinator.action
-async def book(trip):
-    calls.append("book {step}")
-
-@book.cancel
-async def cancel(trip):
-    calls.append("cancel {handler}" if is_up else 1 / 0)
-"""
-
-
-def new_container(cluster, tmp_path, monkeypatch, calls: list[str], step: str, handler: str, *, is_up: bool = True, **options: str):
-    (file := tmp_path / "main.py").write_text(source := CONTAINER.format(step=step, handler=handler))
-    linecache.clearcache()
-    monkeypatch.setitem(sys.modules, "main", module := ModuleType("main"))
-    vars(module).update(__file__=str(file), coordinator=Coordinator(cluster, **options), calls=calls, is_up=is_up)
-    exec(compile(source, file, "exec"), vars(module))
-    return module
-
-
-@pytest.mark.parametrize(
-    ("step", "handler"),
-    [pytest.param("flight", "seat", marks=pytest.mark.full), pytest.param("seat", "flight", marks=pytest.mark.full), ("seat", "seat")],
-)
-async def test_services_that_have_only_a_path_in_common_leave_each_others_steps_alone(
-    cluster, tmp_path, monkeypatch, step, handler
+async def test_a_step_is_compensated_by_its_service_whichever_databases_a_release_declares_or_reaches(
+    cluster: Client, tmp_path: Path
 ) -> None:
     calls: list[str] = []
-    container = partial(new_container, cluster, tmp_path, monkeypatch, calls)
+    old, book = release(cluster, calls, "cancel", fails=True, service="travel")
+    old.database("main", f"sqlite+aiosqlite:///{tmp_path}/unreachable/main.db", mode="local")
+    async with old:
+        gid = await rolled_back(old, book)
 
-    async def is_refused() -> bool:
-        return "might belong to another service" in await reason_of(cluster, gid)
-
-    flights = container("flight", "flight", is_up=False)
-    async with flights.coordinator:
-        gid = await rolled_back(flights.coordinator, lambda: flights.book(7))
-        async with flights.coordinator.begin(idempotency_key="7"):
-            pass
-    hotels = container("hotel", "hotel")
-    hotels.book.renamed_from("book")
-    async with only_connected(cluster, hotels.coordinator):
-        with pytest.raises(BadRequest, match="might belong to another service"):
-            await hotels.coordinator.begin(idempotency_key="7").__aenter__()
-        await until(is_refused, "the other service has refused the branch")
-        advice = await reason_of(cluster, gid)
-
-    is_rewritten = "flight" not in (step, handler)
-    next_release = container(step, handler, service="flights" if is_rewritten else None)
-    if is_rewritten:
-        next_release.book.renamed_from(re.search(r"book\.renamed_from\('(.+)'\)", advice)[1])
-    async with only_connected(cluster, next_release.coordinator):
-        assert (Outcome.ROLLED_BACK, ["book flight", f"cancel {handler}"]) == (await until_ended(cluster, gid), calls)
-
-
-@pytest.mark.full
-async def test_without_source_checksums_a_service_with_the_same_path_compensates_the_step(cluster, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("quorate.transactions.actions.actions.source_checksum", lambda function: 0)
-    calls: list[str] = []
-    container = partial(new_container, cluster, tmp_path, monkeypatch, calls)
-    flights = container("flight", "flight", is_up=False)
-    async with flights.coordinator:
-        gid = await rolled_back(flights.coordinator, lambda: flights.book(7))
-
-    async with only_connected(cluster, container("hotel", "hotel").coordinator):
-        assert (Outcome.ROLLED_BACK, ["book flight", "cancel hotel"]) == (await until_ended(cluster, gid), calls)
+    new, _ = release(cluster, calls, "cancel", service="travel")
+    new.database("other", await new_stock(None, tmp_path, "other"), mode="local")
+    async with only_connected(cluster, new):
+        assert (Outcome.ROLLED_BACK, ["cancel"]) == (await until_ended(cluster, gid), calls)
 
 
 # Collisions
 
 
-def with_step(cluster: Client, function: Callable[..., object], handler: Callable[..., object], **options: str) -> Coordinator:
-    coordinator = Coordinator(cluster, **options)
-    function.__name__ = "charge"
-    coordinator.action(function).cancel(handler)
-    return coordinator
-
-
-def refund(*arguments: object) -> None: ...
-
-
-def discharge(*arguments: object) -> None: ...
-
-
-async def test_a_different_action_with_the_same_derived_name_is_refused_while_the_other_is_running(cluster: Client) -> None:
-    battery = with_step(cluster, lambda battery, percent: None, discharge)
-    async with with_step(cluster, lambda card: None, refund):
-        with pytest.raises(BadRequest, match=r"the action charge@\S+/test_owners is in use .*discharge here, refund there.*rename it"):
-            await battery.__aenter__()
-        next_release = with_step(cluster, lambda card, cents: None, refund)
-        async with next_release, with_step(cluster, lambda battery: None, discharge, service="batteries"):
-            pass
-
-    async with battery:
-        pass
-
-
-async def test_two_services_cannot_relay_one_outbox(cluster: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_two_services_cannot_relay_one_outbox(cluster: Client, tmp_path: Path) -> None:
     url = await new_stock(None, tmp_path, "shared")
 
-    def relay(package: str, file: str = "main", **options: str) -> Coordinator:
-        async def publish(topic: str, message: object) -> None: ...
-
-        monkeypatch.setitem(sys.modules, package, module := ModuleType(package))
-        (tmp_path / package / "app").mkdir(parents=True, exist_ok=True)
-        (tmp_path / package / "app" / "__init__.py").touch()
-        module.__file__, publish.__module__ = str(tmp_path / package / "app" / f"{file}.py"), package
-        coordinator = Coordinator(cluster, **options)
-        coordinator.database(package, url, mode="local").outbox(publish)
+    def relay(service: str) -> Coordinator:
+        coordinator = Coordinator(cluster, service=service)
+        coordinator.database(service, url, mode="local").outbox(unreachable)
         return coordinator
 
-    async with relay("orders"), relay("orders", "worker"), relay("orders", service="orders"):
-        with pytest.raises(BadRequest, match=r"outbox of the database .*/billing/app here, one of \S+/orders/app there.*only one"):
+    async with relay("orders"), relay("orders"):
+        with pytest.raises(BadRequest, match=r"outbox of the database .* of the service orders.*only one"):
             await relay("billing").__aenter__()
-        with pytest.raises(BadRequest, match="service: billing here, orders there"):
-            await relay("orders", service="billing").__aenter__()
 
 
-@pytest.mark.parametrize(("is_named", "database"), [(True, "main"), pytest.param(False, "main", marks=pytest.mark.full), (False, None)])
-async def test_two_services_cannot_share_a_consumer_group(cluster: Client, tmp_path: Path, is_named: bool, database: str | None) -> None:
-    orders, billing = coordinators = [Coordinator(cluster, service=name if is_named else None) for name in ("orders", "billing")]
-    for coordinator, name in zip(coordinators, ("orders", "billing")):
-        coordinator.database(database or name, await new_stock(None, tmp_path, name), mode="local")
+async def test_two_services_cannot_share_a_consumer_group(cluster: Client) -> None:
+    orders, billing = [Coordinator(cluster, service=name) for name in ("orders", "billing")]
 
     async with orders, billing, aclosing(orders.messages("events", group="worker")) as messages:
         await orders.send("events", 1)

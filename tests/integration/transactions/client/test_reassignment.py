@@ -1,12 +1,11 @@
-"""An unnamed service warns, and an operator can hand the branches that it leaves behind to another owner."""
+"""An operator can hand the branches that a service leaves behind to another owner."""
 
 from pathlib import Path
 
 import pytest
 from sqlalchemy import text
 
-from quorate import Client, Refused, logs
-from quorate.sync import transactions as sync
+from quorate import Client, Refused
 from quorate.transactions import Coordinator
 from quorate.transactions.administration import Administration
 from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS
@@ -15,10 +14,8 @@ from tests.support.transactions.services import cluster, new_stock, only_connect
 
 __all__ = ["cluster"]
 
-WARNING = "has actions but no name"
 
-
-def shop(cluster: Client, service: str | None, refund=lambda: 1 / 0):
+def shop(cluster: Client, service: str, refund=lambda: 1 / 0):
     coordinator = Coordinator(cluster, service=service)
 
     @coordinator.action
@@ -35,23 +32,6 @@ async def left_behind(coordinator: Coordinator, action) -> str:
 
 def driver_of(cluster: Client):
     return next(each.driver for each in cluster._node.services if each.name == "transactions")
-
-
-async def test_only_an_unnamed_service_with_actions_warns_and_only_once(cluster: Client, caplog) -> None:
-    logs._warned.clear()
-    async with Coordinator(cluster), shop(cluster, "shop")[0]:
-        assert WARNING not in caplog.text
-    for _ in range(2):
-        async with shop(cluster, None)[0]:
-            assert 1 == caplog.text.count(WARNING)
-
-
-def test_the_synchronous_api_warns_too(tmp_path: Path, caplog) -> None:
-    logs._warned.clear()
-    coordinator = sync.Coordinator(data=tmp_path)
-    coordinator.action(driver_of)
-    with coordinator:
-        assert 1 == caplog.text.count(WARNING)
 
 
 async def test_only_the_branches_of_the_given_owner_are_reassigned(cluster: Client) -> None:

@@ -52,7 +52,7 @@ async def test_two_hanging_services_do_not_delay_the_calls_to_a_third(monkeypatc
 
 async def test_hanging_compensations_do_not_delay_those_of_another_action(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("quorate.transactions.actions.actions.HANDLER_TIMEOUT_S", 10 * PATIENCE_S)
-    tx, release, refunded = Coordinator(data=tmp_path), asyncio.Event(), asyncio.Event()
+    tx, release, refunded = Coordinator(data=tmp_path, service="shop"), asyncio.Event(), asyncio.Event()
 
     async def book() -> None: ...
 

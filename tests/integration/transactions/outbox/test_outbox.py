@@ -87,7 +87,7 @@ async def test_data_that_cannot_be_sent_is_refused_with_the_reason(shop: Connect
 
 
 async def test_a_relay_can_publish_to_the_topics_of_its_own_coordinator(tmp_path: Path) -> None:
-    tx = Coordinator(data=tmp_path / "log")
+    tx = Coordinator(data=tmp_path / "log", service="shop")
     shop = tx.database("shop", f"sqlite+aiosqlite:///{tmp_path}/shop.db", mode="local")
 
     async def publish(topic: str, message: OutboxMessage) -> None:
@@ -105,7 +105,7 @@ async def test_a_relay_can_publish_to_the_topics_of_its_own_coordinator(tmp_path
 
 
 async def test_an_outbox_is_declared_once_and_before_the_coordinator_is_entered(tmp_path: Path) -> None:
-    tx = Coordinator(data=tmp_path / "log")
+    tx = Coordinator(data=tmp_path / "log", service="shop")
     shop = tx.database("shop", f"sqlite+aiosqlite:///{tmp_path}/shop.db", mode="local")
     shop.outbox()
     with pytest.raises(BadRequest, match="already has an outbox"):

@@ -198,7 +198,7 @@ async def test_a_rollback_that_leaves_a_write_to_a_myisam_table_is_mixed(ledger:
 @on("", "mariadb:xa mysql:xa")
 async def test_a_prepared_branch_that_has_written_to_a_myisam_table_is_mixed(ledger: Ledger, way: str) -> None:
     await ledger.execute("CREATE TABLE audit (n INT) ENGINE = MyISAM")
-    application = Application(Coordinator(data=ledger.data), way, ledger.url)
+    application = Application(Coordinator(data=ledger.data, service="shop"), way, ledger.url)
     other = application.tx.database("other", ledger.url, mode="xa")
     async with application.tx:
         with pytest.raises(Mixed, match="non-transactional"):

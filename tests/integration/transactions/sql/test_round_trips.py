@@ -55,7 +55,7 @@ async def counted(postgresql: Server, tmp_path: Path) -> AsyncIterator[Counted]:
 async def test_a_transaction_sends_a_fixed_number_of_requests(
     counted: Counted, tmp_path: Path, mode: Literal["xa", "at"], statements: list[str], expected: int
 ) -> None:
-    coordinator = Coordinator(data=tmp_path / "counted")
+    coordinator = Coordinator(data=tmp_path / "counted", service="shop")
     database = coordinator.database("shop", counted.engine, mode=mode)
 
     async def is_cleaned_up() -> bool:

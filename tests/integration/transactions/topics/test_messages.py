@@ -115,7 +115,7 @@ async def test_an_unusable_session_fails_the_transaction(shop: Shop) -> None:
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize("is_done", [True, False])
 async def test_leaving_a_loop_writes_its_acknowledgements_before_its_messages_are_redelivered(tmp_path: Path, is_done: bool) -> None:
-    tx = Coordinator(data=tmp_path)
+    tx = Coordinator(data=tmp_path, service="shop")
     got: list[tuple[object, int]] = []
     is_consuming = asyncio.Event()
 
@@ -143,7 +143,7 @@ async def test_leaving_a_loop_writes_its_acknowledgements_before_its_messages_ar
 
 
 async def test_a_loop_over_messages_ends_with_its_coordinator(tmp_path: Path) -> None:
-    tx = Coordinator(data=tmp_path)
+    tx = Coordinator(data=tmp_path, service="shop")
 
     async def consume() -> None:
         async for message in tx.messages("orders", group="billing"):

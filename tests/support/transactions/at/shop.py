@@ -34,7 +34,7 @@ class Shop:
         self.url = url.replace(*through)
         self.data = data
         self._engine = create_async_engine(url)
-        self.tx = Coordinator(data=data)
+        self.tx = Coordinator(data=data, service="shop")
         self.database = self.tx.database("shop", self.url, mode="at")
         if kind == "sqlite":
             for engine in self._engine, self.database.engine:

@@ -42,7 +42,7 @@ class Ledger:
 
     @asynccontextmanager
     async def application(self, way: str, database: Any = None, **options: Any) -> AsyncIterator["Application"]:
-        application = Application(Coordinator(data=self.data), way, database or self.url, **options)
+        application = Application(Coordinator(data=self.data, service="shop"), way, database or self.url, **options)
         async with application.tx:
             yield application
 

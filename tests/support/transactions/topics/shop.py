@@ -12,7 +12,7 @@ class Shop:
     """A program with a local database."""
 
     def __init__(self, folder: Path, tx: Coordinator | None = None, topic: str = "orders") -> None:
-        self.tx = tx or Coordinator(data=folder / "data")
+        self.tx = tx or Coordinator(data=folder / "data", service="shop")
         self.topic = topic
         self.database: Database = self.tx.database("shop", f"sqlite+aiosqlite:///{folder}/shop.db", mode="local")
 

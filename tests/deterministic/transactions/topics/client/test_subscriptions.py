@@ -33,6 +33,6 @@ def test_a_stalled_consumer_gives_up_its_prefetched_messages_and_can_resume(ackn
     with quiet_cluster(1, RunSettings(groups=2)) as cluster:
         client, process = cluster.client("consumer")
         rng = Random(0)
-        task = process.spawn(work(Coordinator(client, make_id=lambda size: rng.randbytes(size).hex())))
+        task = process.spawn(work(Coordinator(client, make_id=lambda size: rng.randbytes(size).hex(), service="shop")))
         assert cluster.run_until(task.done, 20 * SECOND), "the stalled consumer keeps its messages"
         assert [0, 1, 2, 3] == task.result()

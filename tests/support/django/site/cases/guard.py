@@ -268,7 +268,7 @@ class Guard(ActionCase):
 
     def test_the_asynchronous_orm_is_refused_in_an_asyncio_transaction(self):
         async def write(data):
-            async with Coordinator(data=data) as other, other.begin():
+            async with Coordinator(data=data, service="shop") as other, other.begin():
                 with suppress(WriteOutsideAction):
                     await Entry.objects.acreate(text="stray")
 

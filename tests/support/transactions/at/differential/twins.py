@@ -96,7 +96,7 @@ class Twins:
         await self.subject.execute(*(f"DROP TABLE {name}" for name in tables if name.startswith("quorate_")))
         engine = _engine(self.subject.url, is_plain=False)
         self._running.push_async_callback(engine.dispose)
-        self.coordinator = Coordinator(data=next(self._folders))
+        self.coordinator = Coordinator(data=next(self._folders), service="shop")
         self.database = self.coordinator.database("subject", engine, mode="at")
         await self._running.enter_async_context(self.coordinator)
 
