@@ -4,11 +4,10 @@ from enum import Enum
 
 from quorate.errors import BadRequest, QuorateError, Uncertain
 from quorate.errors import Refused as Refused
-from quorate.inputs.arguments import advise
 
 
 class Outcome(Enum):
-    """The outcome of a global transaction. Compare it with a member, because every outcome is true in a condition."""
+    """The outcome of a global transaction. Compare it with a member, because using it as a condition raises `TypeError`."""
 
     UNDECIDED = "undecided"
     """The transaction has not been decided yet."""
@@ -30,8 +29,7 @@ class Outcome(Enum):
     """
 
     def __bool__(self) -> bool:
-        advise(False, "every Outcome is true in a condition, even a rollback; write `outcome is Outcome.COMMITTED`", self)
-        return True
+        raise TypeError("an Outcome is neither true nor false; compare it, as in `outcome is Outcome.COMMITTED`")
 
 
 class RolledBack(Refused, is_own=True):

@@ -19,6 +19,7 @@ from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeIdentit
 from quorate.cluster.replicated_log import OWN_GROUP
 from quorate.cluster.wire.tcp import join_address
 from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable, Uncertain
+from quorate.inputs.arguments import check_instance
 from quorate.protocols.core import AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 from quorate.protocols.core.values import NUMBER_MAX
 
@@ -295,6 +296,7 @@ class Administration:
         return names[0] if len(names) == 1 else ""
 
     def _find(self, node: str, *, is_member: bool) -> Endpoint | None:
+        check_instance("node", node, str, "a name or an address")
         found = self._network.find(node, None)
         if found is None and ":" in node:
             (host, port), *_ = parse([node], self._network.credentials)

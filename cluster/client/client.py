@@ -27,7 +27,7 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded, Unavailable
 from quorate.forks import call_in_forked_child, detect_fork
-from quorate.inputs.arguments import check_instance, flag
+from quorate.inputs.arguments import check_flags, check_instance
 from quorate.isolation import track
 from quorate.tasks import BackgroundTasks, run_to_completion
 
@@ -125,6 +125,8 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
         connect: Connect[Connection] = connect,
         make_nonce: Callable[[], bytes] = nonce,
     ) -> None:
+        check_flags(exactly_once=exactly_once, spread_reads=spread_reads, only_given=only_given)
+        check_instance("credentials", credentials, Credentials | None, "a Credentials")
         credentials = credentials or Credentials.from_environment()
         self._new_network = partial(
             Network,
@@ -134,10 +136,9 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
             tasks=BackgroundTasks(),
             resolve=resolve,
             connect=connect,
-            discovery_enabled=not flag("only_given", only_given),
+            discovery_enabled=not only_given,
             credentials=credentials,
         )
-        exactly_once, spread_reads = flag("exactly_once", exactly_once, safe=True), flag("spread_reads", spread_reads)
         self._groups: dict[str, Client] = {group: self}
         network, timeout_ms, session_ttl_ms = self._new_network(), to_ms(timeout, "timeout"), to_ms(session_ttl, "session_ttl")
         self._initialize(SharedState(network, Relays(network), timeout_ms, exactly_once, spread_reads, session_ttl_ms, make_nonce), group)

@@ -6,7 +6,7 @@ No coroutine awaits inside an `except` block. If it were compiled, the exception
 """
 
 from contextlib import suppress
-from typing import Final, cast
+from typing import Final
 
 from quorate.clock import sleep
 from quorate.cluster.client.attempts import ConnectionLost, DeadlinePassed, NotSent
@@ -116,9 +116,7 @@ class Requests:
     async def query(self, consistency: Consistency, query: bytes, deadline_ms: int, *, spread: bool) -> bytes:
         """Sends a query to the leader, or to any node if the consistency level allows it. Raises Unavailable at the deadline."""
         if type(consistency) is not Consistency:
-            if consistency not in list(Consistency):
-                raise BadRequest(f"consistency must be a member of quorate.Consistency, got {consistency!r:.40}")
-            consistency = Consistency(0 if cast(object, consistency) is True else consistency)  # True must not select a weaker level.
+            raise BadRequest(f"consistency must be a member of quorate.Consistency, got {consistency!r:.40}")
         attempt = timeout_count = 0
         params = (self.group, int(consistency), query)
         while True:

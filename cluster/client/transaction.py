@@ -38,7 +38,6 @@ from quorate.cluster.kv_api.commands import (
 )
 from quorate.cluster.kv_api.results import TxnResult
 from quorate.errors import BadRequest
-from quorate.logs import warn_once
 
 __all__ = [
     "KeyValueTransaction",
@@ -121,7 +120,7 @@ class Subject:
         return self._compare(Relation.GREATER, operand)
 
     def _compare(self, relation: Relation, operand: Text | int) -> Comparison:
-        if isinstance(operand, int) == (self._target is Target.VALUE):
+        if isinstance(operand, bool) or isinstance(operand, int) == (self._target is Target.VALUE):
             wanted = "bytes or str" if self._target is Target.VALUE else "an int"
             raise BadRequest(f"the {self._target.name.lower()} of a key must be compared with {wanted}, got {operand!r:.100}")
         operand = operand if isinstance(operand, int) else to_bytes(operand)
@@ -230,8 +229,7 @@ class KeyValueTransaction:
         self._otherwise: list[Operation] = []
 
     def __bool__(self) -> bool:
-        warn_once("a key-value transaction that has not run is always true in a condition; test the result of commit() instead")
-        return True
+        raise TypeError("a key-value transaction that has not run is neither true nor false; test the result of commit() instead")
 
     def when(self, *conditions: Comparison) -> "KeyValueTransaction":
         """Adds `conditions`, all of which must be true for the `then` operations to run. Returns this builder."""

@@ -18,7 +18,7 @@ from quorate.cluster.kv_api.codes import GET, PUT
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
 from quorate.errors import BadRequest
-from quorate.logs import warn_once
+from quorate.inputs.arguments import check_flags, require
 
 Operation = tuple[object, ...]
 """A command or query, consisting of an operation code and arguments. It is opaque except to `encode` and the state machine."""
@@ -51,8 +51,7 @@ class Condition(tuple[Any, ...]):
     __slots__ = ()
 
     def __bool__(self) -> bool:
-        warn_once("a transaction's condition is always true in Python, so `a and b` and `a or b` drop one condition; write when(a, b)")
-        return True
+        raise TypeError("a transaction's condition is evaluated by the cluster, so `and`, `or` and `not` cannot be used; write when(a, b)")
 
 
 class RangeCondition(Condition, Extended):
@@ -109,6 +108,13 @@ def bounds(start: Text, end: Text, key_prefix: Text | None) -> tuple[bytes, byte
     return prefix(to_bytes(key_prefix))
 
 
+def bounds_to_delete(start: Text, end: Text, key_prefix: Text | None) -> tuple[bytes, bytes]:
+    """Works like `bounds`, but refuses the defaults, which a missing value such as `prefix=None` would turn into all keys."""
+    if key_prefix is None and start == end == "":
+        raise BadRequest('a deletion needs a range or a prefix, got neither; to delete all keys, use the prefix ""')
+    return bounds(start, end, key_prefix)
+
+
 # Keys
 
 
@@ -133,12 +139,14 @@ def put(
         must_exist: Whether the whole transaction fails with `KeyNotFound` if the key did not exist before it, or no longer exists.
         previous: Whether the result includes the key-value pair that is replaced.
     """
+    if not keep_lease is keep_value is must_exist is previous is False:  # The call would slow down every lock.
+        check_flags(keep_lease=keep_lease, keep_value=keep_value, must_exist=must_exist, previous=previous)
     lease = getattr(lease, "id", lease)
     flags = (codes.PREVIOUS if previous else 0) | (codes.KEEP_LEASE if keep_lease else 0)
     if keep_value or must_exist:
         flags |= (codes.KEEP_VALUE if keep_value else 0) | (codes.MUST_EXIST if must_exist else 0)
         return Extended((PUT, to_bytes(key), to_bytes(value), lease, flags))
-    if lease or flags:
+    if lease != 0 or flags:
         return PUT, to_bytes(key), to_bytes(value), lease, flags
     return PUT, to_bytes(key), to_bytes(value)
 
@@ -150,7 +158,10 @@ def delete(key: Text, *, previous: bool = False) -> Operation:
         key: The key.
         previous: Whether the result includes the deleted key-value pair.
     """
-    return (codes.DELETE, to_bytes(key), codes.PREVIOUS) if previous else (codes.DELETE, to_bytes(key))
+    if previous is False:
+        return codes.DELETE, to_bytes(key)
+    check_flags(previous=previous)
+    return codes.DELETE, to_bytes(key), codes.PREVIOUS
 
 
 def delete_range(start: Text = "", end: Text = "", *, prefix: Text | None = None, limit: int = 0, previous: bool = False) -> Operation:
@@ -163,7 +174,8 @@ def delete_range(start: Text = "", end: Text = "", *, prefix: Text | None = None
         limit: The maximum number of keys to delete, or 0 to delete all of them.
         previous: Whether the result includes the deleted key-value pairs.
     """
-    return codes.DELETE_RANGE, *bounds(start, end, prefix), limit, codes.PREVIOUS if previous else 0
+    check_flags(previous=previous)
+    return codes.DELETE_RANGE, *bounds_to_delete(start, end, prefix), limit, codes.PREVIOUS if previous else 0
 
 
 def get(key: Text, *, revision: int = 0) -> Operation:
@@ -173,7 +185,7 @@ def get(key: Text, *, revision: int = 0) -> Operation:
         key: The key.
         revision: The revision to read at, or 0 for the current revision.
     """
-    return Extended((GET, to_bytes(key), revision)) if revision else (GET, to_bytes(key))
+    return Extended((GET, to_bytes(key), revision)) if revision != 0 else (GET, to_bytes(key))
 
 
 class SortTarget(IntEnum):
@@ -223,10 +235,12 @@ def range(
         min_create_revision: Omit the keys that were created before this revision.
         max_create_revision: Omit the keys that were created after this revision.
     """
+    if not keys_only is count_only is descending is False:
+        check_flags(keys_only=keys_only, count_only=count_only, descending=descending)
     flags = (codes.KEYS_ONLY if keys_only else 0) | (codes.COUNT_ONLY if count_only else 0) | (codes.DESCENDING if descending else 0)
     arguments = *bounds(start, end, prefix), limit, revision, flags
-    if sort_by != "key" or min_mod_revision or max_mod_revision or min_create_revision or max_create_revision:
-        filters = min_mod_revision, max_mod_revision, min_create_revision, max_create_revision
+    filters = min_mod_revision, max_mod_revision, min_create_revision, max_create_revision
+    if sort_by != "key" or filters != (0, 0, 0, 0):
         return Extended((codes.SELECT, *arguments, _sort_target(sort_by), *filters))
     return Extended((codes.RANGE, *arguments)) if revision else (codes.RANGE, *arguments)
 
@@ -244,6 +258,7 @@ def compare_and_swap(key: Text, expected: Text | int | None, value: Text | None,
     `expected` is either the expected value or, as an int, the expected mod revision. None or 0 means that the key must not exist. The
     result is a SwapResult.
     """
+    require(not isinstance(expected, bool), "expected", "a value, a revision or None", expected)
     wanted = expected if expected is None or isinstance(expected, int) else to_bytes(expected)
     return codes.SWAP, to_bytes(key), wanted, None if value is None else to_bytes(value), lease
 
@@ -373,6 +388,7 @@ def lease_checkpoint(term: int, number: int, clock_ms: int, renewed: list[int], 
 
 def lease(id: int, *, keys: bool = False) -> Operation:
     """Returns a query for a lease's TTL, its number of keys and, if `keys` is true, the keys themselves. The result is a LeaseInfo."""
+    check_flags(keys=keys)
     return codes.LEASE, id, keys
 
 

@@ -20,7 +20,6 @@ from django.utils.module_loading import import_string
 from quorate.cluster.client import Client, connect
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import check_numbers
 from quorate.inputs.signatures import signature_of
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.django_internals import is_testing
@@ -206,10 +205,9 @@ def _database(alias: str, entry: object) -> DatabaseSettings:
 def _relay_settings(section: Mapping[str, Any]) -> RelaySettings:
     for key, default in RELAY_DEFAULTS.items():
         value = section[key]
-        if not isinstance(value, int | type(default)) or not value > 0 or (key == "LEASE" and value == inf):
+        if type(value) not in (int, type(default)) or not value > 0 or (key == "LEASE" and value == inf):
             kind = "integer" if isinstance(default, int) else "number of seconds"
             raise InvalidSetting(f'QUORATE["OUTBOX"]["{key}"] must be a positive {kind}, got {value!r}', f"The default is {default:g}")
-        check_numbers(**{f'QUORATE["OUTBOX"]["{key}"]': value})
     return RelaySettings(section["ATTEMPTS"], section["LEASE"], section["BACKOFF"])
 
 

@@ -6,6 +6,7 @@ from types import TracebackType
 from typing import Self
 
 from quorate.clock import Timing
+from quorate.inputs.arguments import check_number
 from quorate.primitives.ratelimit import limiter, shared
 from quorate.primitives.ratelimit.limiter import KEYS_MAX, AlgorithmName, RateLimitDecision
 from quorate.primitives.ratelimit.rate import Rate
@@ -62,6 +63,8 @@ class RateLimiter(Wrapper[limiter.RateLimiter], SyncPolicy):
 
     @documented_like(limiter.RateLimiter.wait)
     def wait(self, key: str = "", *, cost: int = 1, timeout: float | None = None) -> None:
+        if timeout is not None:
+            check_number(timeout, "timeout", minimum=0)
         if not self._inner.allow(key, cost):
             run(partial(self._inner._wait_after_refusal, key, cost, timeout))
 

@@ -14,15 +14,15 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from quorate._renamed import RenamedMembers
-from quorate.clock import to_ms
+from quorate.clock import TIMEOUT_S_MAX, to_ms
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX, LEASE_TTL_MS_MAX
 from quorate.cluster.kv_api.loss import LossEvent
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, Unavailable, Uncertain
-from quorate.logs import warn_once
+from quorate.inputs.arguments import check_instance, check_integer, check_number
 
 PREFIX = "_quorate/"
 """The prefix of all keys that the primitives store."""
@@ -238,13 +238,11 @@ class Backend(RenamedMembers, ABC):
 
     def _check(self, wanted: LockRequest) -> None:
         """Raises BadRequest for a request that `acquire` would refuse, so that the mistake is reported where the lock is declared."""
-        if not isinstance(cast(object, wanted.name), str):
-            warn_once(f"the name of a {wanted.kind} should be a string, got a value of type {type(wanted.name).__name__}")
+        check_instance(f"the {wanted.kind} name", wanted.name, str, "a string")
         to_ms(wanted.ttl, "ttl", seconds_max=TTL_S_MAX)
-        if wanted.timeout:
-            to_ms(wanted.timeout, "timeout")
-        if wanted.delay:
-            to_ms(wanted.delay, "delay")
+        if wanted.timeout is not None:
+            check_number(wanted.timeout, "timeout", minimum=0, maximum=TIMEOUT_S_MAX)
+        check_number(wanted.delay, "delay", minimum=0, maximum=TIMEOUT_S_MAX)
 
     @abstractmethod
     async def acquire(self, wanted: LockRequest) -> LockHandle:
@@ -302,7 +300,7 @@ class Backend(RenamedMembers, ABC):
 
 def prefix_of(kind: str, name: str) -> bytes:
     """Returns the key prefix under which a cluster stores this primitive. Raises BadRequest if the name is empty or contains NUL."""
-    if not name or not isinstance(name, str | tuple | list) or "\0" in name:  # Earlier releases accepted a sequence.
+    if not isinstance(name, str) or not name or "\0" in name:
         raise BadRequest(f"the {kind} name must be a non-empty string without NUL characters, got {name!r:.80}")
     if len(name) > KEY_BYTES_MAX:  # The check is skipped for ordinary names, because this function runs on every acquisition.
         check_size(name, f"the name of a {kind}")
@@ -312,15 +310,8 @@ def prefix_of(kind: str, name: str) -> bytes:
         raise BadRequest(f"the {kind} name must be valid UTF-8 text, got {name!r:.80}") from None
 
 
-def checked_count(argument: str, count: float, *, is_limit: bool = False) -> int:
-    """Validates a count argument and returns it rounded up to an integer. Raises BadRequest if the count is out of range.
-
-    If `is_limit` is true, a count above COUNT_MAX, including `inf`, is reduced to COUNT_MAX instead of being rejected.
-    """
-    if not hasattr(count, "__float__") or not count >= 1:  # NaN is refused too.
-        raise BadRequest(f"{argument} must be a number of at least 1, got {count!r:.40}")
-    if count > COUNT_MAX and not is_limit:
-        raise BadRequest(f"{argument} must be at most {COUNT_MAX:,}, got {count!r:.40}")
-    if min(count, COUNT_MAX) % 1:
-        warn_once(f"{argument} should be a whole number; a fraction is rounded up")
-    return math.ceil(min(count, COUNT_MAX))
+def checked_limit(argument: str, count: int) -> int:
+    """Requires a positive integer. A limit above COUNT_MAX, including `inf`, can never be reached, so COUNT_MAX is returned."""
+    if count != math.inf:
+        check_integer(count, argument, minimum=1)
+    return int(min(count, COUNT_MAX))

@@ -17,20 +17,19 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from random import Random
 from types import TracebackType
-from typing import Protocol, cast
+from typing import Protocol
 
 from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import call_in_forked_child, detect_fork
-from quorate.inputs.arguments import check_exceptions, check_numbers, flag, in_range
+from quorate.inputs.arguments import check_exceptions, check_flags, check_instance, check_integer, check_number
 from quorate.isolation import reset_between_tests
-from quorate.logs import warn_once
 from quorate.primitives.balancing.instances import Instance, Member
 from quorate.primitives.balancing.policies import PolicyName, policy_of
 from quorate.primitives.balancing.pools import Pool
 from quorate.primitives.endings import has_failed
 from quorate.primitives.events import Events
-from quorate.primitives.hashing.nodes import check_weight
+from quorate.primitives.hashing.nodes import check_node
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.primitives.threads import STATE_LOCK, ForkSafeRandom, drained
 
@@ -199,25 +198,29 @@ class Balancer:
         clock: Clock | None = None,
         rng: Random | None = None,
     ) -> None:
-        check_numbers(subset=subset)
+        check_instance("name", name, str, "a string")
+        check_instance("zone", zone, str | None, "a string")
+        if subset is not None:
+            check_integer(subset, "subset", minimum=1)
+        check_number(slow_start, "slow_start", minimum=0)
+        check_integer(eject_after, "eject_after")
+        check_number(eject_for, "eject_for", minimum=0)
+        check_number(ejected_share, "ejected_share", minimum=0, maximum=1)
+        check_number(panic_below, "panic_below", minimum=0, maximum=1)
         check_exceptions("failures", failures)
-        if subset is not None and subset < 1:
-            raise BadRequest(f"subset must be at least 1, got {subset!r}")
         self.name = name
         self._now = ns_reader(clock)
         self._rng = rng or ForkSafeRandom()
         self._policy_name = policy
         self._policy = policy_of(policy, self._rng, self._now)
-        if not isinstance(cast(object, zone), str | None):
-            warn_once(f"zone must be a string, got {zone!r:.80}; it matches no registered instance")
         self._zone = zone
         self._subset = subset
         self._subset_key = self._rng.randbytes(8).hex()
-        self._slow_start_ns = round(in_range("slow_start", slow_start) * 1e9)
-        self._eject_after = in_range("eject_after", eject_after)
-        self._eject_for = in_range("eject_for", eject_for)
-        self._ejected_share = in_range("ejected_share", ejected_share, maximum=1, default=0.5)
-        self._panic_below = in_range("panic_below", panic_below, maximum=1, default=0.5)
+        self._slow_start_ns = round(slow_start * 1e9)
+        self._eject_after = eject_after
+        self._eject_for = eject_for
+        self._ejected_share = ejected_share
+        self._panic_below = panic_below
         self._failures = failures
         self._instances: dict[str, Instance] = {}
         """All configured instances. `_members` holds only the instances that are in use."""
@@ -322,7 +325,8 @@ class Balancer:
             address: The address of the instance. An unknown address is ignored.
             healthy: Whether the health check passed.
         """
-        self._atomically(self._mark, _address_of(address), flag("healthy", healthy))
+        check_flags(healthy=healthy)
+        self._atomically(self._mark, _address_of(address), healthy)
 
     def events(self) -> AsyncIterator[BalancerEvent]:
         """Returns an async iterator over the `Ejected`, `Readmitted`, `Panicking` and `PanicEnded` events of this balancer."""
@@ -548,12 +552,13 @@ class Balancer:
 
 
 def _address_of(given: str | Instance) -> str:
-    return given.address if isinstance(given, Instance) else given
+    check_instance("address", given, str | Instance, "a string")
+    return str(given)
 
 
 def checked_instance(given: str | Instance) -> Instance:
     instance = given if isinstance(given, Instance) else Instance(given)
-    check_weight(instance.address, instance.weight)
+    check_node(instance.address, instance.weight)
     return instance
 
 

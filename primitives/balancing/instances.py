@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import cast
 
-from quorate.logs import warn_once
+from quorate.inputs.arguments import require
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,9 +20,7 @@ class Instance:
     """The tags by which clients can select the instance."""
 
     def __post_init__(self) -> None:
-        if isinstance(cast(object, self.tags), str) and self.tags:
-            warn_once(f"tags must be a tuple of strings, got {self.tags!r}; it is treated as one tag")
-            object.__setattr__(self, "tags", (self.tags,))
+        require(not isinstance(cast(object, self.tags), str), "tags", 'a tuple of strings, such as ("v2",)', self.tags)
 
     def __str__(self) -> str:
         return self.address

@@ -6,7 +6,7 @@ from math import ceil, exp
 from random import Random
 from typing import Any, Literal
 
-from quorate.errors import BadRequest
+from quorate.inputs.arguments import check_choice
 from quorate.primitives.balancing.instances import Instance, Member
 from quorate.primitives.balancing.pools import LoadPool, Pool, RotatingPool, SummingPool, WeightedPool
 from quorate.primitives.hashing.maglev import Maglev
@@ -221,6 +221,5 @@ POLICIES: dict[str, type[BalancingPolicy[Any]]] = {
 
 
 def policy_of(name: str, rng: Random, now: Callable[[], int]) -> BalancingPolicy[Any]:
-    if name not in POLICIES:
-        raise BadRequest(f"policy must be one of {', '.join(POLICIES)}, got {name!r}")
+    check_choice(name, "policy", POLICIES)
     return POLICIES[name](rng, now)

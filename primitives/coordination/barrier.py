@@ -29,8 +29,9 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Comparison, Operation, absent, prefix, single
 from quorate.cluster.kv_api.results import GetResult, PutResult, RangeResult, TxnResult, WatchEvent
 from quorate.errors import NEEDS_ASYNC_WITH, Compacted, LeaseNotFound, QuorateError, SessionExpired, Uncertain
+from quorate.inputs.arguments import check_integer
 from quorate.loops import running_loop
-from quorate.primitives.backends.interface import TTL_S_MAX, Backend, checked_count, prefix_of
+from quorate.primitives.backends.interface import COUNT_MAX, TTL_S_MAX, Backend, prefix_of
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.sessions import LeaseSession
 from quorate.primitives.backends.keys.store import final_range, wait_for_change
@@ -76,7 +77,7 @@ class Barrier(RenamedMembers):
     """
 
     def __init__(self, name: str, *, parties: int, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None) -> None:
-        parties = checked_count("parties", parties)
+        check_integer(parties, "parties", minimum=1, maximum=COUNT_MAX)
         if timeout is not None:
             to_ms(timeout, "timeout")
         to_ms(ttl, "ttl", seconds_max=TTL_S_MAX)

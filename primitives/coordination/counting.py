@@ -5,6 +5,7 @@ An update never reads the current value. Each put of a key increments the key's 
 
 from collections.abc import Sequence
 from contextlib import suppress
+from math import inf
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.transaction import version
@@ -12,7 +13,8 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, single
 from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
 from quorate.errors import BadRequest, QuorateError
-from quorate.primitives.backends.interface import Backend, checked_count, prefix_of
+from quorate.inputs.arguments import check_integer, check_number
+from quorate.primitives.backends.interface import COUNT_MAX, Backend, prefix_of
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.store import final_range, wait_for_change
 from quorate.primitives.blocks import time_limit
@@ -60,7 +62,8 @@ class Latch:
 
     def __init__(self, name: str, *, count: int, on: Client | Backend) -> None:
         self.name = name
-        self.count = checked_count("count", count)
+        check_integer(count, "count", minimum=1, maximum=COUNT_MAX)
+        self.count = count
         self._key = prefix_of("latch", name)
         self._opened = self._key + b"opened"
         """The key that signals that the latch is open. The final `count_down` call writes it, with the latch's count as the value.
@@ -95,6 +98,8 @@ class Latch:
         Raises:
             Busy: The latch is still closed when the timeout expires.
         """
+        if timeout is not None:
+            check_number(timeout, "timeout", minimum=0)
         store = self._backend.store
         found = await self._read()
         missing = self._missing_from(found.items)
@@ -182,6 +187,7 @@ class Counter:
             BadRequest: The magnitude of `amount` exceeds 63 bits.
             Uncertain: The cluster did not respond in time, so the amount may or may not have been added.
         """
+        check_integer(amount, "amount", minimum=-inf)
         result = await self._backend.store.transaction([], [*self._puts(amount), commands.range(prefix=self._prefix)])
         return self._sum(final_range(result))
 
@@ -199,6 +205,8 @@ class Counter:
         Returns:
             True if the counter had the expected value and was set.
         """
+        check_integer(expected, "expected", minimum=-inf)
+        check_integer(value, "value", minimum=-inf)
         while True:
             found = await self._backend.store.range(prefix=self._prefix)
             if self._sum(found) != expected:
@@ -213,8 +221,6 @@ class Counter:
         return self._prefix + f"{'-' if sign < 0 else '+'}{bit:02}".encode()
 
     def _puts(self, amount: int) -> list[Operation]:
-        if not hasattr(amount, "__index__"):
-            raise BadRequest(f"the amount by which a counter changes must be an integer, got {amount!r:.40}")
         if abs(amount) >> AMOUNT_BITS_MAX:
             raise BadRequest(f"amount must fit in {AMOUNT_BITS_MAX} bits, got a {amount.bit_length()}-bit number")
         return [commands.put(self._key(amount, bit), b"") for bit in range(AMOUNT_BITS_MAX) if abs(amount) >> bit & 1]

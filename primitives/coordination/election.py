@@ -14,6 +14,7 @@ from typing import Literal, get_args
 from quorate.backoff import Backoff
 from quorate.cluster.client import Client
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Forbidden, QuorateError, Unavailable, add_note
+from quorate.inputs.arguments import check_choice, check_instance
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend, Contender, LockRequest
 from quorate.primitives.backends.keys.backend import backend_of
@@ -70,6 +71,7 @@ class LeaderTerm(Grant):
         Raises:
             BadRequest: The note is too long.
         """
+        check_instance("note", note, str, "a string")
         if len(note) > NOTE_MAX:
             raise BadRequest(f"note must have at most {NOTE_MAX:,} characters, got {len(note):,}")
         await self.hold.proclaim(note)
@@ -125,8 +127,7 @@ class Election:
         """
         if not callable(function):  # Otherwise the mistake would show only when this process becomes the leader.
             raise BadRequest(f"the leader function must be a function, got {function!r:.80}; pass it without calling it")
-        if on_error not in get_args(OnError):
-            raise BadRequest(f'on_error must be "raise" or "retry", got {on_error!r:.40}')
+        check_choice(on_error, "on_error", get_args(OnError))
         return Candidacy(self, function, on_error=on_error)
 
     async def observe(self) -> AsyncIterator[Contender | None]:

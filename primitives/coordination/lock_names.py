@@ -1,6 +1,6 @@
 """Lock names that a decorator computes from the arguments of each call, as in `@Lock("account/{account.id}")`.
 
-Invariant: a placeholder is either replaced or reported. Other braces stay as they are, because Redis uses them for hash tags.
+Invariant: a placeholder is either replaced or refused. Other braces, such as those of `{1}`, stay as they are.
 """
 
 import inspect
@@ -23,15 +23,12 @@ def named_by_arguments(lock: Policy, names: Sequence[str], rename: Callable[...,
     """Returns the policy that protects `function`. If the names refer to its parameters, each call uses `rename(*computed_names)`."""
     if (job := getattr(function, JOB_NAME, None)) and job in names:
         raise BadRequest(f"the OncePerPeriod of {name_of(function)} takes the lock {job} itself; remove or rename the decorator above it")
-    fields = {field for name in names for field in PLACEHOLDER.findall(str(name))}
+    fields = {field for name in names for field in PLACEHOLDER.findall(name)}
     if not fields:
         return lock
     signature = _signature_of(function)
     for field in sorted(fields - signature.parameters.keys()):
-        warn_of_placeholders(f"{{{field}}}")
-    fields &= signature.parameters.keys()
-    if not fields:
-        return lock
+        refuse_placeholders(f"{{{field}}}")
     takes_any = any(each.kind is each.VAR_KEYWORD for each in signature.parameters.values())
     # A decorator that supplies the first argument shifts the others. If they have defaults, the call still fits the signature.
     later = [each for each in signature.parameters.values() if each.name not in ("self", "cls")][1:]
@@ -55,8 +52,6 @@ def named_by_arguments(lock: Policy, names: Sequence[str], rename: Callable[...,
                 ) from error
 
         def fill(found: re.Match[str]) -> str:
-            if found[1] not in fields:
-                return found[0]
             try:
                 text = found[0].format_map(values)
             except (AttributeError, LookupError, TypeError, ValueError) as error:
@@ -87,10 +82,10 @@ def _signature_of(function: Function) -> inspect.Signature:
     return signature_of(partial(inner.func, *inner.args, **inner.keywords) if isinstance(inner, partial) else function)
 
 
-def warn_of_placeholders(name: str) -> None:
-    """Logs a warning if a name that is used literally looks like a template."""
+def refuse_placeholders(name: str) -> None:
+    """Raises BadRequest if a name that would be used literally looks like a template. Such a lock would not exclude the intended one."""
     if found := PLACEHOLDER.search(name):
-        warn_once(
-            f"{found[0]} is used literally in a lock name, so all of its values share one lock; use an f-string, or decorate a function "
-            f"that has a parameter named {found[1]!r}"
+        raise BadRequest(
+            f"{found[0]} in a lock name would not be replaced; use an f-string, or decorate a function that has a parameter named "
+            f"{found[1]!r}. If the braces come from data, escape them with `urllib.parse.quote`"
         )

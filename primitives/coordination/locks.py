@@ -17,13 +17,13 @@ from typing import Literal, get_args
 from quorate import tracing
 from quorate.cluster.client import Client
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
-from quorate.logs import warn_once
+from quorate.inputs.arguments import check_choice
 from quorate.loops import running_loop
-from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest, checked_count
+from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest, checked_limit
 from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.blocks import BlockCancellation, Blocks, watch_stream
-from quorate.primitives.coordination.lock_names import named_by_arguments, warn_of_placeholders
+from quorate.primitives.coordination.lock_names import named_by_arguments, refuse_placeholders
 from quorate.primitives.decorators import AsyncBlockFactory, BlockPolicy, Function, Policy
 from quorate.primitives.errors import Busy, LockLost
 from quorate.primitives.streams import StreamWatch
@@ -179,9 +179,7 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
                 f"`owner` must be a grant that was returned by acquiring {wanted}, got {owner!r}; a write lock cannot be re-entered "
                 "with a read grant"
             )
-        if on_loss not in get_args(OnLoss):
-            warn_once(f'on_loss must be "cancel" or "event", got {on_loss!r:.40}; it is treated as "cancel"')
-            on_loss = "cancel"
+        check_choice(on_loss, "on_loss", get_args(OnLoss))
         self._wanted = wanted
         self._backend = backend_of(on)
         self._backend._check(wanted)
@@ -217,7 +215,7 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
             grant._backend = self._backend
             return grant
         wanted, acquire = self._wanted, acquiring.get()
-        warn_of_placeholders(str(wanted.name))
+        refuse_placeholders(wanted.name)
         attributes: tracing.Attributes = {"quorate.lock.name": wanted.name, "quorate.lock.shared": wanted.is_shared}
         with tracing.span(f"acquire {wanted.kind}", attributes) as span:
             try:
@@ -348,7 +346,7 @@ class AllLocks(AsyncBlockFactory[tuple[Grant, ...]]):
         for name in names:
             if isinstance(name, Iterable) and not isinstance(name, str | bytes):
                 raise BadRequest(f"each lock name must be a separate argument, as in Lock.all(*names), got {name!r:.80}")
-            Lock(name, on=on, ttl=ttl, timeout=self._time_left(0))  # Invalid arguments are reported here instead of at the first use.
+            Lock(name, on=on, ttl=ttl, timeout=timeout)  # Invalid arguments are reported here instead of at the first use.
 
     def _for_function(self, function: Function) -> Policy:
         return named_by_arguments(self, self._names, self._renamed, function)
@@ -357,7 +355,7 @@ class AllLocks(AsyncBlockFactory[tuple[Grant, ...]]):
         return AllLocks(names, self._on, self._ttl, self._timeout)
 
     def _time_left(self, elapsed_s: float) -> float | None:
-        return max(self._timeout - elapsed_s, 0.0) if isinstance(self._timeout, int | float) else self._timeout
+        return max(self._timeout - elapsed_s, 0.0) if self._timeout is not None else None
 
     async def _acquire_all(self, entered: AsyncExitStack) -> tuple[Grant, ...]:
         loop = asyncio.get_running_loop()
@@ -405,7 +403,7 @@ class Semaphore(BaseLock):
         owner: Grant | None = None,
         on_loss: OnLoss = "cancel",
     ) -> None:
-        permits = checked_count("permits", permits, is_limit=True)
+        permits = checked_limit("permits", permits)
         super().__init__(LockRequest("semaphore", name, ttl, timeout, permits=permits), on, owner=owner, on_loss=on_loss)
 
 

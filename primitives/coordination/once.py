@@ -17,6 +17,7 @@ from typing import Literal, NamedTuple
 from quorate.clock import LoopTiming, sleep, to_ms
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, QuorateError
+from quorate.inputs.arguments import check_flags
 from quorate.interruptions import STOP_SIGNALS, InterruptionWatch
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend, JobRecords
@@ -109,8 +110,7 @@ class OncePerPeriod:
             raise BadRequest(
                 f"name must be a non-empty string without placeholders, got {quoted(name)}; create one OncePerPeriod for each name"
             )
-        if not isinstance(at_most_once, bool):
-            raise BadRequest(f"at_most_once must be True or False, got {quoted(at_most_once)}")
+        check_flags(at_most_once=at_most_once)
         Lock(name, on=on, ttl=ttl, timeout=timeout)  # Otherwise an invalid argument would be detected only when the job is due.
         self._name = name
         self._periods = Periods(period, timezone, tolerance)

@@ -20,6 +20,7 @@ from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.backends.per_loop import is_running
+from quorate.primitives.balancing.balancer import checked_instance
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.blocks import time_limit
 from quorate.primitives.discovery.records import SERVICES, Record, by_service, check_address, check_service, decode, representative
@@ -89,8 +90,7 @@ class StaticDirectory(Directory):
                 f"`on` must be an asyncio client, a backend, a Gossip or a list of addresses, got {instances!r:.80}; for a synchronous "
                 "client, import ServiceClient from `quorate.sync`"
             )
-        given = (each if isinstance(each, Instance) else Instance(each) for each in instances)
-        self._services = by_service(Record(service, instance) for instance in given)
+        self._services = by_service(Record(service, checked_instance(each)) for each in instances)
 
     @property
     def services(self) -> Services:

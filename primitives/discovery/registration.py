@@ -6,7 +6,7 @@
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from inspect import isawaitable
 from types import TracebackType
@@ -19,9 +19,9 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import LEASE_TTL_MS_MAX
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, LeaseNotFound, QuorateError, SessionExpired, Uncertain
-from quorate.inputs.arguments import check_numbers
+from quorate.inputs.arguments import check_instance, require
 from quorate.interruptions import SHUTDOWN_SIGNALS, InterruptionWatch
-from quorate.logs import application_logger, warn_once
+from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.sessions import LeaseSession, WriteBatch
@@ -62,8 +62,8 @@ class Registration(RenamedMembers):
         tags: The tags by which clients can select the instance.
         zone: The zone in which the instance runs.
         weight: The relative load balancing weight.
-        check: A health check, as a URL or a function. A URL passes if it returns 2xx. A function passes unless it raises an exception or
-            returns False.
+        check: A health check, as a URL or a function. A URL passes if it returns 2xx. A function fails if it raises an exception or
+            returns a false value other than None, such as False or 0.
         check_every: The interval between health checks in seconds.
         ttl: The time in seconds after which the registration of a killed process expires.
 
@@ -91,9 +91,9 @@ class Registration(RenamedMembers):
         check_every: float = 5,
         ttl: float = 10,
     ) -> None:
-        if isinstance(tags, str):
-            raise BadRequest(f"tags must be a list of strings, got a single string; write [{tags!r}]")
-        check_numbers(check_every=check_every, ttl=ttl)
+        is_list = isinstance(tags, Iterable) and not isinstance(tags, str | bytes)
+        require(is_list, "tags", 'a list of strings, such as ["v2"]', tags)
+        check_instance("zone", zone, str, "a string")
         check_size((name, address, zone, tags), "a registration")
         check_weight(address, weight)
         self.name = check_service(name)
@@ -227,7 +227,7 @@ class Registration(RenamedMembers):
 def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]:
     """Converts the `check` argument into a coroutine function that returns True if the instance is healthy.
 
-    `check` is either a URL, or a function that reports a failure by raising an exception or returning False.
+    `check` is either a URL, or a function that reports a failure by raising an exception or returning a false value other than None.
     """
     if isinstance(check, str):
         if not check.startswith(("http://", "https://")):
@@ -256,8 +256,7 @@ def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]
             application_logger().debug("health check failed", reason=repr(error))
             return False
         with suppress(TypeError, ValueError):  # Some results, such as arrays, have no truth value.
-            if result is not None and result is not False and not result:
-                warn_once(f"check returned a false {type(result).__name__}, which passes; return False to fail the health check")
-        return result is not False
+            return result is None or bool(result)
+        return True
 
     return succeeds

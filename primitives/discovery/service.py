@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from quorate.clock import LoopTiming, Timing, to_ms
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import check_instance, check_numbers, flag
+from quorate.inputs.arguments import check_flags, check_instance
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.balancing.balancer import Balancer
 from quorate.primitives.balancing.instances import Instance
@@ -96,7 +96,6 @@ class ServiceClient:
     ) -> None:
         if isinstance(on, str):
             raise BadRequest(f"`on` must be a client or a list of addresses, got a single string; write [{on!r}]")
-        check_numbers(attempt_timeout=attempt_timeout)
         if attempt_timeout is not None:
             to_ms(attempt_timeout, "attempt_timeout")
         check_instance("tag", tag, str | None, "one string")
@@ -174,6 +173,9 @@ class ServiceClient:
             idempotent: Whether the call is safe to repeat.
             key: The key for a hashing policy.
         """
+        check_function("function", function)
+        check_flags(idempotent=idempotent)
+        check_instance("key", key, str | None, "a string")
         await self._follow()
         tried = set[str]()
 
@@ -184,7 +186,7 @@ class ServiceClient:
                 async with self._time_limit(instance):
                     return await function(instance, held)
 
-        return await self._guards[flag("idempotent", idempotent)](attempt)()
+        return await self._guards[idempotent](attempt)()
 
     def httpx(self, transport: "httpx.AsyncBaseTransport | None" = None) -> "httpx.AsyncBaseTransport":
         """Returns a transport for `httpx.AsyncClient(transport=...)`.

@@ -5,9 +5,10 @@ numbers or booleans. Structured values must be serialized, for example as JSON.
 """
 
 from collections.abc import Iterable, Iterator, MutableMapping, MutableSet
+from math import inf
 
 from quorate.errors import BadRequest, TooLarge
-from quorate.inputs.arguments import check_instance
+from quorate.inputs.arguments import check_integer
 from quorate.primitives.gossip.format import Value, decode_value, encode_value
 from quorate.protocols.gossip import GossipStore
 
@@ -105,7 +106,7 @@ class GossipCounter(_Named):
             BadRequest: The addition would overflow.
             TooLarge: The shared data has reached its size limit.
         """
-        check_instance("amount", amount, int, "an integer")
+        check_integer(amount, "amount", minimum=-inf)
         self._check_room()
         try:
             self._store.add(self.name, amount)

@@ -14,7 +14,7 @@ from types import TracebackType
 from quorate.clock import Cancellable, LoopTiming, Timing, unix_ms
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
-from quorate.inputs.arguments import check_instance, check_numbers
+from quorate.inputs.arguments import check_instance, check_number
 from quorate.logs import application_logger
 from quorate.primitives.events import Events
 from quorate.primitives.gossip.collections import GossipCounter, GossipMap, GossipSet
@@ -112,7 +112,7 @@ class Gossip:
         self._reload_due_ms = self._warning_due_ms = 0
         self._listen, self._advertise = listen, advertise
         self._join = [join] if isinstance(join, str) else list(join)
-        for address in (listen, *self._join, *([advertise] if advertise else [])):
+        for address in (listen, *self._join, *([advertise] if advertise != "" else [])):
             _check_address(address)
         self._tags = _pairs(tags or {})
         self._options, self._group = options, group
@@ -329,10 +329,8 @@ class Gossip:
 
 def _check_options(options: GossipOptions) -> None:
     check_instance("options", options, GossipOptions, "a GossipOptions")
-    check_numbers(**asdict(options))
     for name, value in asdict(options).items():
-        if value < (minimum := 1 if name in ("probe_ms", "gossip_ms", "sync_ms") else 0):
-            raise BadRequest(f"options.{name} must be at least {minimum}, got {value!r}")
+        check_number(value, f"options.{name}", minimum=1 if name in ("probe_ms", "gossip_ms", "sync_ms") else 0)
 
 
 def _check_address(address: str) -> None:

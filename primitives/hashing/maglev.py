@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from xxhash import xxh64_intdigest
 
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import check_instance
+from quorate.inputs.arguments import check_integer
 from quorate.primitives.hashing.nodes import check_node, no_nodes, weights_of
 
 SIZE = 65_537
@@ -39,7 +39,7 @@ class Maglev:
     """
 
     def __init__(self, nodes: Iterable[str] = (), *, size: int = SIZE) -> None:
-        check_instance("size", size, int, "an integer")
+        check_integer(size, "size")
         if not 2 < size <= SIZE_MAX or any(size % factor == 0 for factor in range(2, int(size**0.5) + 1)):
             raise BadRequest(f"size must be a prime number from 3 to {SIZE_MAX:,}, got {size!r}")
         weights = weights_of(nodes)
@@ -79,6 +79,7 @@ class Maglev:
         Args:
             node: The name of the node.
         """
+        check_node(node)
         if node in self._nodes:
             self._build([name for name in self._nodes if name != node])
 

@@ -5,7 +5,7 @@ from itertools import chain
 from math import inf
 
 from quorate.errors import BadRequest, Unavailable
-from quorate.inputs.arguments import check_instance, check_numbers, in_range
+from quorate.inputs.arguments import check_instance, check_integer, check_number, require
 
 Nodes = Iterable[str] | Mapping[str, float]
 """The names of the nodes, or a mapping from names to weights."""
@@ -21,15 +21,15 @@ def weights_of(nodes: Nodes) -> dict[str, float]:
     return weights
 
 
-def check_node(name: str, weight: float = 1) -> None:
+def check_node(name: str, weight: float = 1, zone: str | None = None) -> None:
     check_instance("a node", name, str, "a string")
+    check_instance("zone", zone, str | None, "a string")
     check_weight(name, weight)
 
 
 def check_weight(name: str, weight: float) -> None:
-    check_numbers(weight=weight)
-    if not 0 < weight < inf:
-        raise BadRequest(f"the weight of {name} must be a finite number greater than 0, got {weight!r}")
+    check_number(weight, f"the weight of {name}", above=0)
+    require(weight < inf, f"the weight of {name}", "finite", weight)
 
 
 def no_nodes() -> Unavailable:
@@ -43,7 +43,7 @@ def spread(order: Iterator[str], zones: Mapping[str, str], zone_count: int, coun
     the nodes in order of preference. A node without a zone counts as being in a zone of its own.
     """
     if type(count) is not int or count < 0:
-        count = in_range("count", count)
+        check_integer(count, "count")
     chosen: list[str] = []
     while len(chosen) < count:
         used, skipped = set[str](), list[str]()

@@ -6,7 +6,7 @@ from math import log
 
 from xxhash import xxh64_intdigest
 
-from quorate.errors import BadRequest
+from quorate.inputs.arguments import check_integer
 from quorate.primitives.hashing.nodes import Nodes, check_node, no_nodes, spread, weights_of
 
 
@@ -56,7 +56,7 @@ class Rendezvous:
         Raises:
             BadRequest: The weight is not positive and finite.
         """
-        check_node(node, weight)
+        check_node(node, weight, zone)
         self.remove(node)
         self._weights[node] = weight
         self._classes.setdefault(weight, {})[node] = xxh64_intdigest(node.encode())
@@ -69,6 +69,7 @@ class Rendezvous:
         Args:
             node: The name of the node.
         """
+        check_node(node)
         weight = self._weights.pop(node, None)
         if weight is not None:
             self._zones.pop(node, None)
@@ -133,8 +134,8 @@ def jump_hash(key: int | str, buckets: int) -> int:
     Raises:
         BadRequest: `buckets` is less than 1.
     """
-    if not buckets >= 1:
-        raise BadRequest(f"buckets must be at least 1, got {buckets!r}")
+    if type(buckets) is not int or buckets < 1:
+        check_integer(buckets, "buckets", minimum=1)
     state = key if isinstance(key, int) else xxh64_intdigest(key.encode())
     bucket, following = 0, 0
     while following < buckets:

@@ -15,6 +15,7 @@ from struct import pack, unpack
 from xxhash import xxh64_intdigest
 
 from quorate.errors import BadRequest
+from quorate.inputs.arguments import check_number
 from quorate.primitives.hashing.nodes import Nodes, check_node, no_nodes, spread, weights_of
 
 POINTS = 160
@@ -93,7 +94,7 @@ class HashRing:
         Raises:
             BadRequest: The weight is not positive and finite, or the ring would have too many points.
         """
-        check_node(node, weight)
+        check_node(node, weight, zone)
         before = self._zones.pop(node, None)
         if zone is not None:
             self._zones[node] = zone
@@ -110,6 +111,7 @@ class HashRing:
         Args:
             node: The name of the node.
         """
+        check_node(node)
         if node in self._weights:
             self._zones.pop(node, None)
             self._change({name: weight for name, weight in self._weights.items() if name != node})
@@ -153,8 +155,7 @@ class HashRing:
             BadRequest: `epsilon` is negative.
             Unavailable: There are no nodes.
         """
-        if not epsilon >= 0:
-            raise BadRequest(f"epsilon must be at least 0, got {epsilon!r}")
+        check_number(epsilon, "epsilon", minimum=0)
         total = sum(loads.get(node, 0) for node in self._point_counts) + 1
         allowed = (1 + epsilon) * total / (sum(self._weights[node] for node in self._point_counts) or 1)
         for node in self.walk(key):

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from inspect import isawaitable, iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
-from quorate.inputs.arguments import flag
+from quorate.inputs.arguments import check_flags
 from quorate.primitives.decorators import check_function
 from quorate.primitives.ratelimit.http import Headers, check_limiter, host_key, rate_limit_headers, rejection
 from quorate.primitives.ratelimit.limiter import RateLimitDecision, RateLimiter
@@ -68,12 +68,13 @@ class RateLimitMiddleware:
         check_function("app", app)
         check_limiter(limiter)
         check_function("key", key)
+        check_flags(draft_headers=draft_headers)
         self._app = app
         self._limiter = limiter
         self._is_blocking = hasattr(limiter, "mode") and not iscoroutinefunction(limiter.take)
         """True for the distributed limiter of `quorate.sync`, which must not wait in the event loop's thread."""
         self._key = key
-        self._draft_headers = flag("draft_headers", draft_headers)
+        self._draft_headers = draft_headers
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         found = self._key(scope) if scope["type"] in ("http", "websocket") else None

@@ -15,13 +15,13 @@ from functools import partial
 from hashlib import blake2b
 from math import ceil
 from threading import RLock
-from types import CoroutineType, TracebackType
+from types import TracebackType
 from typing import Any, Literal, NamedTuple, Protocol, Self, cast
 
-from quorate.clock import LoopTiming, Timing, boot_ns, sleep
+from quorate.clock import LoopTiming, Timing, boot_ns, sleep, to_ms
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded
 from quorate.forks import call_in_forked_child
-from quorate.inputs.arguments import check_name, check_numbers, flag
+from quorate.inputs.arguments import check_choice, check_flags, check_integer, check_name, check_number, require
 from quorate.isolation import reset_between_tests
 from quorate.primitives.decorators import Policy
 from quorate.primitives.errors import RateLimited
@@ -201,29 +201,26 @@ class RateLimiter(WaitingLimiter):
         self.name = name
         self.rate = parse_rate(rate)
         check_name(name)
-        check_numbers(burst=burst, warm_up=warm_up, max_keys=max_keys)
-        exact = flag("exact", exact, safe=True)
-        if max_keys < 1:
-            raise BadRequest(f"max_keys must be at least 1, got {max_keys}")
+        check_flags(exact=exact)
+        check_integer(max_keys, "max_keys", minimum=1)
         if algorithm is None:
             algorithm = "sliding-log" if exact else "gcra" if warm_up is None else "warm-up"
         self.algorithm = algorithm
-        if algorithm not in ALGORITHMS:
-            raise BadRequest(f"algorithm must be one of {', '.join(ALGORITHMS)}, got {algorithm!r}")
+        check_choice(algorithm, "algorithm", ALGORITHMS)
         if exact and algorithm != "sliding-log":
             raise BadRequest(f'exact=True requires algorithm="sliding-log", got {algorithm!r}; omit one of the two arguments')
         if burst is not None and algorithm not in WITH_BURST:
             raise BadRequest(
                 f"`burst` is not supported by the {algorithm} algorithm; omit `burst`, or set `algorithm` to one of {', '.join(WITH_BURST)}"
             )
-        if burst is not None and burst < 1:
-            raise BadRequest(f"burst must be at least 1, got {burst}")
+        if burst is not None:
+            check_integer(burst, "burst", minimum=1)
         if warm_up is None and algorithm == "warm-up":
             raise BadRequest('algorithm="warm-up" requires the `warm_up` argument')
         if warm_up is not None and algorithm != "warm-up":
             raise BadRequest(f'the `warm_up` argument requires algorithm="warm-up", got {algorithm!r}')
-        if warm_up is not None and warm_up <= 0:
-            raise BadRequest(f"warm_up must be greater than 0, got {warm_up}")
+        if warm_up is not None:
+            to_ms(warm_up, "warm_up")
         # A caller-supplied clock ticks in milliseconds. Counting in that clock's ticks keeps the reported times exact.
         self._now, self._second = (boot_ns, 1_000_000_000) if clock is None else (clock.now_ms, 1_000)
         self._timing = clock or LoopTiming()
@@ -278,8 +275,8 @@ class RateLimiter(WaitingLimiter):
         Raises:
             BadRequest: `cost` is negative.
         """
-        if not cost >= 0:
-            raise negative_cost_error(cost)
+        if type(cost) is not int or cost < 0:
+            check_number(cost, "cost", minimum=0)
         with self._lock:
             allowed = self._decide(key, cost, self._now())
         if self._unlogged:
@@ -298,8 +295,8 @@ class RateLimiter(WaitingLimiter):
         Raises:
             BadRequest: `cost` is negative.
         """
-        if not cost >= 0:
-            raise negative_cost_error(cost)
+        if type(cost) is not int or cost < 0:
+            check_number(cost, "cost", minimum=0)
         with self._lock:
             algorithm, now = self._algorithm, self._now()
             allowed = self._decide(key, cost, now)
@@ -337,12 +334,11 @@ class RateLimiter(WaitingLimiter):
             Overloaded: 100,000 calls are already waiting for this key.
         """
         if timeout is not None:
-            check_numbers(timeout=timeout)
+            check_number(timeout, "timeout", minimum=0)
         if not self.allow(key, cost):
             await self._wait_after_refusal(key, cost, timeout)
 
     async def _wait_after_refusal(self, key: str, cost: int, timeout: float | None) -> None:
-        check_numbers(timeout=timeout)
         if cost > self._algorithm.burst or timeout == 0:
             raise self._refusal(key, cost)
         await self._wait_in_queue(key, cost, timeout)
@@ -456,8 +452,9 @@ class RateLimiter(WaitingLimiter):
     def _admit(self, key: str, cost: int, now: int) -> bool:
         state = self._recent.get(key)
         if state is None:
-            if isinstance(cast(object, key), CoroutineType):  # Each coroutine would be a new key with a limit of its own.
-                raise BadRequest(f"key must be a string, got {key!r}; await the coroutine first")
+            if type(key) is not str:  # An object that equals only itself, such as a request or a coroutine, would get a limit of its own.
+                is_value = cast(object, key) is not None and type(key).__hash__ is not object.__hash__
+                require(is_value, "key", "a string or another value that identifies the caller", key)
             if not self._has_room(key):
                 if self._warned_of_drop_at != self._drop_at:
                     self._warned_of_drop_at = self._drop_at
@@ -531,10 +528,6 @@ def short_key(key: str) -> str:
     if isinstance(key, str) and len(key) > KEY_LENGTH_MAX:  # The local mode also accepts other types of keys, such as user IDs.
         return blake2b(key.encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
     return key
-
-
-def negative_cost_error(cost: int) -> BadRequest:
-    return BadRequest(f"cost must be at least 0, got {cost}; consumed units cannot be returned")
 
 
 def rate_limited_error(name: str, rate: Rate, key: str, cost: int, retry_after: float | None) -> RateLimited:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import check_numbers
+from quorate.inputs.arguments import check_integer
 from quorate.units import SECONDS
 
 PERIODS_S = {unit: int(SECONDS[unit]) for unit in ("day", "h", "min", "s")}
@@ -48,11 +48,8 @@ class Rate:
     """The length of the period in whole seconds, from 1 second to 300 days."""
 
     def __post_init__(self) -> None:
-        if self.count is True or self.period_s is True:
-            check_numbers(count=self.count, period_s=self.period_s)
-        if not (isinstance(self.count, int) and 0 < self.count <= COUNT_MAX):
-            raise BadRequest(f"a rate's count must be an integer from 1 to {COUNT_MAX:,}, got {self.count}")
-        if not (isinstance(self.period_s, int) and 0 < self.period_s <= PERIOD_S_MAX):
+        check_integer(self.count, "a rate's count", minimum=1, maximum=COUNT_MAX)
+        if not (type(self.period_s) is int and 0 < self.period_s <= PERIOD_S_MAX):
             days_max = PERIOD_S_MAX // 86_400
             raise BadRequest(f"a rate's period must be a whole number of seconds from 1 s to {days_max} days, got {self.period_s} s")
 

@@ -14,7 +14,7 @@ from quorate._renamed import RenamedMembers
 from quorate.clock import sleep
 from quorate.cluster.client import Client
 from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge, Unavailable
-from quorate.inputs.arguments import check_instance, check_numbers, flag
+from quorate.inputs.arguments import check_choice, check_flags, check_instance, check_integer, check_number
 from quorate.isolation import reset_between_tests, track
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend, prefix_of
@@ -25,7 +25,7 @@ from quorate.primitives.decorators import Function, name_of
 from quorate.primitives.events import Events
 from quorate.primitives.hashing.rendezvous import Rendezvous
 from quorate.primitives.ratelimit import limiter, owner
-from quorate.primitives.ratelimit.limiter import RateLimitDecision, WaitingLimiter, negative_cost_error, rate_limited_error, short_key
+from quorate.primitives.ratelimit.limiter import RateLimitDecision, WaitingLimiter, rate_limited_error, short_key
 from quorate.primitives.ratelimit.members import LocalShare, ShareMembership
 from quorate.primitives.ratelimit.outages import REFUSALS, KeyedLocks, OutageMonitor
 from quorate.primitives.ratelimit.quota import Quota
@@ -149,16 +149,15 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         self.mode = mode
         self._backend = key_backend(on)
         self._timing = self._backend.store.timing
-        self._fallback = flag("fallback", fallback)
-        check_numbers(burst=burst, timeout=timeout)
+        self._fallback = fallback
+        check_flags(fallback=fallback)
         if isinstance(groups, str) and groups:
             raise BadRequest(f"groups must be a list of names, got a single string; write [{groups!r}]")
-        if mode not in get_args(Mode):
-            raise BadRequest(f"mode must be one of {', '.join(get_args(Mode))}, got {mode!r}")
+        check_choice(mode, "mode", get_args(Mode))
         if burst is not None and mode in ("quota", "strict"):
             raise BadRequest(f'`burst` requires mode="local" or mode="owner", got {mode!r}')
-        if burst is not None and not 1 <= burst <= COUNT_MAX:
-            raise BadRequest(f"burst must be from 1 to {COUNT_MAX:,}, got {burst}")
+        if burst is not None:
+            check_integer(burst, "burst", minimum=1, maximum=COUNT_MAX)
         if mode == "strict" and self.rate.count > STRICT_COUNT_MAX:
             raise BadRequest(
                 f"rate must be at most {STRICT_COUNT_MAX:,} per period in strict mode, got {self.rate.count:,}; "
@@ -257,12 +256,9 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
             Unavailable: The cluster is unreachable, and `fallback` is False. The request is not admitted, but might have been counted.
             Overloaded: The cluster has no capacity, and `fallback` is False. `LimitReached` can also be raised in this case.
         """
-        if type(cost) is not int:
-            check_numbers(cost=cost)
-            if self.mode in ("owner", "strict"):
-                check_instance("cost", cost, int, f"an integer in {self.mode} mode")
-        if cost < 0:
-            raise negative_cost_error(cost)
+        if type(cost) is not int or cost < 0:
+            check = check_integer if self.mode in ("owner", "strict") else check_number
+            check(cost, "cost", minimum=0)
         if not isinstance(key, str):
             key = self._converted(key)
         if self.mode == "quota" and cost and (left := self._quota.take_reserved(key, cost)) is not None:
@@ -320,13 +316,14 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         Raises:
             RateLimited: The timeout expired, or the cost is too large ever to be admitted.
         """
-        check_numbers(timeout=timeout)
+        if timeout is not None:
+            check_number(timeout, "timeout", minimum=0)
         key = self._converted(key)
         turn = self._turns.of(key)
         decision = self._refused() if turn.locked() else await self.take(key, cost=cost)
         if decision.allowed:
             return
-        if decision.retry_after is None or (timeout is not None and timeout <= 0):
+        if decision.retry_after is None or timeout == 0:
             raise rate_limited_error(self.name, self.rate, key, cost, decision.retry_after)
         async with (
             time_limit(self._timing, timeout, lambda: rate_limited_error(self.name, self.rate, key, cost, decision.retry_after)),

@@ -19,9 +19,8 @@ from typing import Literal, Protocol, get_args
 
 from quorate.clock import Clock, ns_reader
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import check_exceptions, check_name, check_numbers, in_range
+from quorate.inputs.arguments import check_choice, check_exceptions, check_instance, check_integer, check_name, check_number
 from quorate.isolation import reset_between_tests
-from quorate.logs import warn_once
 from quorate.primitives.blocks import Blocks
 from quorate.primitives.decorators import BlockPolicy, Function, check_function
 from quorate.primitives.endings import has_failed, is_timeout, was_never_sent
@@ -121,27 +120,23 @@ class CircuitBreaker(BlockPolicy):
         ignored: type[Exception] | tuple[type[Exception], ...] = (),
         clock: Clock | None = None,
     ) -> None:
-        check_name(name, only_string=True)
-        check_numbers(failure_rate=failure_rate, window=window, period=period, minimum=minimum, slow=slow, slow_rate=slow_rate)
-        check_numbers(trials=trials, half_open_for=half_open_for)
+        check_name(name)
         check_exceptions("failures", failures)
         check_exceptions("ignored", ignored)
         if callable(open_for):
             check_function("open_for", open_for, plain=True)
         else:
-            open_for = in_range("open_for", open_for)
+            check_number(open_for, "open_for", minimum=0)
         if inf in (open_for, half_open_for, period, slow):
             raise BadRequest('open_for, half_open_for, period and slow must be finite; to stay open, use switch("forced-open")')
         slow_rate = failure_rate if slow_rate is None else slow_rate
         for what, rate in (("failure_rate", failure_rate), ("slow_rate", slow_rate)):
-            if not 0 < rate <= 1:
-                raise BadRequest(f"{what} must be greater than 0 and at most 1, got {rate!r}")
+            check_number(rate, what, above=0, maximum=1)
         for what, seconds in (("period", period), ("slow", slow), ("half_open_for", half_open_for)):
-            if seconds is not None and seconds <= 0:
-                raise BadRequest(f"{what} must be greater than 0 seconds, got {seconds!r}")
-        for what, count in (("trials", trials), ("minimum", minimum)):
-            if count < 1:
-                raise BadRequest(f"{what} must be at least 1, got {count}")
+            if seconds is not None:
+                check_number(seconds, what, above=0)
+        for what, count in (("trials", trials), ("minimum", minimum), ("window", window)):
+            check_integer(count, what, minimum=1)
         if period is None and window < minimum:
             raise BadRequest(f"`window` must be at least as large as `minimum` ({minimum}), got {window}")
         self.name = name
@@ -230,8 +225,7 @@ class CircuitBreaker(BlockPolicy):
         Raises:
             BadRequest: The state is unknown, or the transition is not allowed.
         """
-        if state not in get_args(State):
-            raise BadRequest(f"state must be one of {', '.join(get_args(State))}, got {state!r}")
+        check_choice(state, "state", get_args(State))
         with STATE_LOCK:
             if (self._state, state) in FORBIDDEN_TRANSITIONS:
                 raise BadRequest(f"a circuit breaker cannot switch from {self._state} to {state}")
@@ -454,7 +448,8 @@ class CircuitBreakerCall:
         Args:
             error: An exception that describes the failure. It is classified as if the block had raised it.
         """
-        self._failure = None if error is None else _as_exception(error)
+        check_instance("error", error, Exception, 'an exception, such as RuntimeError("HTTP 503")')
+        self._failure = error
 
     def __enter__(self) -> "CircuitBreakerCall":
         self._start = self._breaker._begin_call()
@@ -470,10 +465,3 @@ class CircuitBreakerCall:
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.__exit__(kind, error, trace)
-
-
-def _as_exception(error: object) -> Exception:
-    if isinstance(error, Exception):
-        return error
-    warn_once(f"error must be an exception instance, got {error!r:.80}; it is treated as an Exception")
-    return Exception(error)

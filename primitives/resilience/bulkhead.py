@@ -8,9 +8,8 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from types import TracebackType
 
-from quorate.errors import BadRequest
 from quorate.forks import call_in_forked_child
-from quorate.inputs.arguments import check_name, check_numbers
+from quorate.inputs.arguments import check_integer, check_name
 from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.decorators import BlockPolicy
 from quorate.primitives.endings import mark_never_sent
@@ -62,11 +61,9 @@ class Bulkhead(BlockPolicy):
 
     def __init__(self, name: str = "", *, concurrency: int, queue: int | None = None) -> None:
         check_name(name)
-        check_numbers(concurrency=concurrency, queue=queue)
-        if concurrency < 1:
-            raise BadRequest(f"concurrency must be at least 1, got {concurrency}")
-        if (queue or 0) < 0:
-            raise BadRequest(f"`queue` must be at least 0, got {queue}")
+        check_integer(concurrency, "concurrency", minimum=1)
+        if queue is not None:
+            check_integer(queue, "queue")
         self.name = name
         self._concurrency = concurrency
         self._queue = concurrency if queue is None else queue

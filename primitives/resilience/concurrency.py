@@ -14,7 +14,7 @@ from quorate._renamed import renamed_arguments
 from quorate.clock import Timing, boot_ns
 from quorate.errors import BadRequest, Refused
 from quorate.forks import call_in_forked_child
-from quorate.inputs.arguments import check_name, check_numbers
+from quorate.inputs.arguments import check_choice, check_integer, check_name
 from quorate.isolation import reset_between_tests
 from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.decorators import BlockPolicy, Function
@@ -188,9 +188,9 @@ class ConcurrencyLimiter(BlockPolicy):
         clock: Timing | None = None,
     ) -> None:
         check_name(name)
-        check_numbers(initial=initial, minimum=minimum, maximum=maximum)
-        if algorithm not in ALGORITHMS:
-            raise BadRequest(f"algorithm must be one of {', '.join(ALGORITHMS)}, got {algorithm!r}")
+        check_choice(algorithm, "algorithm", ALGORITHMS)
+        for argument, limit in ("initial", initial), ("minimum", minimum), ("maximum", maximum):
+            check_integer(limit, argument)
         if not 1 <= minimum <= initial <= maximum:
             raise BadRequest(
                 f"the limits must satisfy 1 <= minimum <= initial <= maximum, got minimum={minimum}, initial={initial}, maximum={maximum}"

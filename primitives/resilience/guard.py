@@ -12,9 +12,9 @@ from random import Random
 from types import TracebackType
 from typing import cast
 
-from quorate.clock import LoopTiming, Timing
+from quorate.clock import LoopTiming, Timing, to_ms
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import check_instance, check_name, check_numbers
+from quorate.inputs.arguments import check_instance, check_name
 from quorate.primitives.blocks import Blocks
 from quorate.primitives.decorators import AsyncBlockFactory, BlockPolicy, Function, Kind, Policy, check_function, kind_of, name_of
 from quorate.primitives.ratelimit.limiter import RateLimiter
@@ -164,7 +164,9 @@ class Guard(BlockPolicy):
         rng: Random | None = None,
     ) -> None:
         check_name(name)
-        check_numbers(timeout=timeout, attempt_timeout=attempt_timeout)
+        for argument, seconds in ("timeout", timeout), ("attempt_timeout", attempt_timeout):
+            if seconds is not None:
+                to_ms(seconds, argument)
         check_instance("attempts", attempts, int | Policy | None, "an integer or a Retry")
         check_instance("breaker", breaker, Policy | None, "a CircuitBreaker")
         check_instance("concurrency", concurrency, int | Policy | None, "an integer or a Bulkhead")

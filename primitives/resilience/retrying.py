@@ -17,7 +17,7 @@ from quorate._renamed import renamed_arguments
 from quorate.backoff import Backoff
 from quorate.clock import Clock, LoopTiming, ManualClock, Timing, boot_ns, sleep, sleep_blocking
 from quorate.errors import BadRequest, Refused, add_note
-from quorate.inputs.arguments import check_instance, check_numbers, flag, in_range
+from quorate.inputs.arguments import check_flags, check_instance, check_integer, check_number
 from quorate.isolation import reset_between_tests
 from quorate.primitives.decorators import Kind, Policy, check_function, kind_of
 from quorate.primitives.threads import STATE_LOCK, ForkSafeRandom
@@ -52,7 +52,10 @@ class RetryBudget:
     """
 
     def __init__(self, *, share: float = 0.2, free: int = FREE_RETRY_COUNT, clock: Clock | None = None) -> None:
-        self._share, self._free = in_range("share", share), in_range("free", free)
+        check_number(share, "share", minimum=0)
+        check_integer(free, "free")
+        self._share = share
+        self._free = free
         self._clock = clock
         self._reset_state()
         reset_between_tests(self)
@@ -94,7 +97,7 @@ class RetryBudget:
 
 def default_budget(attempts: int, clock: Clock | None, free: int = FREE_RETRY_COUNT) -> RetryBudget:
     """Returns a budget that lets a single call make all its attempts."""
-    check_numbers(attempts=attempts)
+    check_integer(attempts, "attempts", minimum=1)
     return RetryBudget(free=max(free, attempts - 1), clock=clock)
 
 
@@ -153,17 +156,16 @@ class Retry(Policy):
         clock: Timing | None = None,
         rng: Random | None = None,
     ) -> None:
-        check_numbers(attempts=attempts, backoff=backoff)
+        check_integer(attempts, "attempts", minimum=1)
+        check_number(backoff, "backoff", minimum=0)
+        check_number(backoff_max, "backoff_max", minimum=0)
+        check_flags(idempotent=idempotent)
         check_function("is_definite", is_definite, plain=True)
-        check_instance("budget", budget or None, RetryBudget | None, "a RetryBudget")
-        if attempts < 1:
-            raise BadRequest(f"attempts must be at least 1, got {attempts}")
-        if backoff < 0:
-            raise BadRequest(f"backoff must be at least 0, got {backoff}")
+        check_instance("budget", budget, RetryBudget | None, "a RetryBudget")
         self._is_selected = predicate_of(on)
         self._attempts = attempts
-        self._backoff = Backoff(backoff, in_range("backoff_max", backoff_max), jitter=1)
-        self._is_idempotent = flag("idempotent", idempotent)
+        self._backoff = Backoff(backoff, backoff_max, jitter=1)
+        self._is_idempotent = idempotent
         self._budget = budget or default_budget(attempts, clock)
         self._is_definite = is_definite
         self._timing: Timing = clock or LoopTiming()

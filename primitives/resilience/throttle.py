@@ -7,9 +7,8 @@ calls let the throttle detect when the server recovers.
 from random import Random
 from types import TracebackType
 
-from quorate.clock import Clock, ns_reader
-from quorate.errors import BadRequest
-from quorate.inputs.arguments import check_exceptions, check_name, check_numbers
+from quorate.clock import TIMEOUT_S_MAX, Clock, ns_reader
+from quorate.inputs.arguments import check_exceptions, check_name, check_number
 from quorate.isolation import reset_between_tests
 from quorate.primitives.decorators import BlockPolicy
 from quorate.primitives.endings import has_failed
@@ -48,13 +47,10 @@ class Throttle(BlockPolicy):
         clock: Clock | None = None,
         rng: Random | None = None,
     ) -> None:
-        check_name(name, only_string=True)
-        check_numbers(surplus=surplus, period=period)
+        check_name(name)
+        check_number(surplus, "surplus", minimum=1)
+        check_number(period, "period", above=0, maximum=TIMEOUT_S_MAX)
         check_exceptions("refusals", refusals)
-        if surplus < 1:
-            raise BadRequest(f"surplus must be at least 1, got {surplus}")
-        if period <= 0:
-            raise BadRequest(f"period must be greater than 0 seconds, got {period}")
         self.name = name
         self._surplus = surplus
         self._refusals = refusals

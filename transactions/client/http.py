@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from quorate import tracing
 from quorate.errors import BadRequest, QuorateError
-from quorate.inputs.arguments import advise, require
+from quorate.inputs.arguments import require
 from quorate.transactions.client.calls import invite, invite_from_thread, record_vote
 from quorate.transactions.client.current import current, detached, forget_ended_transaction, open_transaction, owning_transaction
 from quorate.transactions.client.joining import JoinedTransaction
@@ -44,11 +44,7 @@ class CanJoin(Protocol):
 
 
 def check_can_join(coordinator: object) -> None:
-    advise(
-        hasattr(coordinator, "join") and not isinstance(coordinator, str | type),
-        "coordinator should be a Coordinator; otherwise no request can join a transaction",
-        coordinator,
-    )
+    require(hasattr(coordinator, "join") and not isinstance(coordinator, str | bytes | type), "coordinator", "a Coordinator", coordinator)
 
 
 class TransactionMiddleware:

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, select, tuple_
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
-from quorate.inputs.arguments import check_column_text
+from quorate.inputs.arguments import check_text
 from quorate.sql_engines import root
 from quorate.transactions.actions.writes import admit_inbox_record
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX
@@ -37,8 +37,8 @@ PADDED_TWIN_ERROR = "differs from a recorded id only by trailing spaces, which t
 
 def inbox_row(consumer: str, message_id: str) -> dict[str, str]:
     """Validates the arguments of `is_first_delivery`, and returns the parameters of `inbox_insert`."""
-    check_column_text(consumer, "consumer", CONSUMER_LENGTH_MAX)
-    check_column_text(message_id, "message_id", NAME_LENGTH_MAX)
+    check_text(consumer, "consumer", CONSUMER_LENGTH_MAX)
+    check_text(message_id, "message_id", NAME_LENGTH_MAX)
     return {"consumer": consumer, "id": message_id}
 
 

@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from quorate import tracing
 from quorate.errors import Overloaded, Unavailable, Uncertain
 from quorate.forks import call_in_forked_child
-from quorate.inputs.arguments import advise, require
+from quorate.inputs.arguments import require
 from quorate.transactions.actions.functions import THREAD_COUNT_MAX, Function, as_function
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
 
@@ -148,7 +148,7 @@ class Broker[C](Publisher):
             )
         # The client libraries also accept lists and URL objects. The error omits the value, which may contain a password.
         require(not isinstance(url, bytes | int | float | dict), f"the URL of {self.label}", "a string", type(url))
-        advise(bool(url), f"the URL of {self.label} is missing, so its client library will fail or use a default server", url)
+        require(bool(url), f"the URL of {self.label}", "given", url)
         self._url = url
         self._connection: C | None = None
         self._connecting = asyncio.Lock()

@@ -26,6 +26,7 @@ from quorate.cluster.kv_api.results import (
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.request_limits import check_size, unencodable
 from quorate.errors import BadRequest, TooLarge
+from quorate.inputs.arguments import check_flags, check_integer
 
 
 class KeyOperations(Operations):
@@ -64,7 +65,7 @@ class KeyOperations(Operations):
             LimitReached: The lease already has 10,000 keys.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
-        if lease or keep_lease or previous or keep_value or must_exist:
+        if lease != 0 or not keep_lease is previous is keep_value is must_exist is False:
             operation = commands.put(
                 key,
                 _value(value),
@@ -407,8 +408,8 @@ class KeyOperations(Operations):
         if key is not None and (prefix is not None or start or end):
             raise BadRequest("cannot watch both a key and a range: pass either `key`, or `prefix`, or `start` and `end`")
         low, high = bounds(start, end, prefix) if key is None else commands.single(to_bytes(key))
-        if type(from_revision) is bool or not isinstance(from_revision, int) or from_revision > INTEGER_MAX:
-            raise BadRequest(f"from_revision must be an integer from 0 to 2**63 - 1, got {from_revision!r:.40}")
+        check_integer(from_revision, "from_revision", maximum=INTEGER_MAX)
+        check_flags(previous=previous, from_leader=from_leader)
         timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout, "timeout")
         self._reopen_if_loop_closed()
         return Watch(

@@ -5,6 +5,7 @@ from abc import abstractmethod
 from quorate.cluster.client.operations.base import Operations
 from quorate.cluster.client.status import MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo
 from quorate.cluster.replicated_log import BUILT_IN_GROUPS, DEFAULT_GROUP, OWN_GROUP
+from quorate.inputs.arguments import check_flags, check_instance
 from quorate.protocols.core import Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 
 
@@ -73,6 +74,8 @@ class MemberOperations(Operations):
                 leader rejected the change.
             Uncertain: No response arrived. Check the member list before retrying.
         """
+        check_flags(promote=promote, force=force)
+        check_instance("client_address", client_address, str, "a string")
         member = Member(name, number, storage, voter=False, promote=promote, peer_address=peer_address, client_address=client_address)
         return await self._administration.add(member, self._deadline_ms(timeout), force=force)
 
@@ -88,6 +91,7 @@ class MemberOperations(Operations):
             ChangeRefused: The learner has not caught up, the change would stop writes, or the leader rejected it for another reason.
             Uncertain: No response arrived. Check the member list before retrying.
         """
+        check_flags(force=force)
         deadline_ms = self._deadline_ms(timeout)
         if not force:
             await self._administration.check(PromoteLearner(name), deadline_ms)
@@ -108,6 +112,7 @@ class MemberOperations(Operations):
             ChangeRefused: The change would stop writes, or the leader rejected it.
             Uncertain: No response arrived. Check the member list before retrying.
         """
+        check_flags(force=force)
         administration, deadline_ms = self._administration, self._deadline_ms(timeout)
         if not force:
             await administration.check(RemoveMember(name), deadline_ms)

@@ -9,7 +9,7 @@ from quorate.cluster.replicated_log import Consistency, Leadership
 from quorate.cluster.wire.request_limits import check_size
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.errors import BadRequest, Uncertain
-from quorate.inputs.arguments import as_bytes
+from quorate.inputs.arguments import as_bytes, check_flags
 
 
 class ServiceOperations(Operations):
@@ -42,15 +42,16 @@ class ServiceOperations(Operations):
             Uncertain: No response arrived, and the method may have been executed.
         """
         _check_request(method, params)
+        check_flags(repeatable=repeatable, read_only=read_only, urgent=urgent)
         self._reopen_if_loop_closed()
         deadline_ms = self._deadline_ms(timeout)
         if read_only:
             try:
-                return await self._requests.to_leader(method, params, deadline_ms, is_urgent=bool(urgent))
+                return await self._requests.to_leader(method, params, deadline_ms, is_urgent=urgent)
             except Uncertain:
                 raise self._requests.timeout_error() from None
         if repeatable:
-            return await self._requests.to_leader(method, params, deadline_ms, is_urgent=bool(urgent), may_write=True)
+            return await self._requests.to_leader(method, params, deadline_ms, is_urgent=urgent, may_write=True)
         return await self._requests.to_leader_once(method, params, deadline_ms, advice="check whether it took effect")
 
     def notify(self, method: str, *params: object) -> None:
@@ -84,6 +85,7 @@ class ServiceOperations(Operations):
             Unavailable: The node did not respond. The method may still have been executed.
         """
         _check_request(method, params)
+        check_flags(keep_connection=keep_connection)
         return await self._administration.ask(node, method, params, self._deadline_ms(timeout), keep_connection=keep_connection)
 
     def subscribe(self, method: str, *params: object, end: str, timeout: float | None = None) -> Subscription:

@@ -11,7 +11,7 @@ from pathlib import Path
 from quorate.cluster.security.tls.connecting import Connector
 from quorate.cluster.security.tls.contexts import FileReloader, TlsFiles
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import flag
+from quorate.inputs.arguments import check_flags
 from quorate.inputs.files import SECRET_BYTES_MAX, InputTooLarge, exists, expand_path, read_text
 
 TOKEN_PREFIX = "quorate_"
@@ -63,7 +63,7 @@ class Credentials:
     """
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "accepts_plain", flag("accepts_plain", self.accepts_plain))
+        check_flags(accepts_plain=self.accepts_plain)
         has_token, has_password = bool(self.token or self.token_file), bool(self.password or self.password_file)
         if not self.authority and (self.certificate or has_token or has_password):
             raise BadRequest(

@@ -6,7 +6,7 @@ from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import flag
+from quorate.inputs.arguments import check_flags
 from quorate.primitives.ratelimit.http import Headers, check_limiter, host_key, rate_limit_headers, rejection
 from quorate.sync.bridge.wrappers import check_plain
 from quorate.sync.limiters import DistributedRateLimiter, RateLimiter
@@ -64,7 +64,8 @@ class RateLimitMiddleware:
         self._app = app
         self._limiter = limiter
         self._key = key
-        self._draft_headers = flag("draft_headers", draft_headers)
+        check_flags(draft_headers=draft_headers)
+        self._draft_headers = draft_headers
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         key = self._key(environ)

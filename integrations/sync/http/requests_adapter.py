@@ -20,7 +20,7 @@ from urllib3.exceptions import HTTPError
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import BadRequest
 from quorate.forks import call_in_forked_child, detect_fork
-from quorate.inputs.arguments import check_instance
+from quorate.inputs.arguments import check_integer
 from quorate.logs import warn_once
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.retries import IDEMPOTENT
@@ -64,7 +64,7 @@ class ServiceAdapter(HTTPAdapter):
     def __init__(self, router: Router, pool_maxsize: int) -> None:
         if not hasattr(HTTPAdapter, "build_connection_pool_key_attributes"):
             raise BadRequest("ServiceClient.requests() needs requests 2.32.3 or later; run `pip install --upgrade requests`")
-        check_instance("pool_maxsize", pool_maxsize, int, "an integer")
+        check_integer(pool_maxsize, "pool_maxsize")
         super().__init__(pool_connections=POOL_COUNT_MAX, pool_maxsize=pool_maxsize)
         self._router = router
         self._pool_maxsize = pool_maxsize

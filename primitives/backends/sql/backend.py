@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary
 
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, QuorateError, Unavailable, recreated
+from quorate.inputs.arguments import check_flags
 from quorate.primitives.backends.interface import COUNT_MAX, OBSERVE_S, Backend, Contender, JobRecords, LockHandle, LockRequest
 from quorate.primitives.backends.sql.database import Database, Leave
 from quorate.primitives.backends.sql.tables import key_of, unescaped
@@ -72,8 +73,7 @@ class SqlBackend(Backend):
                 "SqlBackend requires SQLAlchemy; install Quorate with the \"transactions\" extra: run pip install '.[transactions]' in its "
                 "source directory"
             )
-        if not isinstance(create_tables, bool):
-            raise BadRequest(f"create_tables must be True or False, got {create_tables!r:.40}")
+        check_flags(create_tables=create_tables)
         guard_autogenerate()
         self._source = _source_of(database, create_tables=create_tables)
         self._dispatchers = self._source.dispatchers

@@ -93,7 +93,7 @@ class DeadLetters:
     async def _pages(self, numbers: Iterable[int] | None, *, keys_only: bool) -> AsyncIterator[list[KeyValue]]:
         """Yields the dead letters with the given IDs, or all of them if `numbers` is None, in pages small enough for one transaction."""
         if numbers is not None:
-            if not isinstance(numbers, Iterable):
+            if not isinstance(numbers, Iterable) or isinstance(numbers, bytes):
                 raise BadRequest(f"numbers must be a list of dead letters' numbers, or None for all of them, got {numbers!r:.40}")
             items: list[KeyValue] = []
             for key in sorted({self._key(number) for number in numbers}):

@@ -2,13 +2,15 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from uuid import UUID
 
 from quorate.clock import to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
-from quorate.errors import BadRequest, TooLarge
-from quorate.primitives.backends.interface import TTL_S_MAX, Backend, checked_count
+from quorate.errors import TooLarge
+from quorate.inputs.arguments import check_integer, check_number, require
+from quorate.primitives.backends.interface import TTL_S_MAX, Backend, checked_limit
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.blocks import time_limit
 from quorate.primitives.coordination.locks import TTL_S
@@ -88,16 +90,18 @@ class Queue:
         backoff: float = BACKOFF_S,
         backoff_max: float = BACKOFF_S_MAX,
     ) -> None:
-        maxsize = checked_count("maxsize", maxsize, is_limit=True)
+        maxsize = checked_limit("maxsize", maxsize)
         if max_attempts is not None:
-            max_attempts = checked_count("max_attempts", max_attempts, is_limit=True)
+            max_attempts = checked_limit("max_attempts", max_attempts)
         to_ms(ttl, "ttl", seconds_max=TTL_S_MAX)
+        check_number(backoff, "backoff", minimum=0, maximum=DELAY_S_MAX)
+        check_number(backoff_max, "backoff_max", minimum=0, maximum=DELAY_S_MAX)
         self.name = name
         self.maxsize = maxsize
         self.ttl = ttl
         self.max_attempts = max_attempts
-        self.backoff = _checked_seconds("backoff", backoff)
-        self.backoff_max = _checked_seconds("backoff_max", backoff_max)
+        self.backoff = backoff
+        self.backoff_max = backoff_max
         self._backend = key_backend(on)
         self._store = self._backend.store
         self._layout = Layout(name)
@@ -108,7 +112,7 @@ class Queue:
     def __repr__(self) -> str:
         return f"<Queue {self.name} on {self._backend!r}>"
 
-    async def put(self, job: Text, *, id: str = "", delay: float = 0, timeout: float | None = None) -> None:
+    async def put(self, job: Text, *, id: str | int | UUID = "", delay: float = 0, timeout: float | None = None) -> None:
         """Adds a job to the queue.
 
         Args:
@@ -122,6 +126,10 @@ class Queue:
             TooLarge: The job exceeds 1,032,192 bytes, or the ID is too long.
             Uncertain: The cluster did not respond in time, so the job may or may not have been added.
         """
+        require(isinstance(id, str | int | UUID) and not isinstance(id, bool), "id", "a string, an integer or a UUID", id)
+        check_number(delay, "delay", minimum=0, maximum=DELAY_S_MAX)
+        if timeout is not None:
+            check_number(timeout, "timeout", minimum=0)
         value = to_bytes(job)
         if len(value) > JOB_BYTES_MAX:
             raise TooLarge(f"job must be at most {JOB_BYTES_MAX} bytes, got {len(value)}")
@@ -130,8 +138,8 @@ class Queue:
             raise TooLarge(
                 f"`id` is too long: together with the queue name, it must fit into a key of {KEY_BYTES_MAX} bytes, got {id!r:.40}"
             )
-        due_ms = due_ms_after(self._store.timing, delay) if _checked_seconds("delay", delay) else None
-        await self._producer.put(value, f"{id}" if id or f"{id}" == "0" else "", due_ms, timeout)
+        due_ms = due_ms_after(self._store.timing, delay) if delay else None
+        await self._producer.put(value, str(id), due_ms, timeout)
 
     def __aiter__(self) -> "Queue":
         return self
@@ -151,6 +159,8 @@ class Queue:
         Raises:
             Busy: No job became available to this worker before the timeout, or the cluster had not responded by then.
         """
+        if timeout is not None:
+            check_number(timeout, "timeout", minimum=0)
         wait = Wait()
 
         def timed_out() -> Busy:
@@ -184,8 +194,8 @@ class Queue:
         Raises:
             BadRequest: `limit` is less than 1.
         """
-        if limit < 1:
-            raise BadRequest(f"limit must be at least 1, got {limit}")
+        check_integer(after, "after")
+        check_integer(limit, "limit", minimum=1)
         return await self._dead_letters.read(after, limit)
 
     async def revive(self, numbers: Iterable[int] | None = None) -> int:
@@ -209,9 +219,3 @@ class Queue:
             The number of dead letters that were discarded.
         """
         return await self._dead_letters.drop(numbers)
-
-
-def _checked_seconds(argument: str, seconds: float) -> float:
-    if not isinstance(seconds, int | float) or not 0 <= seconds <= DELAY_S_MAX:
-        raise BadRequest(f"{argument} must be a number of seconds from 0 to {DELAY_S_MAX}, got {seconds!r}")
-    return seconds

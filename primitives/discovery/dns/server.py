@@ -28,7 +28,7 @@ from quorate.clock import LoopTiming, Timing, sleep
 from quorate.cluster.client import Client
 from quorate.cluster.wire.tcp import join_address, split_address
 from quorate.errors import BadRequest, QuorateError
-from quorate.inputs.arguments import check_instance, check_numbers
+from quorate.inputs.arguments import check_instance, check_integer, check_number
 from quorate.logs import application_logger
 from quorate.platforms import ignore_undeliverable_datagrams
 from quorate.primitives.backends.interface import Backend
@@ -96,6 +96,8 @@ class DnsServer:
         stale_nodes_max: float = 300,
         rng: Random | None = None,
     ) -> None:
+        check_instance("domain", domain, str, "a string")
+        check_instance("listen", listen, str, "a string")
         try:
             self._host, self._port = split_address(listen)
         except ValueError as error:
@@ -106,17 +108,12 @@ class DnsServer:
             raise BadRequest(f"domain must be a DNS name, got {domain!r:.80}: {error}") from None
         if ip_of(self._host) is None:
             raise BadRequest(f"`listen` must use an IP address rather than a host name, got {listen}")
-        check_numbers(ttl=ttl, stale_max=stale_max, stale_nodes_max=stale_nodes_max)
+        check_integer(ttl, "ttl")
         check_instance("ttls", ttls, Mapping | None, "a mapping from service names to seconds")
-        for each in (ttl, *(ttls or {}).values()):
-            check_instance("ttl and every value in ttls", each, int, "an integer")
-        if ttl < 0:
-            raise BadRequest(f"ttl must be at least 0, got {ttl}")
-        if min((ttls or {}).values(), default=0) < 0:
-            raise BadRequest(f"every value in ttls must be at least 0, got {ttls!r:.80}")
-        for argument, seconds in (("stale_max", stale_max), ("stale_nodes_max", stale_nodes_max)):
-            if seconds < STALE_S:
-                raise BadRequest(f"{argument} must be at least {STALE_S:g} s, got {seconds}")
+        for each in (ttls or {}).values():
+            check_integer(each, "every value in ttls")
+        check_number(stale_max, "stale_max", minimum=STALE_S)
+        check_number(stale_nodes_max, "stale_nodes_max", minimum=STALE_S)
         self._ttl, self._ttls = ttl, ttls or {}
         self._stale_max, self._stale_nodes_max = stale_max, stale_nodes_max
         self._on = on

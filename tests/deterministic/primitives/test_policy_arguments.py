@@ -1,12 +1,11 @@
-"""Limiters, policies, balancers, discovery and gossip refuse a wrong argument or warn about it, and their results do not mislead."""
+"""Limiters, policies, balancers, discovery and gossip refuse a wrong argument, and their results do not mislead."""
 
 import asyncio
 import inspect
 import re
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from copy import deepcopy
 from math import inf, nan
-from unittest import TestCase
 from uuid import UUID
 
 import pytest
@@ -21,8 +20,6 @@ from quorate import (
     InMemoryBackend,
     Instance,
     RateLimiter,
-    Uncertain,
-    logs,
 )
 from quorate.primitives.discovery.registration import check_of
 
@@ -80,16 +77,8 @@ def create(name: str, /, **arguments: object):
     return kind(**REQUIRED[name] | backend | arguments)
 
 
-@contextmanager
-def warns(text):
-    logs._warned.clear()
-    with TestCase().assertLogs("quorate", "WARNING") as logged:
-        yield
-    assert text in " ".join(logged.output)
-
-
 @pytest.mark.parametrize("name", REQUIRED)
-def test_no_wrong_argument_is_accepted_silently(name: str, caplog) -> None:
+def test_no_wrong_argument_is_accepted(name: str) -> None:
     create(name)
     wrong = list(WRONG_BY_NAME.get(name, {}).items())
     for argument, parameter in inspect.signature(getattr(quorate, name)).parameters.items():
@@ -98,35 +87,23 @@ def test_no_wrong_argument_is_accepted_silently(name: str, caplog) -> None:
                 wrong += [(argument, value) for value in values]
     accepted = []
     for argument, value in wrong:
-        logs._warned.clear()
-        caplog.clear()
         with suppress(BadRequest):
             create(name, **{argument: value})
-            if not caplog.records:
-                accepted.append((argument, value))
+            accepted.append((argument, value))
 
     assert wrong
     assert [] == accepted
 
 
-@pytest.mark.parametrize("word", ["false", "flase"])
-def test_a_string_does_not_make_a_call_idempotent(word: str) -> None:
-    def pay() -> None:
-        raise Uncertain("no response")
-
-    with warns("treated as False"), pytest.raises(Uncertain, match="attempt 1 of 3"):
-        quorate.retry(idempotent=word, clock=quorate.ManualClock())(pay)()
+@pytest.mark.parametrize(("result", "is_healthy"), [(None, True), (True, True), (3, True), (False, False), (0, False), ([], False)])
+async def test_a_health_check_fails_if_its_result_is_false(result, is_healthy) -> None:
+    assert is_healthy == await check_of(lambda: result)()
 
 
-async def test_other_tolerated_values_have_their_obvious_meaning() -> None:
-    breaker = CircuitBreaker(minimum=1)
-    with warns("exception instance"), breaker.call() as call:
-        call.fail("HTTP 500")
-    assert "open" == breaker.state
-    with warns("one tag"):
-        assert ("v2",) == Instance("a:1", tags="v2").tags
-    with warns("return False"):
-        assert await check_of(int)()
+@pytest.mark.parametrize("make", [lambda: Instance("a:1", tags="v2"), lambda: CircuitBreaker().call().fail("HTTP 500")])
+def test_a_string_is_not_converted(make) -> None:
+    with pytest.raises(BadRequest, match="must be"):
+        make()
 
 
 def test_a_balancer_accepts_an_instance_in_place_of_its_address() -> None:
@@ -179,10 +156,3 @@ async def test_a_forked_worker_inherits_neither_a_subset_nor_reserved_quota() ->
 
     assert subset != set(balancer._members)
     assert limiter._quota.take_reserved("", 1) is None
-
-
-def test_a_string_neither_allows_plaintext_nor_disables_exactly_once_writes() -> None:
-    with warns("accepts_plain"):
-        assert quorate.Credentials(accepts_plain="false").accepts_plain is False
-    with warns("exactly_once"):
-        assert quorate.connect("127.0.0.1:1", exactly_once="ture")._shared.exactly_once

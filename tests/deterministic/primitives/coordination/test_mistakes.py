@@ -1,4 +1,4 @@
-"""A wrong argument is refused where it is given, or is warned about and treated safely. Lock names can refer to a call's arguments."""
+"""A wrong argument is refused where it is given. Lock names can refer to a call's arguments."""
 
 import asyncio
 import inspect
@@ -24,7 +24,7 @@ from quorate import (
     connect,
     logs,
 )
-from quorate.cluster.client.transaction import exists, get
+from quorate.cluster.client.transaction import delete_range, exists, get
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 
 
@@ -44,6 +44,7 @@ def on():
         (lambda on: Lock("a", on=on, ttl="10"), "ttl"),
         (lambda on: Lock("a", on=on, timeout=-1), "timeout"),
         (lambda on: Lock("a", on=on, owner="me"), "owner"),
+        (lambda on: Lock("a", on=on, on_loss="Cancel"), "on_loss must be one of cancel, event"),
         (lambda on: Lock.all(("a", "b"), on=on), "separate argument"),
         (lambda on: Lock.all("a", on=on, timeout=float("nan")), "timeout"),
         (lambda on: Lock("{a}", on=on)(lambda a: None), "synchronous"),
@@ -59,28 +60,18 @@ def test_a_wrong_argument_is_refused_at_the_declaration(on, declare, message):
         declare(on)
 
 
-@pytest.mark.parametrize("word", ["Cancel", "raise", None, print])
-async def test_a_mistyped_on_loss_still_cancels_the_block(on, word, caplog):
-    with pytest.raises(LockLost):
-        async with Lock("a", on=on, on_loss=word) as grant:
-            assert not grant.lost
-            on.expire_leases()
-            await asyncio.sleep(1)
-    assert grant.lost and "on_loss must be" in caplog.text
-
-
 async def test_semaphores_that_disagree_about_their_permits_are_reported(on, caplog):
     async with Semaphore("a", permits=1, on=on), Semaphore("a", permits=5, on=on):
         assert "permits=1 and permits=5" in caplog.text
 
 
 async def test_zero_is_an_idempotency_key(on):
-    for id in (0, 0, None, None):
+    for id in (0, "0", "", ""):
         await Queue("a", on=on).put("job", id=id)
     assert 3 == await Queue("a", on=on).size()
 
 
-def test_a_result_is_false_if_nothing_happened_or_was_found(on, caplog):
+def test_a_result_is_false_if_nothing_happened_or_was_found(on):
     async def truths(client):
         checked = await client.transaction([exists("a")], [get("a")], [get("a")])
         swapped = await client.compare_and_swap("a", expected="1", value="2")
@@ -89,7 +80,8 @@ def test_a_result_is_false_if_nothing_happened_or_was_found(on, caplog):
     async def scenario(client):
         with pytest.raises(BadRequest, match="consistency"):
             await client.get("a", consistency="local")
-        assert client.txn() and "has not run" in caplog.text
+        with pytest.raises(TypeError, match="has not run"):
+            bool(client.txn())
         await client.put("a", "1")
         return await truths(client), await truths(client)
 
@@ -100,7 +92,7 @@ def test_a_result_is_false_if_nothing_happened_or_was_found(on, caplog):
 
 @pytest.mark.parametrize(
     ("template", "name"),
-    [("a/{order.id}", "a/7"), ("{shard:03}/{options[extra][k]}", "001/v"), ("{tag}:{shard}:{1}", "{tag}:1:{1}")],
+    [("a/{order.id}", "a/7"), ("{shard:03}/{options[extra][k]}", "001/v"), ("{shard}:{1}", "1:{1}")],
 )
 async def test_a_decorator_computes_the_name_from_the_arguments(on, template, name):
     @Lock(template, on=on)
@@ -132,12 +124,13 @@ async def test_a_name_that_would_not_identify_the_argument_is_refused(on, templa
         await work(object())
 
 
-async def test_a_placeholder_that_is_not_replaced_is_reported(on, caplog):
-    @Lock("a/{acount}", on=on)
+async def test_a_placeholder_that_would_not_be_replaced_is_refused(on):
     async def work(account): ...
 
-    async with Lock("a/{user}", on=on):
-        assert ["{acount}", "{user}"] == [message.split()[0] for message in caplog.messages]
+    with pytest.raises(BadRequest, match=r"^\{acount\} .* f-string"):
+        Lock("a/{acount}", on=on)(work)
+    with pytest.raises(BadRequest, match=r"^\{account\} .* f-string"):
+        await Lock("a/{account}", on=on).acquire()
 
 
 async def test_a_name_is_never_computed_from_a_shifted_argument(on):
@@ -156,11 +149,16 @@ async def test_a_name_is_never_computed_from_a_shifted_argument(on):
 
 
 @pytest.mark.parametrize("condition", [exists("a"), exists(prefix="a")])
-async def test_conditions_that_are_joined_with_and_are_reported(on, condition, caplog):
+async def test_conditions_cannot_be_joined_with_and(on, condition):
     assert not await on.store.transaction([condition, exists("b")], [])
-    assert [] == caplog.messages
-    await on.store.transaction([condition and exists("b")], [])
-    assert "when(a, b)" in caplog.text
+    with pytest.raises(TypeError, match=r"when\(a, b\)"):
+        _ = condition and exists("b")
+
+
+@pytest.mark.parametrize("bounds", [{}, {"prefix": None}, {"start": "", "end": ""}])
+def test_a_deletion_without_bounds_is_refused(bounds):
+    with pytest.raises(BadRequest, match='use the prefix ""'):
+        delete_range(**bounds)
 
 
 async def test_a_default_that_could_hide_a_shifted_argument_is_reported(on, caplog):
@@ -185,7 +183,7 @@ async def test_a_default_that_could_hide_a_shifted_argument_is_reported(on, capl
         (lambda on: connect("localhost:1", session_ttl=0), "session_ttl"),
         (lambda on: Queue("a", on=on).get(timeout=-1), "timeout"),
         (lambda on: Queue("a", on=on).drop(0), "numbers"),
-        (lambda on: Counter("a", on=on).add(1.5), "the amount"),
+        (lambda on: Counter("a", on=on).add(1.5), "amount"),
     ],
 )
 async def test_an_error_names_the_argument(on, call, argument):

@@ -29,7 +29,7 @@ class Logged(NamedTuple):
 GID, URL = "0" * 32, "sqlite+aiosqlite:///shop.db"
 NAME, KEY, BOUND = ("a", None, 7, "", ["a"], "a" * 300), ("a", None, 7, ""), ("", None, 7)
 FLAG, FUNCTION, SESSION = (False, Logged("false")), (print, "print", 7), ("the session", None, "orders")
-BROKER = ("broker.invalid", 7, b"a", Logged(None), Logged(""))
+BROKER = ("broker.invalid", 7, b"a", None, "")
 SEND = {"topic": NAME, "body": (1, {1}), "key": ("", 7, None), "id": ("", 7, "a" * 101, Logged(0))}
 VOTE = {"header": ("the header", 7, GID.encode()), "service": ("stock", None, 7)}
 DECLARING: dict[str, dict[str, tuple]] = {
@@ -48,7 +48,7 @@ DECLARING: dict[str, dict[str, tuple]] = {
     "Database.action": {"function": FUNCTION},
     "Database.outbox": {
         "publisher": (*FUNCTION, transactions.Kafka, sync.Publisher),
-        "attempts": (1, 0, nan, "3", Logged(True)),
+        "attempts": (1, 0, nan, "3", True),
         "lease": (1, 0, nan, inf, "1"),
         "backoff": (1, -1, nan, None),
     },
@@ -60,14 +60,14 @@ DECLARING: dict[str, dict[str, tuple]] = {
     "Kafka": {"servers": ("broker.invalid", None, ["a"]), "settings": (None, "acks=all", {"acks": 0})},
     "RabbitMQ": {"url": BROKER, "exchange": ("", 7)},
     "RedisStreams": {"url": BROKER, "length": (None, 0, -1, nan, True, "100")},
-    "TransactionMiddleware": {"app": FUNCTION, "coordinator": ("the coordinator", Logged(None), Logged("host:7001"))},
+    "TransactionMiddleware": {"app": FUNCTION, "coordinator": ("the coordinator", None, "host:7001")},
     "alembic_filter": {"include_name": (None, "orders", 7)},
     "allow_writes": {"using": (None, False, ["a"])},
 }
 """For each argument, a valid value and then the wrong ones."""
 RUNNING: dict[str, dict[str, tuple]] = {
     "Coordinator.begin": {
-        "timeout": (1, nan, "1", None, Logged(-1), Logged(True)),
+        "timeout": (1, nan, "1", None, Logged(-1), True),
         "phases": (2, 1, "3"),
         "label": (None, "", 7),
         "on_event": (None, 7, asyncio.sleep),
@@ -81,14 +81,14 @@ RUNNING: dict[str, dict[str, tuple]] = {
     "Transaction.record_vote": VOTE,
     "JoinedTransaction.record_vote": VOTE,
     "Transaction.send": SEND,
-    "TopicMessage.nack": {"delay": (None, nan, inf, "1", Logged(True)), "reason": ("", None, OSError())},
+    "TopicMessage.nack": {"delay": (None, nan, inf, "1", True), "reason": ("", None, OSError())},
     "Keys.get": {"key": KEY},
     "Keys.delete": {"key": KEY},
     "Keys.put": {"key": KEY, "value": ("", 7, Logged(None)), "lease": (0, -1, 1.5, "1"), "keep_lease": FLAG},
     "Keys.range": {"start": BOUND, "end": BOUND, "prefix": (None, 7), "limit": (0, -1, nan, "1"), "descending": FLAG},
     "Keys.delete_range": {"start": ("", 7), "end": ("", 7), "prefix": ("", 7, Logged(None))},
     "Keys.compare_and_swap": {"key": KEY, "expected": (None, nan, Logged(True)), "value": ("", 7)},
-    "Database.is_first_delivery": {"session": SESSION, "consumer": NAME, "message_id": (*NAME, Logged(b"a"))},
+    "Database.is_first_delivery": {"session": SESSION, "consumer": NAME, "message_id": (*NAME, b"a")},
     "Outbox.send": {
         "session": SESSION,
         "topic": NAME,
@@ -280,14 +280,7 @@ def test_each_wrong_value_for_a_durable_saga_is_refused(api: Any, tmp_path: Path
     assert [] == surprises
 
 
-def test_an_outcome_in_a_condition_and_a_second_handler_are_logged_once(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(logs, "_warned", set())
-    step = transactions.Coordinator(service="shop").action(print)
-    for outcome in Outcome:
-        assert outcome
-        step.cancel(print)
-
-    [condition, handler] = caplog.messages
-    assert "is Outcome.COMMITTED" in condition and "already has a cancel handler" in handler
+@pytest.mark.parametrize("outcome", Outcome)
+def test_an_outcome_cannot_be_used_as_a_condition(outcome: Outcome) -> None:
+    with pytest.raises(TypeError, match=r"is Outcome\.COMMITTED"):
+        bool(outcome)
