@@ -35,6 +35,8 @@ class Command(IntEnum):
     CLAIM_LIMITED_RUN = 20
     SEND_SIGNAL = 21
     REPORT_RESULT = 22
+    START_RUN_ONCE = 23
+    RELAY_SIGNAL = 24
 
 
 BATCH_PREFIX = bytes((0x92, Command.BATCH))

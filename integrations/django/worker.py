@@ -23,7 +23,7 @@ from quorate.transactions.client.recovery import CLEANUP_INTERVAL_S
 from quorate.transactions.outbox.inbox import REMOVED_MAX, remove_old_deliveries
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.publisher import Publish, Publisher
-from quorate.transactions.outbox.sagas import without_coordinator
+from quorate.transactions.outbox.sagas import relay_signals, without_coordinator
 from quorate.transactions.sagas.registry import SagaRegistry
 from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 from quorate.transactions.sql.connections import Connections
@@ -89,6 +89,8 @@ async def _serving(
         running.push_async_callback(outbox.stop)
         if sagas is not None and sagas.functions:
             await running.enter_async_context(outbox._relaying_sagas())
+            sagas.outboxes[alias] = partial(relay_signals, outbox._store)
+            running.callback(sagas.outboxes.pop, alias, None)
         relays[alias] = partial(asyncio.get_running_loop().call_soon_threadsafe, outbox._wake)
         running.callback(relays.pop, alias, None)
         running.push_async_callback(cancel_all, asyncio.create_task(_clean_inbox(own)))

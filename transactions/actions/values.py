@@ -3,8 +3,8 @@
 A value that consists only of msgpack's own types is stored as plain msgpack. Any other value is stored as `TYPED` followed by a msgpack
 tree, in which every array starts with the name of its kind.
 
-Invariant: decoding imports no module and calls no function that the data names. A class is looked up among the imported modules, must be of
-the recorded kind, and is instantiated without its `__init__` unless it is a pydantic URL.
+Invariant: decoding imports no module that the program has not named in a `lazy import`, and calls no function that the data names. A class
+must be of the recorded kind, and is instantiated without its `__init__` unless it is a pydantic URL.
 """
 
 import dataclasses
@@ -16,9 +16,12 @@ from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import cached_property, lru_cache, reduce
+from importlib import import_module
 from inspect import getattr_static
+from itertools import accumulate
 from operator import or_
 from pathlib import PurePath
+from types import LazyImportType
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -122,10 +125,13 @@ def _warn_once(action: str, reason: str) -> None:
     )
 
 
-def unpack_value(data: bytes) -> Any:
-    """Decodes the result of `pack_value`. Raises BadRequest if this process lacks one of its classes, or has an incompatible version."""
+def unpack_value(data: bytes, *, is_exact: bool = False) -> Any:
+    """Decodes the result of `pack_value`. Raises BadRequest if this process lacks one of its classes, or has an incompatible version.
+
+    Unless `is_exact` is set, a built-in type stands in for a missing subclass of that type.
+    """
     try:
-        return _decode(unpackb(data[1:])) if data.startswith(TYPED) else unpackb(data, strict_map_key=False)
+        return _decode(unpackb(data[1:]), is_exact) if data.startswith(TYPED) else unpackb(data, strict_map_key=False)
     except Exception as error:
         raise BadRequest(f"a value in the log cannot be decoded in this process: {str(error) or type(error).__name__}") from error
 
@@ -270,13 +276,13 @@ def _encode_member(member: Enum, plain: object) -> object:
     return ["enum", _reference(type(member)), plain, *((None, *names) if is_named else (_encode(member.value),))]
 
 
-def _decode(node: Any) -> Any:
+def _decode(node: Any, is_exact: bool = False) -> Any:
     if not isinstance(node, list):
         return node
     kind, *parts = node
     if kind in CLASS_KINDS:
-        return _decode_instance(kind, parts[0], *map(_decode, parts[1:]))
-    values = [_decode(part) for part in parts]
+        return _decode_instance(kind, parts[0], *(_decode(part, is_exact) for part in parts[1:]), is_exact=is_exact)
+    values = [_decode(part, is_exact) for part in parts]
     if kind in COLLECTIONS:
         return COLLECTIONS[kind](values)
     if kind not in CONSTRUCTORS:
@@ -284,9 +290,9 @@ def _decode(node: Any) -> Any:
     return CONSTRUCTORS[kind](*values)
 
 
-def _decode_instance(kind: str, reference: list[Any], *parts: Any) -> object:
+def _decode_instance(kind: str, reference: list[Any], *parts: Any, is_exact: bool) -> object:
     cls, name = _find(*reference), ".".join(reference[:2])
-    if cls is None and kind in ("enum", "namedtuple", "subclass", "multidict") and parts[0] is not None:
+    if cls is None and not is_exact and kind in ("enum", "namedtuple", "subclass", "multidict") and parts[0] is not None:
         # Handlers that were written for the built-in type work in a process that never imports the subclass.
         application_logger().warning("a class is not imported, so a handler receives a value of its built-in type", name=name)
         return parts[0]
@@ -404,7 +410,16 @@ def _reference(cls: type) -> tuple[str, str, bool]:
 
 
 def _find(module: str, name: str, was_main: bool) -> type | None:
+    finish_lazy_import(module)
     return next((cls for each in _module_names(module, name, was_main) if (cls := _imported(each, name)) is not None), None)
+
+
+def finish_lazy_import(module: str) -> None:
+    """Loads a module, or the packages that contain it, if the program has imported them lazily and has not used them yet."""
+    for name in accumulate(module.split("."), "{}.{}".format):
+        if name not in sys.modules and name in sys.lazy_modules:
+            with suppress(ImportError):  # The caller reports the class as missing.
+                import_module(name)
 
 
 def _module_names(module: str, name: str, was_main: bool) -> Iterator[str]:
@@ -431,4 +446,6 @@ def _imported(module: str, name: str) -> Any:
     found: object = sys.modules.get(module)
     for part in name.split("."):
         found = getattr_static(found, part, None)
+        if type(found) is LazyImportType:
+            found = found.resolve()
     return found if issubclass(type(found), type) else None

@@ -20,7 +20,7 @@ from quorate.tasks import BackgroundTasks
 from quorate.transactions.commands import AlreadyDecided, ShowResult
 from quorate.transactions.errors import error_text
 from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
-from quorate.transactions.records import Branch, BranchState, Mode, State
+from quorate.transactions.records import UNREPORTED_RESULT, Branch, BranchState, Mode, State
 
 BACKOFF_S = Backoff(1.0, 5.0)
 """The delays between checks. Most steps are finished during the first delay, and then cost no query."""
@@ -52,6 +52,7 @@ class LateSteps:
         """The unfinished repeats, by the gid of the original transaction."""
         self._given_up: dict[tuple[str, str], Callable[[], Awaitable[bool]]] = {}
         self._tasks = BackgroundTasks()
+        self._lingering: list[asyncio.Task[None]] = []
 
     def __contains__(self, gid: str) -> bool:
         return bool(self._steps.get(gid)) or gid in self._repeats
@@ -66,6 +67,15 @@ class LateSteps:
     def also_check(self, gid: str, branch: str, is_given_up: Callable[[], Awaitable[bool]]) -> None:
         """Adds a test for a watched step. A durable saga can compensate a failed step without rolling back."""
         self._given_up[gid, branch] = is_given_up
+
+    def wait_for(self, task: asyncio.Task[None]) -> None:
+        """Makes `close` wait for a task that lasts as long as steps are running in threads, because they may have to be compensated."""
+        self._lingering = [*(each for each in self._lingering if not each.done()), task]
+
+    def with_result(self, gid: str, branch: Branch) -> Branch:
+        """Adds the result of a step that has ended here too late for the log."""
+        late = self._steps.get(gid, {}).get(branch.id)
+        return branch._replace(details=late.details) if late is not None and branch.details == UNREPORTED_RESULT else branch
 
     def on_finished(self, gid: str, branch: str) -> None:
         if gid in self._steps:
@@ -161,7 +171,10 @@ class LateSteps:
         )
 
     async def close(self) -> None:
-        """Gives the remaining steps one more check, and logs those that are left."""
+        """Waits for the steps that are still running, gives the remaining steps one more check, and logs those that are left."""
+        if lingering := [task for task in self._lingering if not task.done()]:
+            application_logger().warning("the Coordinator closes when the threads of its steps have ended")
+            await asyncio.gather(*lingering)
         if self._repeats or any(self._steps.values()):
             with suppress(TimeoutError):
                 async with asyncio.timeout(BACKOFF_S.first + CALL_TIMEOUT_S):

@@ -196,6 +196,7 @@ class Participants:
         again later.
         """
         id = BranchId(coordinator, gid, branch.id)
+        branch = self.late_steps.with_result(gid, branch)
         self.finishing.add(id)
         try:
             if not is_own:

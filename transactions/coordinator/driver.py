@@ -131,6 +131,8 @@ class PhaseTwoDriver:
     def __init__(self, machine: CoordinatorMachine, now_ms: int) -> None:
         self.workers: dict[str, ConnectedWorker] = {}
         self.machine = machine
+        self.is_lingering: Callable[[str], bool] = lambda gid: False
+        """Returns True if a step of a durable saga's run is still running in a thread, which a compensation must not overtake."""
         self._began_ms = now_ms
         self._attempts: dict[str, dict[str, RetryState]] = {}
         """The retry state of the open branches of decided transactions, by gid and branch."""
@@ -248,7 +250,7 @@ class PhaseTwoDriver:
                     due.expired.append(Expiry(transaction.gid, "" if transaction.deadline_ms <= unix_ms else OVERDUE))
                 elif transaction.worker and caller is None and self._had_time(transaction, now_ms, unix_ms):
                     due.expired.append(Expiry(transaction.gid, transaction.worker))
-            else:
+            elif transaction.state == State.COMMITTED or not self.is_lingering(gid):
                 is_done_by_caller = caller is not None and caller.lost_ms is None and abs(unix_ms - transaction.decided_ms) < GRACE_MS
                 self._carry_out(transaction, now_ms, due, candidates, spared=transaction.worker if is_done_by_caller else "")
         del due.expired[EXPIRED_MAX:]

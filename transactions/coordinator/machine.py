@@ -51,7 +51,7 @@ from quorate.transactions.encoding import (
     slices,
 )
 from quorate.transactions.records import KEYS_MAX, TransactionRecord, pack, unscoped
-from quorate.transactions.sagas.commands import GetRun, ListRuns, RunCommand, RunQuery, Runs, WorkflowCommand
+from quorate.transactions.sagas.commands import GetRun, ListRuns, RunCommand, RunQuery, Runs, StrictCommand, WorkflowCommand
 from quorate.transactions.sagas.records import SAGA_VERSION, STRICT_VERSION, WORKFLOW_VERSION, Run
 
 LIST_ITEMS_MAX, LIST_BYTES_MAX = 1_000, 2 << 20
@@ -67,9 +67,9 @@ CHUNK_BYTES = 1 << 20
 
 If the transactions have large arguments, an unsplit slice could take most of a node's memory.
 """
-SNAPSHOT_VERSION = 5
-"""The latest snapshot format. Format 2 added row locks, format 3 the clock, labels and idempotency keys, format 4 durable sagas, and
-format 5 their steps and fields of `WORKFLOW_VERSION`.
+SNAPSHOT_VERSION = 6
+"""The latest snapshot format. Format 2 added row locks, format 3 the clock, labels and idempotency keys, format 4 durable sagas,
+format 5 their steps and fields of `WORKFLOW_VERSION`, and format 6 their digests and fields of `STRICT_VERSION`.
 
 The oldest format that can hold the state is written, so that older releases can read the snapshot until an upgrade is finished.
 """
@@ -90,6 +90,7 @@ _VERSIONS: Mapping[int, int] = {
     **dict.fromkeys((Command.START, Command.STORE_RESULT), CLOCK_VERSION),
     **dict.fromkeys(by_tag(RunCommand), SAGA_VERSION),
     **dict.fromkeys(by_tag(WorkflowCommand), WORKFLOW_VERSION),
+    **dict.fromkeys(by_tag(StrictCommand), STRICT_VERSION),
 }
 _COMMANDS: Mapping[int | None, Mapping[int, type[AnyCommand | RunCommand]]] = {
     version: {tag: kind for tag, kind in by_tag(AnyCommand | RunCommand).items() if version is None or _VERSIONS.get(tag, 0) <= version}
@@ -101,7 +102,7 @@ _QUERIES: Mapping[int, type[AnyQuery | RunQuery]] = by_tag(AnyQuery | RunQuery)
 
 
 class SnapshotHeader(NamedTuple):
-    """The header record of a snapshot. Slices of transactions, outcomes, row locks, labels, idempotency keys and runs follow."""
+    """The header record of a snapshot. Slices of transactions, outcomes, row locks, labels, idempotency keys, runs and digests follow."""
 
     version: int
     id: str
@@ -116,10 +117,14 @@ class SnapshotHeader(NamedTuple):
     key_count: int = 0
     run_count: int = 0
     """The number of runs of durable sagas. Format 3 ends before this field."""
+    digest_bytes: int = 0
+    """The size of the digests of starts and signals. Format 5 ends before this field."""
 
     def in_oldest_format(self) -> tuple[object, ...]:
+        if self.version == SNAPSHOT_VERSION:
+            return self
         if self.clock_row:
-            return self if self.run_count else self._replace(version=3)[:9]
+            return self[:10] if self.run_count else self._replace(version=3)[:9]
         return self._replace(version=2)[:6] if self.locking_branch_count else self._replace(version=1)[:5]
 
 
@@ -261,7 +266,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
         try:
             row = unpackb(command[STAMP.size :])
             tag = (row[-1] if row[0] == Command.START else row)[0]
-            return tag in (Command.BEGIN, Command.LOCK, Command.START_RUN) or self.space.is_needed(self.runs, row)
+            return tag in (Command.BEGIN, Command.LOCK, Command.START_RUN, Command.START_RUN_ONCE) or self.space.is_needed(self.runs, row)
         except (*MALFORMED, LookupError, Refusal):
             return True
 
@@ -269,7 +274,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
         """Returns the memory in use. Retained transaction outcomes are excluded, because their number is bounded and users cannot delete
         them to free space.
         """
-        indexes_bytes = ROW_LOCK_BYTES * len(self.locks) + KEY_BYTES * len(self.idempotency_keys)
+        indexes_bytes = ROW_LOCK_BYTES * len(self.locks) + KEY_BYTES * len(self.idempotency_keys) + self.runs.digests.memory_bytes
         return MemoryUse(self._unfinished_bytes + self.runs.memory_bytes + indexes_bytes)
 
     # Queries
@@ -326,11 +331,12 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
     def freeze(self) -> Callable[[], Iterator[bytes]]:
         id, unfinished, outcomes, locks = self.id, list(self.unfinished.values()), self.outcomes.copy(), self.locks.copy()
         keys, runs = self.idempotency_keys.copy(), list(self.runs)
-        version = SNAPSHOT_VERSION if self.runs.has_workflows else SNAPSHOT_VERSION - 1
+        digests, digest_bytes = list(self.runs.digests.rows()), self.runs.digests.memory_bytes
+        version = SNAPSHOT_VERSION if self.runs.is_strict else 5 if self.runs.has_workflows else 4
 
         def encode() -> Iterator[bytes]:
             counts = len(unfinished), outcomes.forgotten_ms, len(outcomes), len(locks.branches)
-            header = SnapshotHeader(version, id, *counts, outcomes.clock_row, len(outcomes.labels), len(keys), len(runs))
+            header = SnapshotHeader(version, id, *counts, outcomes.clock_row, len(outcomes.labels), len(keys), len(runs), digest_bytes)
             yield packb(header.in_oldest_format())
             for start in range(0, len(unfinished), SLICE_ITEMS):
                 yield from _packed_in_chunks(unfinished[start : start + SLICE_ITEMS])
@@ -340,6 +346,7 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
             yield from packed_slices(keys.rows(), SLICE_ITEMS)
             for start in range(0, len(runs), SLICE_RUNS):
                 yield from _packed_in_chunks([run.in_oldest_format() for run in runs[start : start + SLICE_RUNS]])
+            yield from map(packb, digests)
 
         return encode
 
@@ -375,10 +382,14 @@ class CoordinatorMachine(SagaDecisions, ExtendedMachine):
             idempotency_keys.extend(next(stream))
             yield
         runs = RunTable()
-        runs.has_workflows = header.version >= SNAPSHOT_VERSION
+        runs.has_workflows = header.version >= 5
+        runs.is_strict = header.version >= 6
         while len(runs) < header.run_count:
             for row in next(stream):
                 runs.put(Run.from_row(row))
+            yield
+        while runs.digests.memory_bytes < header.digest_bytes:
+            runs.digests.extend(*next(stream))
             yield
         self.id, self.unfinished, self.outcomes, self.locks, self.runs = header.id, unfinished, outcomes, locks, runs
         self._unfinished_bytes, self.idempotency_keys, self._releases = unfinished_bytes, idempotency_keys, []

@@ -114,7 +114,7 @@ class TransactionsService(Service):
             "transactions_retry": Method(self._retry, (str, str), PARTICIPANT),
             "transactions_reassign": Method(self._reassign, (list, str, str), PARTICIPANT),
             "transactions_settled": Method(self._settled, (str, int), PARTICIPANT),
-            "transactions_poll_runs": Method(self._poll_runs, (str, str, int, str), PARTICIPANT),
+            "transactions_poll_runs": Method(self._poll_runs, (str, str, int, str), PARTICIPANT + READER),
             "transactions_watch_run": Method(self._watch_run, (str, str), PARTICIPANT),
             "transactions_sagas": Method(self._summarize_sagas, (), READER),
         }

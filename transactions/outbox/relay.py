@@ -294,7 +294,7 @@ class Relay:
                 # A signal gets further attempts while its start is held back. If this query came last, it could miss a delivered start.
                 if message.key is not None and claimed.attempts >= self._settings.attempts:
                     is_before_start = await self._has_start(message.key)
-                await deliver(self._sagas, message)
+                await deliver(self._sagas, claimed)
         except asyncio.CancelledError:
             self._return(ReturnedMessage(claimed))
             raise

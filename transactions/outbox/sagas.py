@@ -5,9 +5,12 @@ Invariants:
 - Such a message never reaches a publisher. Its stored headers are not a JSON object, so the relay of a release that does not know its topic
   makes it a dead letter.
 - Its body is a command of the coordinator. Those commands are idempotent, so a redelivery has no further effect.
+- A wait does not time out while a worker's outbox has a signal that was written in time (`relay_signals`).
 """
 
-from collections.abc import Callable, Mapping, Sequence
+import asyncio
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from hashlib import sha256
 from typing import Any, get_args
@@ -21,11 +24,12 @@ from quorate.transactions.encoding import MALFORMED, Refusal
 from quorate.transactions.errors import Closed, UnknownRun
 from quorate.transactions.log import unfinished_upgrade
 from quorate.transactions.outbox.message import SIGNAL_TOPIC, START_TOPIC, MessageRejected, OutboxMessage, new_id
+from quorate.transactions.outbox.store import ClaimedMessage, OutboxStore
 from quorate.transactions.records import pack
 from quorate.transactions.sagas.api import Saga, SagaRun
-from quorate.transactions.sagas.commands import SendSignal, SignalRun, StartRun
+from quorate.transactions.sagas.commands import RelaySignal, SendSignal, SignalRun, StartRun
 from quorate.transactions.sagas.log import SagaLog
-from quorate.transactions.sagas.values import decode, is_equal
+from quorate.transactions.sagas.values import decode, fingerprint, is_equal
 
 CONTENT_TYPE = "application/vnd.quorate.command"
 SagaCommand = StartRun | SignalRun | SendSignal
@@ -50,9 +54,9 @@ class SagaMessage(OutboxMessage):
     def body(self) -> object:
         """The run, and either the arguments of the start or the name and value of the signal."""
         if isinstance(command := self.command, StartRun):
-            args, kwargs = decode(command.arguments)
+            args, kwargs = decode(command.arguments, is_exact=False)
             return {"run": command.key, "args": args, "kwargs": kwargs}
-        return {"run": command.run, "name": command.name, "value": decode(command.value)}
+        return {"run": command.run, "name": command.name, "value": decode(command.value, is_exact=False)}
 
 
 def start_message(saga: Saga[..., Any], id: str, args: Sequence[object], kwargs: Mapping[str, object]) -> SagaMessage:
@@ -80,9 +84,27 @@ def without_coordinator() -> SagaLog:
     raise Unavailable("this process has no coordinator for durable sagas")
 
 
-async def deliver(opened: OpenedLog, message: OutboxMessage) -> None:
+def _command_of(claimed: ClaimedMessage) -> SagaCommand:
+    return SagaMessage(claimed.message.id, claimed.message.topic, claimed.message.data).command
+
+
+async def relay_signals(store: OutboxStore, log: SagaLog, run: str, names: Collection[str]) -> None:
+    """Delivers a run's signals without waiting for a relay, which later repeats them and deals with those that are refused."""
+    after_seq, is_full = 0, False
+    while signals := await store.signals(run, after_seq=after_seq):
+        after_seq = signals[-1].seq
+        for each in signals:
+            try:
+                with suppress(Closed, BadRequest, MessageRejected):
+                    if not is_full or getattr(_command_of(each), "name", "") in names:
+                        await deliver(lambda: log, each)
+            except Overloaded:  # The others keep their order. A signal that the run waits for needs no room.
+                is_full = True
+
+
+async def deliver(opened: OpenedLog, claimed: ClaimedMessage) -> None:
     """Sends a start or a signal to the coordinator. Raises Unavailable unless the failure is caused by the message or by its run."""
-    command = SagaMessage(message.id, message.topic, message.data).command
+    command = _command_of(claimed)
     try:
         log = opened()
     except QuorateError:
@@ -90,7 +112,11 @@ async def deliver(opened: OpenedLog, message: OutboxMessage) -> None:
     try:
         if isinstance(command, StartRun):
             command.gid = log.log.new_gid()
-            await log.write(command)
+            await log.start(command, fingerprint(command))
+        elif log.is_strict:
+            written_ms = log.log.now_ms() - round((asyncio.get_running_loop().time() - claimed.written_at) * 1000)
+            id = command.id if isinstance(command, SendSignal) else ""
+            await log.signal(RelaySignal(command.run, command.name, command.value, id, written_ms), is_equal)
         else:
             await log.signal(command, is_equal)
     except Closed, UnknownRun:

@@ -29,7 +29,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, QuorateError
 from quorate.text import storable
-from quorate.transactions.outbox.message import SAGA_TOPICS, START_TOPIC, OutboxMessage, decode_headers, encode_headers
+from quorate.transactions.outbox.message import SAGA_TOPICS, SIGNAL_TOPIC, START_TOPIC, OutboxMessage, decode_headers, encode_headers
 from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import (
     CLAIMS,
@@ -63,6 +63,8 @@ RETURNED_MAX = 64
 
 MySQL's drivers need a round trip for each. A transaction that exceeds its timeout for that reason would do so in every retry.
 """
+SIGNALS_MAX = 64
+"""The maximum number of one run's signals that are read at once. They can take 4 MiB."""
 ERROR_LENGTH_MAX = 500
 HOST_LENGTH_MAX = 64
 MYSQL_HEADERS_BYTES_MAX = 65_535
@@ -89,6 +91,8 @@ class ClaimedMessage:
     is_abandoned: bool = False
     """True if the relay that previously claimed the message never recorded a result."""
     has_valid_headers: bool = True
+    written_at: float = 0.0
+    """The time at which the message was written, on the event loop's clock."""
 
 
 @dataclass(frozen=True)
@@ -113,6 +117,7 @@ class OutboxStore:
         self._now = now_ms(connections.dialect)
         # The statements are built once, because building one takes as long as running it.
         self.insert = insert(OUTBOX).values(created_at=self._now, due_at=self._now + bindparam("delay_ms"))
+        self._select_messages = select(OUTBOX, (self._now - OUTBOX.c.created_at).label("age_ms"))
         self._select_due = cache(self._due)
         self._select_any = select(
             select(OUTBOX.c.seq).where(*self._is_own).limit(1).scalar_subquery().label("seq"),
@@ -208,6 +213,13 @@ class OutboxStore:
         async with self._connections.control() as connection:
             return await connection.scalar(found) is not None
 
+    async def signals(self, run: str, *, after_seq: int) -> list[ClaimedMessage]:
+        """Returns the next signals for a run in order, without claiming them."""
+        columns = OUTBOX.c
+        found = self._select_messages.where(columns.topic == SIGNAL_TOPIC, columns.ordering_key == run, columns.seq > after_seq)
+        async with self.transaction(is_read_only=True) as connection:
+            return [_claimed(row, "") for row in await connection.execute(found.order_by(columns.seq).limit(SIGNALS_MAX))]
+
     async def saga_keys(self) -> list[str | None]:
         """Returns the runs for which signals are waiting in the outbox, and also None if a start is waiting."""
         async with self._connections.control() as connection:
@@ -239,7 +251,7 @@ class OutboxStore:
             place = func.row_number().over(partition_by=examined.topic, order_by=examined.seq)
             free = free.order_by(place, literal_column("rand()" if is_mysql(self._dialect) else "random()"))
         chosen = free.order_by(examined.seq).limit(bindparam("count")).subquery("chosen")
-        return select(OUTBOX).join(chosen, chosen.c.seq == OUTBOX.c.seq).order_by(OUTBOX.c.seq)
+        return self._select_messages.join(chosen, chosen.c.seq == OUTBOX.c.seq).order_by(OUTBOX.c.seq)
 
     def _is_held_back(self, topic: ColumnElement[str], key: ColumnElement[str]) -> ColumnElement[bool]:
         """Returns the SQL condition that is true for a blocked message.
@@ -340,7 +352,8 @@ def outbox_row(database: str, dialect: Dialect, message: OutboxMessage, delay_s:
 def _claimed(row: Row[Any], token: str) -> ClaimedMessage:
     headers = decode_headers(row.headers)
     message = OutboxMessage(row.id, row.topic, bytes(row.body), row.content_type, row.ordering_key, headers or {})
-    return ClaimedMessage(row.seq, token, message, row.attempts + 1, row.lease_token is not None, headers is not None)
+    written_at = asyncio.get_running_loop().time() - float(row.age_ms) / 1000
+    return ClaimedMessage(row.seq, token, message, row.attempts + 1, row.lease_token is not None, headers is not None, written_at)
 
 
 def _returned_row(returned: ReturnedMessage, encoding: str) -> dict[str, object]:

@@ -15,7 +15,7 @@ from quorate.transactions.records import COMMITTED, TIMEOUT_MS_MAX, TIMEOUT_MS_M
 from quorate.transactions.resources import check_name
 from quorate.transactions.sagas.commands import Intervention, SendSignal, SignalRun, StartRun
 from quorate.transactions.sagas.execution import Execution
-from quorate.transactions.sagas.records import DURATION_MS_MAX, RETENTION_MS_MIN, SEPARATOR, RunState, Step, StepKind
+from quorate.transactions.sagas.records import DEFAULT_RETENTION_MS, DURATION_MS_MAX, RETENTION_MS_MIN, SEPARATOR, RunState, Step, StepKind
 from quorate.transactions.sagas.registry import SagaRegistry
 from quorate.transactions.sagas.runner import Declaration
 from quorate.transactions.sagas.status import SagaStatus, status_of
@@ -23,7 +23,7 @@ from quorate.transactions.sagas.values import decode, encode, is_equal, signal_c
 
 DEFAULT_DURATION_S = TIMEOUT_MS_MAX / 1000
 """The default timeout of a run and of a wait, and the longest retention, which is 30 days."""
-RETENTION_S = 86_400.0
+RETENTION_S = DEFAULT_RETENTION_MS / 1000
 
 
 def _seconds(argument: str, value: float, minimum: float = 0, maximum: float = DURATION_MS_MAX / 1000) -> float:
@@ -261,7 +261,7 @@ class SagaRun[T]:
             raise Mixed(f"run {run.key} {cause}: {run.reason or 'an action was not confirmed'}{advice}", gid=run.gid)
         if run.decision != COMMITTED:
             raise RolledBack(f"run {run.key} was rolled back: {run.reason}", gid=run.gid)
-        result: T = decode(run.result)
+        result: T = decode(run.result, is_exact=False)
         return result
 
 
@@ -307,7 +307,7 @@ class Saga[**P, T]:
     async def start(self, id: str, /, *args: P.args, **kwargs: P.kwargs) -> SagaRun[T]:
         """Starts a run, and returns once the cluster has stored it. Any process of the service that calls `run_sagas` can execute it.
 
-        If a run of any version has this id, nothing is started, whatever the arguments, until that run's retention has expired.
+        If a run of any version was started with this id and equal arguments, the call is a repeat, and nothing is started.
 
         Args:
             id: A text that identifies the run, such as "order-7". It has 1 to 100 characters.
@@ -318,6 +318,8 @@ class Saga[**P, T]:
             The handle of the run that has the id.
 
         Raises:
+            Closed: If a run with this id was started with other arguments. Unless the saga sets its `retention`, also if the call
+                repeats the start of a run that has committed, and whose result has expired within the last 35 days.
             BadRequest: If the arguments cannot be stored, 50,000 runs are unfinished, or the call is inside a transaction.
             Overloaded: If the cluster's storage quota is exceeded.
             Uncertain: If the run may have been started. Repeating the call is safe.
@@ -332,7 +334,7 @@ class Saga[**P, T]:
         """Commits the calling run, and starts it again as this version, with an empty journal. Other systems call this continue-as-new.
 
         The new run has the same id, a new transaction and a new timeout. It inherits the unread signals, and still recognizes retries
-        of the last 200 that were read.
+        of the signals that were read in the last week, and of the last 200 however old they are.
 
         Args:
             saga: The `SagaContext` of the calling run, which must belong to a version of this saga.

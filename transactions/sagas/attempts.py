@@ -211,11 +211,10 @@ class ExternalAttempt(ActionAttempt):
         return failure_of(error, earlier_cancellation_count, is_clean=is_clean, is_in_worker=True)
 
     def _give_up(self, reason: str, refusal: BaseException | None = None) -> Step:
-        if refusal is None or self._step.attempt_count or not self._journal.log.has_workflows:
+        if refusal is None or self._step.attempt_count or not self._journal.log.has_workflows or "cancel" not in self._action.handlers:
             return super()._give_up(reason, refusal)
-        # As in a plain saga, the function gets a first refusal that has left a write behind, and a commit must not confirm the step.
-        is_due = self._is_compensable and (self._circumstances.is_handled or "confirm" in self._action.handlers)
-        return self._end(EventKind.GIVE_UP, StepState.FAILED, reason, pack_failure(refusal, needs_compensation=is_due))
+        # As in a plain saga, the function gets a first refusal that has left a write behind, once that write has been compensated.
+        return self._end(EventKind.GIVE_UP, StepState.FAILED, reason, pack_failure(refusal, needs_compensation=True))
 
 
 class CompensationAttempt(ActionAttempt):

@@ -10,6 +10,8 @@ from quorate.transactions.sagas.records import Run
 
 CONCURRENCY_MAX, SAGAS_MAX = 1_000, 1_000
 """The maximum number of runs that one runner executes at once, and of the versions of sagas that it offers. Each poll lists them all."""
+LINGERING = "~"
+"""In a poll, the prefix of a gid whose run the runner has given up while a step is still running in a thread."""
 
 
 class EventKind(IntEnum):
@@ -148,9 +150,18 @@ class StartRun(Request[Started], tag=Command.START_RUN):
     trace: str
     runner: str
 
-    def new_run(self, now_ms: int) -> Run:
+    def new_run(self, now_ms: int, fingerprint: bytes = b"") -> Run:
         times = now_ms, now_ms, now_ms + self.timeout_ms
-        return Run(self.gid, self.key, self.version, self.arguments, self.timeout_ms, self.retention_ms, self.trace, *times)
+        fields = self.gid, self.key, self.version, self.arguments, self.timeout_ms, self.retention_ms, self.trace
+        return Run(*fields, *times, fingerprint=fingerprint)
+
+
+class StartRunOnce(Request[Started | Denied], tag=Command.START_RUN_ONCE):
+    """A `StartRun` that is denied if another start has its key, or if it repeats the start of a run whose retention has expired."""
+
+    fingerprint: bytes
+    start: Sequence[object]
+    """The fields of the `StartRun`."""
 
 
 class ClaimRun(Request[Accepted | Denied], tag=Command.CLAIM_RUN):
@@ -197,7 +208,7 @@ class WakeRuns(Request[Done], tag=Command.WAKE_RUNS):
     wakeups: Sequence[Item[Wakeup]]
 
 
-class SignalRun(Request[Done | Denied | OtherValue | Unknown], tag=Command.SIGNAL_RUN):
+class SignalRun(Request[Done | Denied | Full | OtherValue | Unknown], tag=Command.SIGNAL_RUN):
     run: str
     name: str
     value: bytes
@@ -210,6 +221,17 @@ class SendSignal(Request[Done | Denied | Full | Unknown], tag=Command.SEND_SIGNA
     name: str
     value: bytes
     id: str
+
+
+class RelaySignal(Request[Done | Denied | Full | OtherValue | Unknown], tag=Command.RELAY_SIGNAL):
+    """A signal from an outbox. If it was written before its wait timed out, it replaces a timeout on which the run has not acted yet."""
+
+    run: str
+    name: str
+    value: bytes
+    id: str
+    """Empty if the signal has no ID."""
+    written_ms: int
 
 
 class InterveneInRun(Request[Done | Denied | Unknown], tag=Command.INTERVENE_IN_RUN):
@@ -227,7 +249,10 @@ class ForgetRuns(Request[Forgot], tag=Command.FORGET_RUNS):
 
 WorkflowCommand = ClaimLimitedRun | SendSignal | ReportResult
 """The commands that need `WORKFLOW_VERSION`."""
-RunCommand = StartRun | ClaimRun | AdvanceRun | WakeRuns | SignalRun | InterveneInRun | ForgetRuns | WorkflowCommand
+StrictCommand = StartRunOnce | RelaySignal
+"""The commands that need `STRICT_VERSION`."""
+SignalCommand = SignalRun | SendSignal | RelaySignal
+RunCommand = StartRun | ClaimRun | AdvanceRun | WakeRuns | SignalRun | InterveneInRun | ForgetRuns | WorkflowCommand | StrictCommand
 
 
 # Queries

@@ -8,13 +8,13 @@ Invariants:
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
 from quorate import tracing
-from quorate.errors import BadRequest, Refused, Unavailable, is_application_refusal
+from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, is_application_refusal
 from quorate.interruptions import is_meant_for_program
 from quorate.logs import application_logger
 from quorate.tasks import cancellation_count
@@ -31,11 +31,11 @@ from quorate.transactions.sagas.commands import EventKind, StartRun
 from quorate.transactions.sagas.failures import exception_of, unpack_failure
 from quorate.transactions.sagas.journal import Journal, Suspended
 from quorate.transactions.sagas.log import SagaLog
-from quorate.transactions.sagas.records import RESTARTING, Run, Step, StepKind, StepState
+from quorate.transactions.sagas.records import RESTARTING, SEPARATOR, Run, Step, StepKind, StepState
 from quorate.transactions.sagas.values import decode, encode, is_equal
 
 UNREACHABLE_DELAY_S = 5.0
-"""How long a run waits if its runner has not reached the database of the next action yet."""
+"""How long a run waits if its runner cannot reach the database of the next action, or of an outbox."""
 CANNOT_JOIN = (
     "a durable saga cannot contain `begin()`, sessions, keys, messages, joined services or writes outside actions; use an action of a "
     'database with mode="local", or do this work in a step inside `with detached():`'
@@ -47,12 +47,14 @@ NOT_IN_SEQUENCE = (
 CANCELLED = "an operation was cancelled, which a replay could not repeat; handle timeouts and cancellations inside the step"
 
 SagaFunction = Callable[["Execution", Sequence[object], Mapping[str, object]], Awaitable[object]]
+RelaySignals = Callable[[SagaLog, str, Collection[str]], Awaitable[None]]
+"""Delivers the signals that wait in one outbox for the run with this key, which has waited for these names."""
 
 
 class Execution(ActionHost):
     """One epoch of a run in this process. It is the host of the function and of its steps."""
 
-    def __init__(self, log: SagaLog, participants: Participants, run: Run, abandon: Abandon) -> None:
+    def __init__(self, log: SagaLog, participants: Participants, run: Run, abandon: Abandon, outboxes: Collection[RelaySignals]) -> None:
         super().__init__(LifeCycle(log.log, run.gid), participants)
         self.run = run
         self.is_leaving = False
@@ -60,6 +62,7 @@ class Execution(ActionHost):
         self.is_handling = False
         """True inside `saga.attempt`."""
         self._abandon = abandon
+        self._outboxes = outboxes
         self._journal = Journal(log, run)
         self.life.scopes.gid, self.life.scopes.holder = run.gid, asyncio.current_task()
         self.life.become(Status.ACTIVE)
@@ -235,6 +238,8 @@ class Execution(ActionHost):
 
     async def suspend(self, kind: StepKind, name: str, delay_s: float) -> Step:
         if (step := self._journal.next_step(kind, name)) is not None:
+            if step.state == StepState.TIMED_OUT and step is self.run.steps[-1] and self._outboxes and self._journal.log.is_strict:
+                await self._confirm_timeout(name)
             signal = self.run.signal(name) if kind == StepKind.WAIT and not step.arguments else None
             return step._replace(value=signal.value) if signal is not None and signal.value else step
         self._check_reversible()
@@ -246,6 +251,17 @@ class Execution(ActionHost):
                 f"waiting for {delay_s:.10g} s exceeds the saga's timeout of {self.run.timeout_ms / 1000:.10g} s; commit before it"
             )
         raise self._journal.stop(EventKind(kind), name, delay_s=delay_s)
+
+    async def _confirm_timeout(self, names: str) -> None:
+        """Raises Suspended unless the outboxes show that no signal was committed in time."""
+        journal = self._journal
+        try:
+            for relay_signals in self._outboxes:
+                await relay_signals(journal.log, self.run.key, names.split(SEPARATOR))
+        except QuorateError as error:
+            reason = f"its wait has timed out, but a signal may be in an outbox: {error_text(error)}"
+            raise journal.stop(EventKind.RELEASE, reason, delay_s=UNREACHABLE_DELAY_S) from None
+        await journal.write()  # A signal that has replaced the timeout has taken the run from this runner.
 
     async def commit(self, name: str = "") -> Step:
         if not self._has_committed and self._journal.next_step(StepKind.COMMIT, name) is None:

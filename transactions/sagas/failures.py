@@ -1,12 +1,11 @@
 """Stores a step's refusal or failure in the journal, so that the first execution and every replay raise the same exception."""
 
-import sys
 from contextlib import suppress
 from typing import NamedTuple
 
 from quorate.errors import REGISTRY, BadRequest, Refused
 from quorate.logs import warn_once
-from quorate.transactions.actions.values import TYPED
+from quorate.transactions.actions.values import TYPED, finish_lazy_import
 from quorate.transactions.errors import StepFailed
 from quorate.transactions.owners import plain_name
 from quorate.transactions.sagas.records import Step, StepState
@@ -71,10 +70,14 @@ def exception_of(step: Step) -> Exception | None:
 
 
 def _known_class(classes: list[tuple[str, str]]) -> type[Refused]:
-    """Skips the classes whose modules have not been imported, because the function cannot catch those by name."""
-    for module, name in classes:
-        if issubclass(kind := REGISTRY.get(name, BadRequest), Refused):
-            return kind
-        if module in sys.modules:
-            raise BadRequest(f"a step was refused with {module}.{name}, which this process lacks; keep the class until its runs have ended")
-    return Refused
+    """Returns the refusal's own class. With one of its bases, a replay could take another path than the first execution."""
+    if not classes:
+        return Refused
+    module, name = classes[0]
+    finish_lazy_import(module)
+    if issubclass(kind := REGISTRY.get(name, BadRequest), Refused):
+        return kind
+    raise BadRequest(
+        f"a step was refused with {module}.{name}, which this process lacks; import {module} at the top of the saga's module, and keep "
+        "the class until its runs have ended"
+    )

@@ -4,14 +4,24 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-from quorate.errors import BadRequest, Overloaded
+from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError
 from quorate.text import storable
 from quorate.transactions.encoding import Record, Request, Unknown
 from quorate.transactions.errors import Closed, UnknownRun
 from quorate.transactions.log import CALL_TIMEOUT_S, TEXT_LENGTH_MAX, CoordinatorLog, unfinished_upgrade
 from quorate.transactions.sagas import commands
-from quorate.transactions.sagas.commands import Denied, Full, Intervention, OtherValue, PollResult, SendSignal, SignalRun
-from quorate.transactions.sagas.records import WORKFLOW_VERSION, Run
+from quorate.transactions.sagas.commands import (
+    Denied,
+    Full,
+    Intervention,
+    OtherValue,
+    PollResult,
+    SendSignal,
+    SignalCommand,
+    SignalRun,
+    StartRun,
+)
+from quorate.transactions.sagas.records import STRICT_VERSION, WORKFLOW_VERSION, Run
 from quorate.transactions.sagas.status import SagaSummary
 
 UNKNOWN_REQUESTS = ("not a command of the coordinator: KeyError", "not a query of the coordinator")
@@ -28,12 +38,34 @@ class SagaLog:
         """True if the cluster has reached `WORKFLOW_VERSION`, as far as this process's heartbeats have shown."""
         return self.log.version >= WORKFLOW_VERSION
 
+    @property
+    def is_strict(self) -> bool:
+        """The same for `STRICT_VERSION`."""
+        return self.log.version >= STRICT_VERSION
+
     def check_workflows(self, feature: str) -> None:
         if not self.has_workflows:
             raise unfinished_upgrade(feature)
 
     async def write[R: Record](self, command: Request[R]) -> R:
         return await _if_supported(self.log.write(command, self._timeout))
+
+    async def check_readable(self) -> None:
+        """Raises Forbidden if this process may not read runs. If the cluster cannot say, the leader refuses its polls instead."""
+        try:
+            await self.get("")
+        except QuorateError as error:
+            if isinstance(error, Forbidden):
+                raise
+
+    async def start(self, command: StartRun, fingerprint: bytes) -> str:
+        """Returns the gid of the run that has the key. Raises Closed unless that run is the one that the command asks for."""
+        if not self.is_strict:
+            return (await self.write(command)).gid
+        result = await self.write(commands.StartRunOnce(fingerprint, command.row[1:]))
+        if isinstance(result, Denied):
+            raise Closed(f"cannot start run {command.key}, because {result.reason}")
+        return result.gid
 
     async def get(self, run: str, *, with_values: bool = False) -> Run:
         """Reads a run. Like the other methods, it raises UnknownRun if there is no such run."""
@@ -57,18 +89,18 @@ class SagaLog:
         rows: Any = await self.log.call_if_supported("transactions_sagas", timeout=self._timeout)
         return list(map(SagaSummary._make, rows or ()))
 
-    async def signal(self, command: SignalRun | SendSignal, is_equal: Callable[[bytes, bytes], bool] = bytes.__eq__) -> None:
+    async def signal(self, command: SignalCommand, is_equal: Callable[[bytes, bytes], bool] = bytes.__eq__) -> None:
         """Raises Closed unless the run has the signal afterwards."""
         feature = "a signal with an ID" if isinstance(command, SendSignal) else "durable sagas"
         result: object = await _if_supported(self.log.write(command, self._timeout), feature)
         if isinstance(result, Full):
-            raise Overloaded(f"run {command.run} has no room for another signal; retry when it has read some, or has restarted")
+            raise Overloaded(f"run {command.run} has no room for another signal; retry when it has read some")
         if isinstance(result, OtherValue):
             with suppress(BadRequest):  # The earlier value has a class that this process lacks, so it differs.
                 if is_equal(result.value, command.value):
                     return
             result = Denied("it has already received this signal with another value; to repeat a name, give each signal an `id`")
-        id = f" with the ID {command.id!r}" if isinstance(command, SendSignal) else ""
+        id = f" with the ID {command.id!r}" if not isinstance(command, SignalRun) and command.id else ""
         _check(result, command.run, f"send the signal {command.name!r}{id} to")
 
     async def intervene(self, run: str, intervention: Intervention, reason: str = "") -> None:

@@ -6,6 +6,7 @@ such functions, and each time that it claims a run, the run gets a new *epoch*.
 
 from collections.abc import Sequence
 from enum import IntEnum
+from hashlib import blake2b
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -35,6 +36,10 @@ STEPS_MAX, JOURNAL_BYTES_MAX = 1_000, 1 << 20
 """The maximum number of steps and signals of one run, and the maximum size of its values. Each resumption reads and replays all of them."""
 RETENTION_MS_MIN = 60_000
 """The shortest retention of an ended run. A retried request must still find the run."""
+DEFAULT_RETENTION_MS = 86_400_001
+"""A day. The odd millisecond tells the coordinator that the application has not chosen a time after which it may repeat a start."""
+DIGEST_BYTES = 12
+"""The size of the digest of a start or a signal. Among a billion stored digests, a lookup finds a wrong one once in 10**18 times."""
 FAILING_ATTEMPT_COUNT = 10
 """The number of attempts from which a step raises an alarm. With the default backoff, they take about two minutes."""
 SUSPECT_COUNT, ISOLATED_COUNT = 2, 3
@@ -186,6 +191,12 @@ class Run(NamedTuple):
     is_restarted: bool = False
     successor_cancellation: str = ""
     """The reason of a cancellation that arrived between the commit and the restart."""
+    fingerprint: bytes = b""
+    """The digest of the start, which restarts pass on. This and the following fields need `STRICT_VERSION`."""
+    first_gid: str = ""
+    """The gid of the run that was started, if this one is its successor."""
+    is_limited: bool = False
+    """True if the last claim was subject to the saga's concurrency limit."""
 
     @property
     def saga(self) -> str:
@@ -238,6 +249,10 @@ class Run(NamedTuple):
     def signal(self, key: str) -> Signal | None:
         return next((each for each in self.signals if each.key == key), None)
 
+    def signal_digest(self, key: str, value: bytes) -> bytes:
+        """Identifies a signal through all restarts of the run. A signal with an ID is a repeat whatever its value."""
+        return digest(self.first_gid or self.gid, key, b"" if SEPARATOR in key else value)
+
     def has_waited_for(self, name: str) -> bool:
         """Returns True if a `wait` has closed the name."""
         return any(step.name == name and step.kind == StepKind.WAIT and step.state != StepState.PENDING for step in self.steps)
@@ -255,7 +270,9 @@ class Run(NamedTuple):
         return self[:SHARED_FIELD_COUNT]
 
     def in_oldest_format(self) -> tuple[object, ...]:
-        return self if any(self[SHARED_FIELD_COUNT:]) else self.for_clients()
+        if any(self[WORKFLOW_FIELD_COUNT:]):
+            return self
+        return self[:WORKFLOW_FIELD_COUNT] if any(self[SHARED_FIELD_COUNT:]) else self.for_clients()
 
     def without_values(self) -> "Run":
         """Returns the run as operators see it. Its values may be large or secret."""
@@ -288,5 +305,9 @@ class Run(NamedTuple):
         return cls(*fields)
 
 
-SHARED_FIELD_COUNT = Run._fields.index("history")
+def digest(*parts: object) -> bytes:
+    return blake2b(pack(parts), digest_size=DIGEST_BYTES).digest()
+
+
+SHARED_FIELD_COUNT, WORKFLOW_FIELD_COUNT = Run._fields.index("history"), Run._fields.index("fingerprint")
 _WITHOUT_EFFECT = StepState.REFUSED, StepState.COMPENSATED

@@ -19,9 +19,11 @@ from quorate.transactions.errors import UnknownRun
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import COMMITTED
 from quorate.transactions.sagas.commands import CONCURRENCY_MAX, SAGAS_MAX, StartRun
+from quorate.transactions.sagas.execution import RelaySignals
 from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sagas.records import RESTARTED, Run
 from quorate.transactions.sagas.runner import Declaration, Runner
+from quorate.transactions.sagas.values import fingerprint
 
 WATCH_INTERVAL_S, RETRY_DELAY_S = 30.0, 1.0
 """The interval at which a caller that waits for a result asks again, and the interval while the leader has not promised a notification."""
@@ -44,6 +46,7 @@ class SagaRegistry:
         self.runner: Runner | None = None
         self.companions: dict[str, Callable[[], AbstractAsyncContextManager[None]]] = {}
         """The relays of outboxes, which last as long as the runner does, by the name of their database."""
+        self.outboxes: dict[str, RelaySignals] = {}
         self._accompanying = AsyncExitStack()
         self._runner_count = 0
         self._shutdown_timeout_s = 0.0
@@ -76,7 +79,7 @@ class SagaRegistry:
         return self.log
 
     async def start(self, command: StartRun) -> str:
-        return await self.runner.start(command) if self.runner is not None else (await self.log.write(command)).gid
+        return await (self.runner or self.log).start(command, fingerprint(command))
 
     @asynccontextmanager
     async def running(self, concurrency: int, shutdown_timeout: float) -> AsyncIterator[None]:
@@ -84,13 +87,15 @@ class SagaRegistry:
         log = await self.outside_transaction("run_sagas")
         if not self.functions:
             raise BadRequest("no saga is declared; import the modules that use `@coordinator.saga` before the Coordinator is entered")
+        await log.check_readable()
         if self.runner is not None:
             raise BadRequest(ALREADY_RUNNING)
         if any(each.limit for each in self.functions.values()):
             log.check_workflows("the `concurrency` of a saga")
         self._runner_count += 1
         self._shutdown_timeout_s = float(shutdown_timeout)
-        runner = self.runner = Runner(f"{log.log.worker}.{self._runner_count}", log, self._participants, self.functions, concurrency)
+        id = f"{log.log.worker}.{self._runner_count}"
+        runner = self.runner = Runner(id, log, self._participants, self.functions, self.outboxes.values(), concurrency)
         try:
             self._accompanying.enter_context(InterruptionWatch(SHUTDOWN_SIGNALS))  # It tells a signal's SystemExit from a step's.
             for companion in self.companions.values():

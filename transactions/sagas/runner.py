@@ -1,11 +1,11 @@
 """Takes the runs of durable sagas from the coordinator's leader, and executes each in a task.
 
 Invariant: every poll lists the runs that this runner has, so it can drop a run after any error, and the leader offers that run again. The
-polls are also its heartbeats, and continue until its last run has been handed over.
+polls are also its heartbeats, and continue until its last run has been handed over and the last thread of its steps has ended.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
@@ -14,14 +14,14 @@ from itertools import starmap
 from operator import countOf
 from typing import NamedTuple
 
-from quorate.errors import QuorateError
-from quorate.logs import application_logger
+from quorate.errors import Forbidden, QuorateError
+from quorate.logs import application_logger, warn_once
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_set
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.worker import HEARTBEAT_INTERVAL_S
 from quorate.transactions.errors import error_text
-from quorate.transactions.sagas.commands import Accepted, ClaimLimitedRun, ClaimRun, Offer, StartRun
-from quorate.transactions.sagas.execution import Execution, SagaFunction
+from quorate.transactions.sagas.commands import CONCURRENCY_MAX, LINGERING, Accepted, ClaimLimitedRun, ClaimRun, Offer, StartRun
+from quorate.transactions.sagas.execution import Execution, RelaySignals, SagaFunction
 from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sagas.records import Run, RunState
 
@@ -55,11 +55,20 @@ class Slot:
 class Runner:
     """`sagas` holds the declaration of each `Run.saga` that this process offers."""
 
-    def __init__(self, id: str, log: SagaLog, participants: Participants, sagas: Mapping[str, Declaration], concurrency: int) -> None:
+    def __init__(
+        self,
+        id: str,
+        log: SagaLog,
+        participants: Participants,
+        sagas: Mapping[str, Declaration],
+        outboxes: Collection[RelaySignals],
+        concurrency: int,
+    ) -> None:
         self._id = id
         self._log = log
         self._participants = participants
         self._sagas = sagas
+        self._outboxes = outboxes
         self._offered = [f"{saga}={each.limit}" if each.limit else saga for saga, each in sagas.items()]
         self._concurrency = concurrency
         """The maximum number of slots, which is 0 once the runner is stopping."""
@@ -77,16 +86,16 @@ class Runner:
     def _free_count(self) -> int:
         return max(0, self._concurrency - len(self._slots))
 
-    async def start(self, start: StartRun) -> str:
+    async def start(self, start: StartRun, fingerprint: bytes) -> str:
         """Starts a run and returns its gid. If a slot is free, the same log entry assigns the run to this runner."""
         run = start.new_run(0)
         if self._has_backlog or not self._free_count or self._sagas[run.saga].limit:
-            return (await self._log.write(start)).gid
+            return await self._log.start(start, fingerprint)
         start.runner = self._id
         self._slots[start.gid] = slot = Slot()
         try:
-            gid = (await self._log.write(start)).gid
-            if gid == start.gid and not self._polling.done():
+            gid = await self._log.start(start, fingerprint)
+            if gid == start.gid and gid in self._slots and not self._polling.done():
                 self._spawn(gid, self._execute(run._replace(runner=self._id, epoch=1)))
             return gid
         finally:
@@ -94,16 +103,21 @@ class Runner:
                 self._free(start.gid, slot)
 
     async def _keep_polling(self) -> None:
-        while True:
+        while self._concurrency or self._slots or self._abandoned:
             self.should_poll.clear()
-            with suppress(QuorateError):  # The leader has changed, or there is none.
-                await self._poll()
+            await self._poll()
             await wait_until_set(self.should_poll, HEARTBEAT_INTERVAL_S)
 
     async def _poll(self) -> None:
         claimed = {gid: slot for gid, slot in self._slots.items() if slot.execution is not None}
         self._has_backlog = True  # This reserves the free slots for the offers.
-        result = await self._log.poll(self._id, self._offered, self._free_count, self._slots)
+        gids = [*self._slots, *(LINGERING + gid for gid in self._abandoned.values())][:CONCURRENCY_MAX]
+        try:
+            result = await self._log.poll(self._id, self._offered, min(self._free_count, CONCURRENCY_MAX - len(gids)), gids)
+        except QuorateError as error:  # Usually, the leader has changed, or there is none.
+            if isinstance(error, Forbidden):
+                warn_once(f"this process executes no durable sagas until it has the permission: {error}")
+            return
         self._has_backlog = result.has_backlog
         for gid in result.revoked:
             if (slot := claimed.get(gid)) is not None and slot.task is not None and not slot.task.done() and slot.interruption is None:
@@ -123,7 +137,7 @@ class Runner:
 
     async def _execute(self, run: Run) -> None:
         slot = self._slots[run.gid]
-        execution = slot.execution = Execution(self._log, self._participants, run, partial(self._abandon, run.gid, slot))
+        execution = slot.execution = Execution(self._log, self._participants, run, partial(self._abandon, run.gid, slot), self._outboxes)
         execution.is_leaving = not self._concurrency
         await execution.execute(self._sagas[run.saga].function)
 
@@ -148,12 +162,14 @@ class Runner:
             application_logger().error("too many threads hang, so a step keeps its slot; give its calls timeouts of their own", gid=gid)
             return
         self._abandoned[slot] = gid
+        await self._poll()  # The leader must know of the thread before the run can roll back.
         await release_run()
         self._vacate(gid, slot)
         self.should_poll.set()
 
     def _free(self, gid: str, slot: Slot) -> None:
-        self._abandoned.pop(slot, None)
+        if self._abandoned.pop(slot, None):
+            self.should_poll.set()
         self._vacate(gid, slot)
 
     def _vacate(self, gid: str, slot: Slot) -> None:
@@ -192,7 +208,16 @@ class Runner:
                 finally:
                     for task in self._tasks.running:
                         task.cancel()
-        finally:
+        except BaseException:
             await cancel_all(self._polling)
-        if self._tasks.running:
-            application_logger().warning("steps that cannot be interrupted will be repeated elsewhere", gids=list(self._slots))
+            raise
+        if not self._tasks.running:
+            await cancel_all(self._polling)
+            return
+        application_logger().warning("steps that cannot be interrupted will be repeated elsewhere", gids=list(self._slots))
+        self._abandoned |= {slot: gid for gid, slot in self._slots.items() if slot.task is not None}
+        self._slots.clear()
+        self._id += ".stopped"  # The leader takes the runs back from the previous id, which no longer polls.
+        self._offered = []
+        self.should_poll.set()
+        self._participants.late_steps.wait_for(self._polling)

@@ -1,12 +1,16 @@
 """Encodes the arguments, results and signals of durable sagas. None is stored as no bytes at all."""
 
+from itertools import batched
 from typing import Any
 
+from msgpack import packb, unpackb
+
 from quorate.errors import BadRequest
-from quorate.transactions.actions.values import check_fits, pack_value, unpack_value
+from quorate.transactions.actions.values import CLASS_KINDS, TYPED, check_fits, pack_value, unpack_value
 from quorate.transactions.log import check_tag
 from quorate.transactions.records import BRANCH_BYTES_MAX
-from quorate.transactions.sagas.commands import SendSignal, SignalRun
+from quorate.transactions.sagas.commands import SendSignal, SignalRun, StartRun
+from quorate.transactions.sagas.records import digest
 
 
 def encode(subject: str, value: object) -> bytes:
@@ -23,13 +27,34 @@ def encode(subject: str, value: object) -> bytes:
     return data
 
 
-def decode(data: bytes) -> Any:
-    return unpack_value(data) if data else None
+def decode(data: bytes, *, is_exact: bool = True) -> Any:
+    """Raises BadRequest if a class is missing, because a replay with a stand-in could take another path."""
+    return unpack_value(data, is_exact=is_exact) if data else None
 
 
 def is_equal(first: bytes, second: bytes) -> bool:
     """Compares two encoded values. Equal sets and dictionaries can have different encodings."""
     return first == second or bool(decode(first) == decode(second))
+
+
+def fingerprint(start: StartRun) -> bytes:
+    """Returns a digest that is the same for equal arguments in every process. It needs none of their classes."""
+    data = start.arguments
+    if data.startswith(TYPED):
+        return digest(start.key, TYPED, _normalized(unpackb(data[1:])))
+    return digest(start.key, unpackb(data, strict_map_key=False, object_pairs_hook=lambda pairs: {"": sorted(map(packb, pairs))}))
+
+
+def _normalized(node: Any) -> object:
+    """Removes what can differ between the typed encodings of equal values: the order of sets and dicts, and the module of a class."""
+    if not isinstance(node, list):
+        return node
+    kind, *parts = node
+    if kind in CLASS_KINDS:
+        _, parts[0], _ = parts[0]
+    parts = list(map(_normalized, parts))
+    group_size = {"set": 1, "frozenset": 1, "dict": 2, "frozendict": 2}.get(kind)
+    return kind, sorted(map(packb, batched(parts, group_size, strict=True))) if group_size else parts
 
 
 def signal_command(run: str, name: str, value: object, id: str | None) -> SignalRun | SendSignal:

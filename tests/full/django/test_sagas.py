@@ -64,6 +64,42 @@ def test_a_start_outlasts_its_writer_and_an_outage_that_does_not_delay_other_mes
     assert [] == project.sql("SELECT * FROM quorate_dead_letters")
 
 
+@only("postgresql")
+def test_a_signal_in_the_outbox_beats_the_timer_and_a_different_start_is_refused(project: Project, cluster: LocalCluster) -> None:
+    program = """
+        from unittest.mock import patch
+        from quorate.sync.bridge.calls import run as on_loop
+        from quorate.transactions import Closed
+        from quorate.transactions.outbox.relay import Relay
+        from quorate.transactions.sagas.commands import WakeRuns
+
+        @coordinator.saga("invoice", version=1)
+        def invoice(saga, cents):
+            return saga.wait("paid", timeout=3600)
+
+        with coordinator.run_sagas():
+            run = invoice.start("a", 10)
+            wait_until(lambda: "waiting" == run.status().state)
+        try:
+            invoice.start("a", 25)
+            raise AssertionError("the start was taken for a repeat")
+        except Closed:
+            pass
+        log = coordinator._lifetime.coordinator._sagas.log
+        stored = on_loop(lambda: log.get("shop/invoice/a"))
+        with transaction.atomic():
+            outbox.start_run(invoice, "a", 25)
+            outbox.signal_run(run, "paid", "receipt")
+        on_loop(lambda: log.write(WakeRuns([(stored.gid, stored.epoch, False)])))
+        with patch.object(Relay, "_start_batches", side_effect=lambda _: False), run_worker():
+            assert "receipt" == run.result(timeout=30)
+    """
+    project.manage("migrate")
+    project.python(program)
+    project.python("with run_worker():\n    wait_until(lambda: not outbox.pending())")
+    assert [True] == ["other arguments" in error for (error,) in project.sql("SELECT last_error FROM quorate_dead_letters")]
+
+
 def test_only_sagas_need_the_second_migration_and_old_results_are_deleted(project: Project, cluster: LocalCluster) -> None:
     program = """
         from django.core.management import call_command

@@ -14,6 +14,7 @@ from quorate.text import counted
 from quorate.transactions.commands import RESOLVED_AS_MIXED, AlreadyDecided, Decide, Decision, Ended, ShowResult
 from quorate.transactions.coordinator.decisions import NOTE_LENGTH_MAX, Decisions
 from quorate.transactions.coordinator.sagas import transitions
+from quorate.transactions.coordinator.sagas.digests import SIGNAL_DAY_COUNT
 from quorate.transactions.coordinator.sagas.table import RunTable
 from quorate.transactions.encoding import Done, Refusal, Unknown, row_reader
 from quorate.transactions.records import (
@@ -29,7 +30,18 @@ from quorate.transactions.records import (
 )
 from quorate.transactions.sagas import commands
 from quorate.transactions.sagas.commands import Accepted, Denied, EventKind, Full, Intervention, OtherValue, Started
-from quorate.transactions.sagas.records import DURATION_MS_MAX, RETENTION_MS_MIN, SEPARATOR, WORKFLOW_VERSION, Run, RunState, StepKind
+from quorate.transactions.sagas.records import (
+    DEFAULT_RETENTION_MS,
+    DIGEST_BYTES,
+    DURATION_MS_MAX,
+    RETENTION_MS_MIN,
+    SEPARATOR,
+    STRICT_VERSION,
+    WORKFLOW_VERSION,
+    Run,
+    RunState,
+    StepKind,
+)
 
 RUNS_MAX = 50_000
 """The maximum number of unfinished runs. If all of them roll back at once, they leave room for as many ordinary transactions."""
@@ -54,6 +66,11 @@ class SagaDecisions(Decisions):
         """True once the log has reached `WORKFLOW_VERSION`. Earlier entries must keep the effect that they had."""
         return self.version is None or self.version >= WORKFLOW_VERSION
 
+    @property
+    def is_strict(self) -> bool:
+        """True once the log has reached `STRICT_VERSION`."""
+        return self.version is None or self.version >= STRICT_VERSION
+
     def begin_anew(self, index: int) -> None:
         super().begin_anew(index)
         for run in list(self.runs.unfinished.values()):
@@ -71,14 +88,14 @@ class SagaDecisions(Decisions):
         match command:
             case commands.AdvanceRun():
                 return command.reply(self._advance(now_ms, command))
+            case commands.StartRunOnce():
+                return command.reply(self._start_run_once(now_ms, command))
             case commands.StartRun():
                 return command.reply(self._start_run(now_ms, command))
             case commands.ClaimRun():
                 return command.reply(self._claim(now_ms, command))
-            case commands.SignalRun():
-                return command.reply(self._signal(now_ms, command))
-            case commands.SendSignal():
-                return command.reply(self._send_signal(now_ms, command))
+            case commands.SignalRun() | commands.SendSignal() | commands.RelaySignal():
+                return self._signal(now_ms, command).row
             case commands.ClaimLimitedRun():
                 return command.reply(self._claim(now_ms, command, command.limit))
             case commands.ReportResult():
@@ -91,14 +108,28 @@ class SagaDecisions(Decisions):
                 before_ms = self.outcomes.clock.steady_ms - max(command.age_ms, RETENTION_MS_MIN)
                 return command.reply(commands.Forgot((yield from self.runs.forget(command.key_prefix, before_ms))))
 
-    def _start_run(self, now_ms: int, start: commands.StartRun) -> Started:
+    def _start_run_once(self, now_ms: int, command: commands.StartRunOnce) -> Started | Denied:
+        start = commands.StartRun.checked(list(command.start))
+        if len(command.fingerprint) != DIGEST_BYTES:
+            raise Refusal(f"a fingerprint must have {DIGEST_BYTES} bytes, got {len(command.fingerprint)}")
+        if (known := self.runs.find(start.key)) is not None:
+            if known.fingerprint not in (b"", command.fingerprint):
+                return Denied("it has already been started with other arguments; repeat those, or give a new request its own ID")
+        elif start.retention_ms == DEFAULT_RETENTION_MS and command.fingerprint in self.runs.digests:
+            return Denied(
+                "it has already run with these arguments, and its result has expired; give a new request its own ID, or set the saga's "
+                "`retention` to the time after which an ID may be used again"
+            )
+        return self._start_run(now_ms, start, command.fingerprint)
+
+    def _start_run(self, now_ms: int, start: commands.StartRun, fingerprint: bytes = b"") -> Started:
         if (known := self.runs.find(start.key)) is not None:
             return Started(known.gid)
         self._check_start(start)
         if len(self.runs.unfinished) >= RUNS_MAX:
             raise Refusal(f"the limit of {RUNS_MAX} unfinished runs has been reached; `quorate sagas` shows what they are waiting for")
-        run = start.new_run(now_ms)
-        self.runs.has_workflows = self.has_workflows
+        run = start.new_run(now_ms, fingerprint)
+        self.runs.has_workflows, self.runs.is_strict = self.has_workflows, self.is_strict
         self.runs.put(transitions.claimed(run, start.runner, now_ms) if start.runner else run)
         return Started(run.gid)
 
@@ -118,6 +149,8 @@ class SagaDecisions(Decisions):
         is_free = run.state <= RunState.RUNNING or (run.state == RunState.STUCK and run.is_declined)
         is_admitted = not limit or run.is_held or self.runs.held_count(run.saga) < limit
         if is_free and is_admitted and (run.epoch, run.sequence) == (claim.epoch, claim.sequence):
+            if self.is_strict and run.is_limited != bool(limit):
+                run = run._replace(is_limited=bool(limit))
             run = self._update(now_ms, transitions.claimed(run, claim.runner, now_ms, has_workflows=self.has_workflows))
         is_claimed = (run.runner, run.epoch, run.sequence) == (claim.runner, claim.epoch + 1, 0)
         return Accepted(run.state == RunState.RUNNING) if is_claimed else FENCED
@@ -132,7 +165,8 @@ class SagaDecisions(Decisions):
             if len(command.events) > EVENTS_MAX:
                 raise Refusal(f"a command can have at most {EVENTS_MAX} events, got {len(command.events)}")
             events = list(map(_read_event, command.events))
-            old, run = run, transitions.advanced(run._replace(sequence=command.sequence), events, now_ms, has_workflows=self.has_workflows)
+            old = run._replace(sequence=command.sequence)
+            run = transitions.advanced(old, events, now_ms, has_workflows=self.has_workflows, is_strict=self.is_strict)
             successor = self._successor(now_ms, old, events) if run.is_restarted else None
             run = self._update(now_ms, run)
             if successor is not None:
@@ -147,7 +181,13 @@ class SagaDecisions(Decisions):
         start = commands.StartRun.checked(unpackb(data)[1:])
         start.key = run.key
         self._check_start(start)
-        return start.new_run(now_ms)._replace(signals=transitions.carried_signals(run))
+        successor = start.new_run(now_ms, run.fingerprint)._replace(signals=transitions.carried_signals(run))
+        if not self.is_strict:
+            return successor
+        for each in run.signals:
+            if each.is_read and each.value is not None:
+                self.runs.digests.add(run.signal_digest(each.key, each.value), self.outcomes.clock.steady_ms, SIGNAL_DAY_COUNT)
+        return successor._replace(first_gid=run.first_gid or run.gid)
 
     def _report_result(self, now_ms: int, command: commands.ReportResult) -> Done | Denied:
         run = self.runs.unfinished.get(command.gid)
@@ -176,32 +216,29 @@ class SagaDecisions(Decisions):
         self.runs.evict(self.outcomes.clock.steady_ms, EVICTED_MAX)
         return Done()
 
-    def _signal(self, now_ms: int, command: commands.SignalRun) -> Done | Denied | OtherValue | Unknown:
+    def _signal(self, now_ms: int, command: commands.SignalCommand) -> Done | Denied | Full | OtherValue | Unknown:
         if (run := self.runs.find(command.run)) is None:
             return Unknown()
-        if (settled := run.signal(command.name)) is not None:
-            if settled.value is None:
-                return Denied("its wait for this signal has timed out")
-            return Done() if settled.value == command.value else OtherValue(settled.value)
-        return self._add_signal(now_ms, run, command.name, command.name, command.value)
-
-    def _send_signal(self, now_ms: int, command: commands.SendSignal) -> Done | Denied | Full | Unknown:
-        if (run := self.runs.find(command.run)) is None:
-            return Unknown()
-        if len(command.id) > LABEL_LENGTH_MAX:
-            raise Refusal(f"the ID of a signal must have at most {LABEL_LENGTH_MAX} characters, got {command.id!r:.120}")
-        if run.signal(key := command.name + SEPARATOR + command.id) is not None:
+        name, value, id = command.name, command.value, "" if isinstance(command, commands.SignalRun) else command.id
+        if len(id) > LABEL_LENGTH_MAX:
+            raise Refusal(f"the ID of a signal must have at most {LABEL_LENGTH_MAX} characters, got {id!r:.120}")
+        has_id = bool(id) or isinstance(command, commands.SendSignal)
+        key = name + SEPARATOR + id if has_id else name
+        if isinstance(command, commands.RelaySignal):
+            run = transitions.before_timeout(run, name, command.written_ms)
+        if run.first_gid and run.signal_digest(key, value) in self.runs.digests:
             return Done()
-        if run.state < RunState.FINISHING and not transitions.has_room_for(run, command.name, command.value):
-            return Full()
-        return self._add_signal(now_ms, run, command.name, key, command.value)
-
-    def _add_signal(self, now_ms: int, run: Run, name: str, key: str, value: bytes) -> Done | Denied:
+        if (settled := run.signal(key)) is not None:
+            if has_id or settled.value == value:
+                return Done()
+            return Denied("its wait for this signal has timed out") if settled.value is None else OtherValue(settled.value)
         if run.state >= RunState.FINISHING:
             return Denied(f"it was rolled back: {run.reason}" if run.decision == ROLLED_BACK else "it has ended")
+        if (has_id or self.is_strict) and not transitions.has_room_for(run, name, value):
+            return Full()
         if run.has_waited_for(name):
             return Denied("its wait for this signal has ended")
-        self._update(now_ms, transitions.signalled(run, name, key, value, now_ms))
+        self._update(now_ms, transitions.signalled(run, name, key, value, now_ms, is_strict=self.is_strict))
         return Done()
 
     def _intervene(self, now_ms: int, command: commands.InterveneInRun) -> Done | Denied | Unknown:
@@ -250,6 +287,7 @@ class SagaDecisions(Decisions):
         if (old := self.runs.unfinished.get(run.gid)) is None:
             return run
         has_workflows = self.runs.has_workflows = self.has_workflows
+        self.runs.is_strict = self.is_strict
         if run.is_in_phase_two and not old.is_in_phase_two:
             self._record_decision(now_ms, run.as_transaction(), commit=run.decision == COMMITTED, reason=run.reason)
             if run.gid in self.unfinished:

@@ -31,6 +31,8 @@ class ConnectedRunner:
     number: int
     sagas: Mapping[str, int] = field(default_factory=dict)
     """The concurrency limit of each `Run.saga` that the runner offers, or 0 if it has none."""
+    executing: Container[str] = ()
+    """The gids in the last poll."""
     polled_ms: int = 0
     worker: ConnectedWorker | None = None
     is_listening: bool = False

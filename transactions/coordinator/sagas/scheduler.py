@@ -14,13 +14,15 @@ from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS, Connec
 from quorate.transactions.coordinator.sagas.queues import ConnectedRunner, DeclinedRuns, ReadyRuns, Suspects
 from quorate.transactions.coordinator.sagas.table import RunTable
 from quorate.transactions.records import ACTIVE
-from quorate.transactions.sagas.commands import Offer, PollResult, Wakeup
+from quorate.transactions.sagas.commands import LINGERING, Offer, PollResult, Wakeup
 from quorate.transactions.sagas.records import SUSPECT_COUNT, Run, RunState
 
 REPEAT_MS = 2_000
 """The time after which an offer or a wakeup that has had no effect is repeated."""
 CHECK_INTERVAL_MS = 500
 """The interval at which the runners that hold runs are checked for signs of life."""
+LIMITED_GRACE_MS = 15_000
+"""How much longer a lost runner keeps the runs of a saga with a concurrency limit. If it is only disconnected, their steps still run."""
 WAKEUPS_MAX = 250
 """The maximum number of timers that one command fires."""
 STALE_TIMERS_MAX = 1_000
@@ -73,6 +75,8 @@ class Scheduler:
         self._runner_numbers = count()
         self._held: defaultdict[str, dict[str, None]] = defaultdict(dict)
         """The gids that the log assigns to each runner."""
+        self._lost_ms: dict[str, int] = {}
+        """The time at which each runner that holds runs was found to be lost."""
         self._ready = ReadyRuns()
         self._declined = DeclinedRuns(runs)
         self._suspects = Suspects(runs, self._runners, self._declined)
@@ -134,6 +138,8 @@ class Scheduler:
         runner = self._runners.pop(id) if id in self._runners else ConnectedRunner(id, next(self._runner_numbers))
         self._runners[id] = runner
         runner.sagas, runner.polled_ms, runner.worker = sagas, now_ms, self._workers.get(id.partition(".")[0])
+        runner.executing = executing
+        self._lost_ms.pop(id, None)
         held = [self._runs.unfinished[gid] for gid in self._held.get(id, ())]
         # The poll may be older than a claim, so a run that seems to have been dropped is offered only to this runner, which knows.
         offered = [run for run in held if run.gid not in executing and run.state == RunState.RUNNING][:free_count]
@@ -194,9 +200,12 @@ class Scheduler:
         for id, gids in list(self._held.items()):
             if not gids:
                 del self._held[id]
+                self._lost_ms.pop(id, None)
             elif live is not None and id not in live:
-                for gid in gids:
-                    self._abandon(self._runs.unfinished[gid], now_ms)
+                is_grace_over = now_ms - self._lost_ms.setdefault(id, now_ms) >= LIMITED_GRACE_MS
+                for run in map(self._runs.unfinished.__getitem__, gids):
+                    if is_grace_over or not run.is_limited:
+                        self._abandon(run, now_ms)
 
     def _abandon(self, run: Run, now_ms: int) -> None:
         """Continues a run without its runner."""
@@ -205,6 +214,10 @@ class Scheduler:
                 self._timers.set(Timer.WAKEUP, run.gid, now_ms)
         elif run.gid not in self._timers.due_ms[Timer.OFFER]:
             self._queue(run)
+
+    def is_lingering(self, gid: str, now_ms: int) -> bool:
+        """Returns True if a live runner has given the run up while one of its steps is still running."""
+        return any(LINGERING + gid in runner.executing for runner in (self.live_runners(now_ms) or self._runners).values())
 
     def held_runs(self) -> Iterator[Run]:
         return (self._runs.unfinished[gid] for gids in self._held.values() for gid in gids)

@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterator
 from heapq import heappop, heappush, nsmallest
 
 from quorate.steps import Steps
+from quorate.transactions.coordinator.sagas.digests import START_DAY_COUNT, Digests
 from quorate.transactions.encoding import slices
 from quorate.transactions.owners import names_action
+from quorate.transactions.records import COMMITTED
 from quorate.transactions.sagas.commands import ListRuns
-from quorate.transactions.sagas.records import Run, RunState, StepKind
+from quorate.transactions.sagas.records import DEFAULT_RETENTION_MS, Run, RunState, StepKind
 
 RUN_BYTES, STEP_BYTES = 1_000, 400
 """The memory overhead of one run, and that of one step or signal, without their values."""
@@ -32,6 +34,9 @@ class RunTable:
         """The callback that receives the old and the new record of a run. Only the leader sets it."""
         self.has_workflows = False
         """True once a log of `WORKFLOW_VERSION` has stored a run. Older releases cannot read the table from then on."""
+        self.is_strict = False
+        """The same for `STRICT_VERSION`."""
+        self.digests = Digests()
         self._gids: dict[str, str] = {}
         self._expiries: list[tuple[int, str]] = []
 
@@ -82,8 +87,13 @@ class RunTable:
         return bool(self._expiries) and self._expiries[0][0] <= steady_ms
 
     def evict(self, steady_ms: int, count_max: int) -> None:
+        self.digests.expire(steady_ms)
         while count_max and self.has_expired(steady_ms):
-            self._remove(heappop(self._expiries)[1])
+            run = self.ended[heappop(self._expiries)[1]]
+            self._remove(run.gid)
+            has_effects = run.decision == COMMITTED or run.is_mixed
+            if run.fingerprint and run.retention_ms == DEFAULT_RETENTION_MS and has_effects:
+                self.digests.add(run.fingerprint, steady_ms, START_DAY_COUNT)
             count_max -= 1
 
     def forget(self, key_prefix: str, ended_before_ms: int) -> Steps[int]:

@@ -3,7 +3,8 @@
 Invariants:
 
 - A run is decided once, and only the last step of its journal changes.
-- A signal is accepted once and read once. A `wait` closes its name, by a signal or by its timeout, whichever the log has first.
+- A signal is accepted once and read once. A `wait` closes its name, by a signal or by its timeout, whichever the log has first. Only
+  a signal from an outbox can replace a timeout (`before_timeout`).
 - A waiting run always has a timer.
 """
 
@@ -33,9 +34,9 @@ from quorate.transactions.sagas.records import (
 LOST_COUNT_MAX = 10
 """The number of consecutive lost runners after which a run is stuck, because the run itself probably kills them."""
 UNREAD_MAX = 1_000
-"""The maximum number of unread signals with an ID. They can take half of the journal's size, so that a sender cannot make a run stuck."""
+"""The maximum number of unread signals. Besides the journal, they can take half of its size."""
 CARRIED_MAX, CARRIED_BYTES_MAX = 200, 1_024
-"""How many read signals a restart passes on, so that a retry is not received again, and the size to which their values are cut."""
+"""How many read signals a restart passes on, so that no retry of those is ever received, and the size to which their values are cut."""
 PREDECESSOR_RETENTION_MS_MAX = 3_600_000
 """How long a restarted run is retained for late attempts, and never for longer than it has lived, so that a loop leaves only one or two."""
 RESTORED = "it was restored from a backup, and may have continued or been rolled back after the backup was taken"
@@ -72,7 +73,7 @@ def claimed(run: Run, runner: str, now_ms: int, *, has_workflows: bool = True) -
     return become(run, RUNNING, now_ms, runner=runner, epoch=run.epoch + 1, sequence=0, lost_count=lost_count, reason="")
 
 
-def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool) -> Run:
+def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool, is_strict: bool) -> Run:
     """Applies a runner's events. A run that has been rolled back in the meantime takes only the result of its last attempt."""
     for event in events:
         check_value(event.data)
@@ -90,24 +91,24 @@ def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool)
                 is_harmless = run.pending is None or (run.sequence == len(events) == 1)
                 run = _stuck(run, event.text, now_ms, is_declined=has_workflows and is_harmless)
             else:
-                run = _after_event(run, event, now_ms, has_workflows=has_workflows)
+                run = _after_event(run, event, now_ms, has_workflows=has_workflows, is_strict=is_strict)
     return become(run, ROLLING_BACK, now_ms) if run.state == CANCELLING else run
 
 
-def _after_event(run: Run, event: Event, now_ms: int, *, has_workflows: bool) -> Run:
+def _after_event(run: Run, event: Event, now_ms: int, *, has_workflows: bool, is_strict: bool) -> Run:
     match EventKind(event.kind):
         case EventKind.ACTION | EventKind.RECORD | EventKind.COMPENSATE:
             if run.pending is not None and event.step_index == len(run.steps) - 1:
                 return _with_last_step(run, attempt_count=run.pending.attempt_count + 1)
-            return _with_step(run, event, Step(event.kind, event.text, now_ms, event.data, attempt_count=1))
+            return _with_step(run, event, Step(event.kind, event.text, now_ms, event.data, attempt_count=1), is_strict=is_strict)
         case EventKind.SLEEP | EventKind.WAIT | EventKind.RECEIVE:
             for name in filter(run.has_waited_for, event.text.split(SEPARATOR)):
                 raise Refusal(f"the run has already waited for the signal {name!r}; to wait repeatedly, use `saga.receive` each time")
-            run = _with_step(run, event, Step(event.kind, event.text, now_ms))
+            run = _with_step(run, event, Step(event.kind, event.text, now_ms), is_strict=is_strict)
             return _after_signals(become(run, WAITING, now_ms, due_ms=now_ms + event.delay_ms), now_ms)
         case EventKind.COMMIT:
             step = Step(event.kind, event.text if has_workflows else "", now_ms, state=StepState.DONE)
-            run = _with_step(run, event, step)._replace(decision=COMMITTED)
+            run = _with_step(run, event, step, is_strict=is_strict)._replace(decision=COMMITTED)
             return become(run, CONFIRMING, now_ms) if run.as_transaction().branches else run
         case EventKind.RELEASE:
             run = run._replace(backoff_count=run.backoff_count + bool(event.text))
@@ -165,16 +166,16 @@ def carried_signals(run: Run) -> tuple[Signal, ...]:
 
 
 def has_room_for(run: Run, name: str, value: bytes) -> bool:
-    """Returns True if the run can take a signal with an ID."""
+    """Returns True if the run can take a signal."""
     unread = [each.value or b"" for each in run.signals if not each.is_read]
     return _is_waiting_for(run, name) or (len(unread) < UNREAD_MAX and sum(map(len, unread)) + len(value) <= JOURNAL_BYTES_MAX // 2)
 
 
-def signalled(run: Run, name: str, key: str, value: bytes, now_ms: int) -> Run:
+def signalled(run: Run, name: str, key: str, value: bytes, now_ms: int, *, is_strict: bool) -> Run:
     check_value(value)
     if not 0 < len(name) <= LABEL_LENGTH_MAX:
         raise Refusal(f"the name of a signal must have 1 to {LABEL_LENGTH_MAX} characters, got {name!r:.120}")
-    if key == name and not _is_waiting_for(run, name):
+    if key == name and not is_strict and not _is_waiting_for(run, name):
         _check_room(run, value)
     return _after_signals(run._replace(signals=(*run.signals, Signal(key, value, False))), now_ms)
 
@@ -207,6 +208,19 @@ def woken(run: Run, now_ms: int) -> Run:
         case Step(kind=StepKind.SLEEP):
             run = _with_last_step(run, state=StepState.DONE)
     return become(run, READY, now_ms)
+
+
+def before_timeout(run: Run, name: str, written_ms: int) -> Run:
+    """Returns the run as it was while it waited for a signal, if the signal was written then and the timeout has had no effect yet.
+
+    A runner logs each step before it begins, so a timeout at the end of the journal has had none.
+    """
+    if run.state > WAITING or not run.steps or written_ms > run.due_ms:
+        return run
+    if run.steps[-1].state != StepState.TIMED_OUT or name not in run.steps[-1].name.split(SEPARATOR):
+        return run
+    signals = tuple(each for each in run.signals if each.key != name or each.value is not None)
+    return _with_last_step(run, state=StepState.PENDING)._replace(state=WAITING, signals=signals, reason="")
 
 
 def cancelled(run: Run, reason: str, now_ms: int) -> Run:
@@ -243,10 +257,12 @@ def after_phase_two(run: Run, now_ms: int, steady_ms: int, *, has_workflows: boo
     return become(run, READY, now_ms) if run.state == CONFIRMING else run
 
 
-def _with_step(run: Run, event: Event, step: Step) -> Run:
+def _with_step(run: Run, event: Event, step: Step, *, is_strict: bool) -> Run:
     _check_next(run, event)
     if step.kind != StepKind.COMPENSATE:
-        _check_room(run, step.arguments)
+        # Unread signals have a limit of their own. If they counted here, their senders could make the run stuck.
+        journal = run._replace(signals=tuple(each for each in run.signals if each.is_read)) if is_strict and run.signals else run
+        _check_room(journal, step.arguments)
     steps = (*run.steps, step)
     if len(steps) > BRANCHES_MAX and run.decision == ACTIVE and sum(each.kind == StepKind.ACTION for each in steps) > BRANCHES_MAX:
         raise Refusal(f"a run can call at most {BRANCHES_MAX} actions before it commits; do more work in each action")

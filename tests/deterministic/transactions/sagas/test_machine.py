@@ -18,9 +18,11 @@ from quorate.transactions.sagas.commands import (
     EventKind,
     ForgetRuns,
     InterveneInRun,
+    RelaySignal,
     ReportResult,
     SendSignal,
     SignalRun,
+    StartRunOnce,
     WakeRuns,
 )
 from quorate.transactions.sagas.records import RunState
@@ -46,6 +48,7 @@ def random_command(rng, machine, number):
         ForgetRuns(run.key[:-1], 0): 1,
         SignalRun(run.key, name, b"v"): 3,
         SendSignal(run.key, name, b"v", rng.choice("ab")): 3,
+        RelaySignal(run.key, name, b"v", rng.choice(["", "a"]), rng.choice([0, 2 * NOW_MS])): 3,
         ReportResult(gid, len(run.steps) - 1, run.steps[-1].checksum if run.steps else 0, b"w"): 3,
         InterveneInRun(gid, rng.choice([0, 0, 1, 1, 1, 1, 1, 2, 2, 3, 4]), "why"): 8,
         Finish([(gid, branch, rng.choice([run.decision, 3]), "")]): 8,
@@ -112,6 +115,7 @@ def test_a_full_quota_holds_back_starts_and_large_values_but_no_results():
 
     apply(machine, start(1))
     growing = [start(2), SignalRun(gid, "a", large), SendSignal(gid, "a", large, "1")]
+    growing += [StartRunOnce(bytes(12), start(2).row[1:]), RelaySignal(gid, "a", large, "", 0)]
     growing += [advance(kind, 0, "", large) for kind in (EventKind.ACTION, EventKind.FINISH, EventKind.RESTART)]
     fetch, ship = advance(EventKind.ACTION, 0, "fetch"), advance(EventKind.ACTION, 0, "ship")
     others = fetch, SignalRun(gid, "a", b""), ClaimRun(gid, "", 0, 0), WakeRuns([]), InterveneInRun(gid, 0, ""), advance(EventKind.FINISH)

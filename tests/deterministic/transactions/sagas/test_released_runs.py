@@ -20,7 +20,7 @@ from tests.support.transactions.simulated_shop import simulated
 
 __all__ = ["shop"]
 RELEASES = {"fd22ae7b": SAGA_VERSION, "a72fa86d": WORKFLOW_VERSION}
-SNAPSHOT_FORMATS = {SAGA_VERSION: 4, WORKFLOW_VERSION: 5, STRICT_VERSION: 5}
+SNAPSHOT_FORMATS = {SAGA_VERSION: 4, WORKFLOW_VERSION: 5, STRICT_VERSION: 6}
 
 
 def stored_by(release):

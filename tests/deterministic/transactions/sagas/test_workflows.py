@@ -306,7 +306,8 @@ async def in_either(shop, is_durable, function):
 
 @pytest.mark.parametrize("is_durable", [False, True])
 @pytest.mark.parametrize(
-    ("action", "has_written", "later"), [("book", False, []), ("book", True, []), ("hold", False, []), ("hold", True, ["cancel None"])]
+    ("action", "has_written", "later"),
+    [("book", False, []), ("book", True, ["cancel None"]), ("hold", False, []), ("hold", True, ["cancel None"])],
 )
 @with_runner
 async def test_a_function_catches_a_refusal_with_its_class_and_details(shop, is_durable, action, has_written, later):
@@ -324,7 +325,7 @@ async def test_a_function_catches_a_refusal_with_its_class_and_details(shop, is_
     shop.step = step
 
     assert ("declined with 51", {"code": 51}, (1, {2})) == await in_either(shop, is_durable, function)
-    assert [action, *later] == shop.calls
+    assert [action, *(later if is_durable or action == "hold" else ())] == shop.calls
 
 
 @with_runner

@@ -52,6 +52,21 @@ async def test_an_instance_registers_only_under_its_own_name_and_dns_finds_it(tm
             await Registration("pay", address="127.0.0.7:1", on=billing).__aenter__()
 
 
+async def test_a_worker_that_may_not_read_runs_is_refused_and_is_offered_none(tmp_path):
+    async with secured(tmp_path) as n1:
+        coordinator = Coordinator(await n1.user("shop", may("write", group="_transactions")), service="shop")
+
+        @coordinator.saga("order", version=1)
+        async def order(saga): ...
+
+        async with coordinator:
+            await order.start("7")
+            with pytest.raises(Forbidden, match="read"):
+                await coordinator.run_sagas().__aenter__()
+            with pytest.raises(Forbidden, match="read"):  # This stops a worker that is older, or that loses the permission later.
+                await coordinator._sagas.log.poll("old.1", ["shop/order/1"], 1, [])
+
+
 async def test_a_transaction_with_a_forbidden_key_or_topic_is_rolled_back_without_affecting_others(tmp_path):
     async def order(key, topic):
         async with tx.begin(timeout=PATIENCE_S) as deal:

@@ -77,11 +77,11 @@ def count_failures(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Returns a list that receives the topic of each failed delivery."""
     topics, deliver = [], relay.deliver
 
-    async def counting(opened, message):
+    async def counting(opened, claimed):
         try:
-            await deliver(opened, message)
+            await deliver(opened, claimed)
         except Exception:
-            topics.append(message.topic)
+            topics.append(claimed.message.topic)
             raise
 
     monkeypatch.setattr(relay, "deliver", counting)
@@ -139,10 +139,10 @@ async def test_a_database_action_fans_out(shop: Connections, tmp_path: Path) -> 
 async def test_a_redelivery_has_no_further_effect(running: Application, monkeypatch: pytest.MonkeyPatch) -> None:
     deliver, delivered = relay.deliver, []
 
-    async def lose_first_response(opened, message):
-        await deliver(opened, message)
-        delivered.append((message.id, (await running.order.get("a").status()).gid))
-        if [id for id, _ in delivered].count(message.id) == 1:
+    async def lose_first_response(opened, claimed):
+        await deliver(opened, claimed)
+        delivered.append((claimed.message.id, (await running.order.get("a").status()).gid))
+        if [id for id, _ in delivered].count(claimed.message.id) == 1:
             raise Unavailable("the response was lost")
 
     monkeypatch.setattr(relay, "deliver", lose_first_response)
@@ -299,3 +299,15 @@ async def test_a_batch_that_fails_without_waiting_counts_as_one_failure(shop: Co
         outage = await until(lambda: application.outbox._relay._outages.get(topic))
 
         assert 1 == outage.count
+
+
+@on_sqlite
+async def test_a_start_with_other_arguments_becomes_a_dead_letter(running: Application) -> None:
+    await running.start_and_pay("a")
+    await running.drained()
+    async with running.begin() as connection:
+        for count in 2, 3:
+            await running.outbox.start_run(connection, running.order, "a", "book", count=count)
+
+    assert [True] == ["started with other arguments" in error for error in await running.drained()]
+    assert ["book", 2, 7] == await running.result("a")

@@ -32,6 +32,7 @@ class What(StrEnum):
     COMPENSATED = auto()
     STARTING = auto()
     STARTED = auto()
+    START_REFUSED = auto()
     SENDING = auto()
     SIGNALLED = auto()
     CANCELLED = auto()

@@ -45,14 +45,21 @@ class Outsider:
             starting = runner.process.spawn(insist(partial(self._start, runner, "first")))
             await asyncio.wait([starting], timeout=INTERVAL_S if self._program.starter is Starter.RUNNER else IMPATIENCE_S)
             starting.cancel()
-        await insist(partial(self._start, self._member, "second"))
+        if not await insist(partial(self._start, self._member, "second")):
+            await insist(partial(self._start, self._member, "first"))
         await asyncio.gather(self._operate(), self._report())
         await insist(partial(self._start, self._member, "too late"))
         await self._report()
 
-    async def _start(self, member: Member, argument: str) -> None:
-        handle = await member.sagas[self._program.name].start(self._program.name, argument)
-        member.record(self._program.name, 0, What.STARTED, argument, key=handle._gid)
+    async def _start(self, member: Member, argument: str) -> bool:
+        name = self._program.name
+        try:
+            handle = await member.sagas[name].start(name, argument)
+        except Closed:
+            member.record(name, 0, What.START_REFUSED, argument)
+            return False
+        member.record(name, 0, What.STARTED, argument, key=handle._gid)
+        return True
 
     async def _report(self) -> None:
         try:
