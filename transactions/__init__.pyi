@@ -1,7 +1,8 @@
 # The public names of `quorate.transactions`. Type checkers read this list, and so does __init__.py at run time.
 
 from .actions.actions import branch_key as branch_key
-from .actions.writes import WriteOutsideAction as WriteOutsideAction, allow_writes as allow_writes
+from .actions.writes import allow_writes as allow_writes
+from .client.write_rights import WriteOutsideAction as WriteOutsideAction
 from .api.coordinator_client import Coordinator as Coordinator
 from .api.declared_database import Database as Database
 from .client.current import detached as detached

@@ -339,6 +339,18 @@ def nested(*, when: Iterable[Comparison] = (), then: Iterable[Operation] = (), o
     return Extended((codes.EXTENDED_TXN, list(when), list(then), list(otherwise)))
 
 
+def only_reads(*branches: object) -> bool:
+    """Returns True if no branch of a transaction has an operation that writes. The state machine refuses a malformed branch."""
+    for operation in (each for branch in branches if isinstance(branch, list | tuple) for each in branch):
+        match operation:
+            case [codes.GET | codes.RANGE | codes.SELECT, *_]:
+                continue
+            case [codes.TXN | codes.EXTENDED_TXN, _, *inner] if only_reads(*inner):
+                continue
+        return False
+    return True
+
+
 # Leases
 
 

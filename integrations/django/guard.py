@@ -15,9 +15,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from quorate.sync.atomic_blocks import note_write
 from quorate.sync.django_internals import has_commit_hook
-from quorate.transactions.actions.writes import StepWrites, admit_write
+from quorate.transactions.actions.writes import admit_write
 from quorate.transactions.client.current import owning_transaction
 from quorate.transactions.client.host import ActionHost
+from quorate.transactions.client.write_rights import StepWrites
 from quorate.transactions.sql.routines import is_reading_call
 from quorate.transactions.sql.savepoints import follow_statement
 from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table

@@ -11,20 +11,20 @@ Relies on internals of Django: see integrations/django/guard.py.
 import asyncio
 import re
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from functools import partial
 from random import SystemRandom
 from typing import Any
 
 from quorate.errors import QuorateError
-from quorate.logs import warn_once
-from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
-from quorate.primitives.coordination.locks import Grant, acquiring
+from quorate.primitives.backends.interface import LockRequest
+from quorate.primitives.coordination.locks import Grant, other_keepers
+from quorate.primitives.coordination.retained_locks import HeldLock, LockKeeper, RetainedLocks, stale_snapshot_error
 from quorate.primitives.decorators import AsyncBlockFactory
 from quorate.primitives.errors import LockLost
 from quorate.sync.bridge.calls import run_release
-from quorate.sync.bridge.runtime import current_runtime
+from quorate.sync.bridge.runtime import Runtime, current_runtime
 from quorate.sync.django_internals import is_under_test_case
 
 READ = re.compile(r'SELECT [^;]* FROM ["`][^;]*|(RELEASE |ROLLBACK TO )?SAVEPOINT \S+')
@@ -55,100 +55,95 @@ def note_write(connection: Any) -> None:
         transaction._write_count += 1
 
 
-async def acquire_for[T](transactions: list["_Transaction"], acquisition: Awaitable[T]) -> T:
-    """Awaits an acquisition, and ties its locks to the transactions."""
-    if not transactions:
-        return await acquisition
-    token = acquiring.set(partial(_acquire, transactions))
+async def tie_to[T](ties: Sequence[LockKeeper], operation: Awaitable[T]) -> T:
+    """Awaits the acquisition or the release of a lock, which the transactions of the ties can then retain."""
+    token = other_keepers.set(ties)
     try:
-        return await acquisition
+        return await operation
     finally:
-        acquiring.reset(token)
+        other_keepers.reset(token)
+
+
+def ties_for_acquisition() -> list[LockKeeper]:
+    return [_Tie(each, each.write_mark) for each in atomic_transactions()]
+
+
+def ties_for_release(grant: Grant) -> list[LockKeeper]:
+    """Returns ties to the atomic blocks that have begun under a lock. What they have written is unknown, so they all retain it."""
+    tied = [each.transaction for each in grant._keepers if isinstance(each, _Tie)]
+    return [_Tie(each, None) for each in atomic_transactions() if each not in tied]
 
 
 def tied_to_atomic_blocks[T](lock: AbstractAsyncContextManager[T]) -> AbstractAsyncContextManager[T]:
     """Returns a context manager that ties a lock to the calling thread's atomic blocks."""
 
     async def hold(entered: AsyncExitStack) -> T:
-        return await acquire_for(transactions, entered.enter_async_context(lock))
+        return await tie_to(ties, entered.enter_async_context(lock))
 
-    transactions = atomic_transactions()
-    return AsyncBlockFactory("lock", hold) if transactions else lock
-
-
-async def _acquire(transactions: list["_Transaction"], backend: Backend, wanted: LockRequest) -> Grant:
-    """Acquires a lock, or takes over the one that the thread has retained, for which it would otherwise wait forever."""
-    key = (backend, wanted.kind, wanted.name)
-    for earlier in (lock for each in transactions for lock in each.locks.get(key, ())):
-        if not earlier.is_in_use and earlier.hold.is_valid and earlier.transactions:
-            if wanted.is_shared or not earlier.wanted.is_shared:
-                return _Grant(wanted, earlier, transactions)
-            earlier.transactions.clear()  # A read lock cannot be upgraded.
-            await earlier.release_if_unused()
-    return _Grant(wanted, _Lock(backend, wanted, await backend.acquire(wanted)), transactions)
+    ties = ties_for_acquisition()
+    return AsyncBlockFactory("lock", hold) if ties else lock
 
 
-class _Lock:
-    """An acquired lock, which is released when neither a grant nor a transaction needs it."""
+class _Tie(LockKeeper):
+    """Lets a transaction retain a lock if it has written since `write_mark`."""
 
-    def __init__(self, backend: Backend, wanted: LockRequest, hold: LockHandle) -> None:
-        self.backend, self.wanted, self.hold = backend, wanted, hold
-        self.runtime = current_runtime()
-        self.is_in_use = True
-        self.transactions: set[_Transaction] = set()
-        self._watching: asyncio.Task[None] | None = None
+    def __init__(self, transaction: "_Transaction", write_mark: object) -> None:
+        self.transaction = transaction
+        self._write_mark = write_mark
 
-    async def release_if_unused(self) -> None:
-        if self.is_in_use:
-            return
-        if self.transactions:
-            self._watching = self._watching or self.runtime.spawn(self._break_deadlock())
-            return
-        if self._watching is not None:
-            self._watching.cancel()
-        await self.hold.release()
+    def available(self) -> Sequence[RetainedLocks]:
+        return (self.transaction.locks,)
 
-    async def _break_deadlock(self) -> None:
-        while self.hold.is_valid:
-            before = self._progress()
-            await asyncio.sleep(DEADLOCK_S * SystemRandom().uniform(1, 1.5))  # The jitter lets one party of a deadlock survive.
-            with suppress(QuorateError):
-                if before == self._progress() and await self._has_waiters() and before == self._progress():
-                    for transaction in self.transactions:
-                        transaction.failure = f"{self.wanted} {DEADLOCKED}"
-                    # `_commit` sets its flag and then reads the failure, so at least one of the two threads sees the other's write.
-                    if any(each.is_committing for each in self.transactions):
-                        continue
-                    self.transactions.clear()
-                    await self.hold.release()
-                    return
+    def check_new_lock(self, wanted: LockRequest) -> None:
+        if wanted.permits == 1 and self.transaction.is_repeatable_read:
+            raise stale_snapshot_error(wanted)
 
-    def _progress(self) -> object:
-        if self.is_in_use or any(each.is_committing for each in self.transactions):
+    def retaining(self) -> RetainedLocks | None:
+        has_written = self.transaction.connection.in_atomic_block and self.transaction.write_mark != self._write_mark
+        return self.transaction.locks if has_written else None
+
+
+class _WatchedLocks(RetainedLocks):
+    """The locks that one transaction retains. It gives a lock up if the transaction is blocked while others wait for that lock."""
+
+    def __init__(self, transaction: "_Transaction") -> None:
+        super().__init__()
+        self.transaction = transaction
+        self.runtime: Runtime
+        self._watches: dict[HeldLock, asyncio.Task[None]] = {}
+
+    def add(self, lock: HeldLock) -> None:
+        if lock not in self._watches:
+            self.runtime = current_runtime()
+            self._watches[lock] = self.runtime.spawn(_break_deadlock(lock))
+        super().add(lock)
+
+    def remove(self, lock: HeldLock) -> None:
+        super().remove(lock)
+        if (watch := self._watches.pop(lock)) is not asyncio.current_task():
+            watch.cancel()
+
+
+async def _break_deadlock(lock: HeldLock) -> None:
+    def transactions() -> list[_Transaction]:
+        return [each.transaction for each in lock.retained_by if isinstance(each, _WatchedLocks)]
+
+    def progress() -> object:
+        if lock.is_in_use or any(each.is_committing for each in transactions()):
             return object()
-        return {each: (each.write_mark, each.read_count) for each in self.transactions}
+        return {each: (each.write_mark, each.read_count) for each in transactions()}
 
-    async def _has_waiters(self) -> bool:
-        found = await self.backend.contenders(self.wanted.kind, self.wanted.name)
-        return len(found) > self.wanted.permits and not all(each.is_shared for each in found)
-
-
-class _Grant(Grant):
-    def __init__(self, wanted: LockRequest, lock: _Lock, transactions: list["_Transaction"]) -> None:
-        super().__init__(wanted, lock.hold)
-        lock.is_in_use = True
-        self._lock = lock
-        self._marks = {each: each.write_mark for each in transactions}
-
-    async def _release_hold(self) -> None:
-        lock = self._lock
-        while self._marks:  # Only the first release has an effect, because another grant may have taken over the lock since then.
-            lock.is_in_use = False
-            transaction, mark = self._marks.popitem()
-            if transaction.connection.in_atomic_block and transaction.write_mark != mark:
-                lock.transactions.add(transaction)
-                transaction.locks.setdefault((lock.backend, lock.wanted.kind, lock.wanted.name), set()).add(lock)
-        await lock.release_if_unused()
+    while lock.hold.is_valid:
+        before = progress()
+        await asyncio.sleep(DEADLOCK_S * SystemRandom().uniform(1, 1.5))  # The jitter lets one party of a deadlock survive.
+        with suppress(QuorateError):
+            if before == progress() and await lock.has_waiters() and before == progress():
+                for transaction in transactions():
+                    transaction.failure = f"{lock.wanted} {DEADLOCKED}"
+                # `_commit` sets its flag and then reads the failure, so at least one of the two threads sees the other's write.
+                if not any(each.is_committing for each in transactions()):
+                    await lock.give_up()
+                    return
 
 
 class _Transaction:
@@ -158,7 +153,7 @@ class _Transaction:
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection
-        self.locks: dict[object, set[_Lock]] = {}
+        self.locks = _WatchedLocks(self)
         self.failure = ""
         self.is_committing = False
         self._cursor_count = self.read_count = self._write_count = 0
@@ -166,11 +161,14 @@ class _Transaction:
         connection.execute_wrappers.insert(0, self._execute)  # The end of an enclosing `execute_wrapper` block removes the last wrapper.
         for name, wrapper in ("cursor", self._cursor), ("commit", self._commit), ("rollback", self._end), ("close", self._end):
             setattr(connection, name, partial(wrapper, getattr(connection, name)))
-        if connection.vendor == "mysql" and connection.isolation_level in (None, "repeatable read"):
-            warn_once(
-                f"a lock was acquired inside an atomic block of database {connection.alias!r}, which under REPEATABLE READ can still "
-                'read rows from before the lock; acquire the lock outside the block, or set "isolation_level" to "read committed"'
-            )
+
+    @property
+    def is_repeatable_read(self) -> bool:
+        """True if the transaction may have a snapshot that lacks later commits. None stands for the default of MariaDB and MySQL."""
+        level = getattr(self.connection, "isolation_level", "")
+        if self.connection.vendor == "mysql":
+            return level in (None, "repeatable read")
+        return getattr(level, "name", "") == "REPEATABLE_READ"
 
     @property
     def write_mark(self) -> object:
@@ -193,7 +191,7 @@ class _Transaction:
             if self.connection.vendor == "postgresql":
                 self._check_constraints()
             self.is_committing = True
-        lost = (lock for locks in self.locks.values() for lock in locks if self in lock.transactions and not lock.hold.is_valid)
+        lost = (lock for lock in self.locks.all() if not lock.hold.is_valid)
         failure = self.failure or next((f"{each.wanted} was lost before the commit" for each in lost), "")
         if failure and not self.connection.in_atomic_block:
             self.connection.rollback()
@@ -216,12 +214,10 @@ class _Transaction:
         try:
             end()
         finally:
-            if self.locks and (not self.connection.in_atomic_block or self.connection.closed_in_transaction):
-                locks, self.locks, self.failure = set().union(*self.locks.values()), {}, ""
-                run_release(next(iter(locks)).runtime, partial(self._release, locks))
+            if (self.locks or self.failure) and (not self.connection.in_atomic_block or self.connection.closed_in_transaction):
+                locks, self.locks = self.locks, _WatchedLocks(self)
+                run_release(locks.runtime, partial(self._release, locks))
 
-    async def _release(self, locks: set[_Lock]) -> None:
+    async def _release(self, locks: RetainedLocks) -> None:
         self.failure, self.is_committing = "", False
-        for lock in locks:
-            lock.transactions.discard(self)
-        await asyncio.gather(*(lock.release_if_unused() for lock in locks))
+        await locks.release()

@@ -4,20 +4,21 @@ Invariant: a `with` block whose lock may have been lost never completes successf
 end and then raises LockLost. Until then, `grant.lost` and the fencing token are the only protection.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Any, cast
 
 from quorate.errors import BadRequest
-from quorate.logs import warn_once
 from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.coordination import fencing
 from quorate.primitives.coordination import locks as aio
 from quorate.primitives.coordination.lock_names import named_by_arguments
 from quorate.primitives.coordination.locks import TTL_S, OnLoss
+from quorate.primitives.coordination.retained_locks import LockKeeper
 from quorate.primitives.decorators import Function, Policy
 from quorate.primitives.errors import LockLost
-from quorate.sync.atomic_blocks import acquire_for, atomic_transactions, tied_to_atomic_blocks
+from quorate.sync.atomic_blocks import tie_to, tied_to_atomic_blocks, ties_for_acquisition, ties_for_release
 from quorate.sync.backends import Backend, LockHandle, asyncio_backend, release_at_exit
 from quorate.sync.bridge.calls import run, run_release
 from quorate.sync.bridge.wrappers import Attribute, BlockWrapper, Event, Handle, SyncPolicy, Wrapper, documented_like
@@ -72,12 +73,10 @@ class Grant(Handle[aio.Grant]):
 
     @documented_like(aio.Grant.release)
     def release(self) -> None:
-        run_release(self._runtime, self._release)
-        if type(self._object) is aio.Grant and not isinstance(self._object.hold, aio._ReenteredHandle) and atomic_transactions():
-            warn_once("a lock from before an atomic block was released inside it, so the next holder can read old rows; release it later")
+        run_release(self._runtime, partial(self._release, ties_for_release(self._object)))
 
-    async def _release(self) -> None:
-        await self._object.release()
+    async def _release(self, ties: Sequence[LockKeeper] = ()) -> None:
+        await tie_to(ties, self._object.release())
         self._runtime.forget(self._object.hold)
 
     def _undo(self) -> None:
@@ -116,12 +115,13 @@ class BaseLock(BlockWrapper[aio.BaseLock, Grant], SyncPolicy):
             Busy: The timeout expired.
             LockLost: This process lost its position in the wait queue, or the `owner` grant is no longer valid.
         """
-        inner, transactions = self._inner, atomic_transactions()
+        inner = self._inner
+        ties = ties_for_acquisition()
         if self._owner is not None:
             return Grant(run(inner.acquire))
 
         async def acquire() -> Grant:
-            grant = await acquire_for(transactions, inner.acquire())
+            grant = await tie_to(ties, inner.acquire())
             release_at_exit(grant.hold)
             return Grant(grant)
 
@@ -144,7 +144,8 @@ class Lock(BaseLock):
     The lock is renewed in the background, however long the `with` block runs. If the lock is lost, `grant.lost` is set, `grant.token`
     raises `LockLost`, and so does the end of the block. With `on_loss="event"`, the end of the block raises nothing.
 
-    If the block writes inside Django's `atomic()` or under `ATOMIC_REQUESTS`, the lock is held until that transaction ends.
+    Inside a `begin` block, the lock is held until the outcome. If the block writes inside Django's `atomic()` or under `ATOMIC_REQUESTS`,
+    the lock is held until that transaction ends.
 
     Raises:
         BadRequest: An argument is invalid.

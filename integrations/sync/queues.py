@@ -5,8 +5,8 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
+from quorate.errors import BadRequest
 from quorate.interruptions import SHUTDOWN_SIGNALS, InterruptionWatch
-from quorate.logs import warn_once
 from quorate.primitives.blocks import is_entered_by_generator
 from quorate.primitives.coordination import queue as aio
 from quorate.primitives.coordination.locks import TTL_S
@@ -47,7 +47,7 @@ class Job(Handle[aio.Job], HeldBlock):
     def __enter__(self) -> Self:
         try:
             if atomic_transactions():
-                warn_once("a job ends before the enclosing atomic block commits, so a rollback loses it; put `atomic()` inside `with job:`")
+                raise BadRequest("a job cannot end inside an atomic block, whose rollback would lose it; put `atomic()` inside `with job:`")
             block = Block(is_stream=is_entered_by_generator())
             self._on_missed_exit(partial(block.abandon, InterruptedError("a signal or a time limit interrupted the job")))
             block.enter(self._inner)

@@ -12,6 +12,7 @@ from quorate.cluster.client.transaction import version
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, single
 from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
+from quorate.enclosing import admit_write
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.arguments import check_integer, check_number
 from quorate.primitives.backends.interface import COUNT_MAX, Backend, prefix_of
@@ -81,6 +82,7 @@ class Latch:
         Raises:
             Uncertain: The cluster did not respond in time, so the call may or may not have been counted.
         """
+        await admit_write("Latch.count_down")
         counting = commands.put(self._key, b"")
         opening = commands.put(self._opened, str(self.count))
         await self._backend.store.transaction([version(self._key).below(self.count - 1)], [counting], [counting, opening])
@@ -129,6 +131,7 @@ class Latch:
 
     async def reset(self) -> None:
         """Closes the latch and restarts the countdown by deleting the latch's keys. Tasks that are waiting continue to wait."""
+        await admit_write("Latch.reset")
         await self._backend.store.transaction([], [commands.delete(self._key), commands.delete(self._opened)])
 
     async def _opens(self, revision: int) -> bool:
@@ -187,6 +190,7 @@ class Counter:
             BadRequest: The magnitude of `amount` exceeds 63 bits.
             Uncertain: The cluster did not respond in time, so the amount may or may not have been added.
         """
+        await admit_write("Counter.add", "keep the number in `coordinator.keys()`")
         check_integer(amount, "amount", minimum=-inf)
         result = await self._backend.store.transaction([], [*self._puts(amount), commands.range(prefix=self._prefix)])
         return self._sum(final_range(result))
@@ -205,6 +209,7 @@ class Counter:
         Returns:
             True if the counter had the expected value and was set.
         """
+        await admit_write("Counter.compare_and_swap", "keep the number in `coordinator.keys()`")
         check_integer(expected, "expected", minimum=-inf)
         check_integer(value, "value", minimum=-inf)
         while True:

@@ -7,7 +7,7 @@ check by rejecting smaller tokens.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncContextDecorator, AsyncExitStack
 from contextvars import ContextVar
 from dataclasses import replace
@@ -16,6 +16,7 @@ from typing import Literal, get_args
 
 from quorate import tracing
 from quorate.cluster.client import Client
+from quorate.enclosing import must_be_awaited
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
 from quorate.inputs.arguments import check_choice
 from quorate.loops import running_loop
@@ -24,6 +25,7 @@ from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.blocks import BlockCancellation, Blocks, watch_stream
 from quorate.primitives.coordination.lock_names import named_by_arguments, refuse_placeholders
+from quorate.primitives.coordination.retained_locks import HeldLock, LockKeeper, acquire_for, enclosing_keepers
 from quorate.primitives.decorators import AsyncBlockFactory, BlockPolicy, Function, Policy
 from quorate.primitives.errors import Busy, LockLost
 from quorate.primitives.streams import StreamWatch
@@ -31,8 +33,8 @@ from quorate.primitives.streams import StreamWatch
 TTL_S = 10.0
 OnLoss = Literal["cancel", "event"]
 
-acquiring: ContextVar["Callable[[Backend, LockRequest], Awaitable[Grant]] | None"] = ContextVar("quorate_acquiring", default=None)
-"""A function that acquires locks in place of the backend. The synchronous API sets it inside Django's atomic blocks."""
+other_keepers: ContextVar[Sequence[LockKeeper]] = ContextVar("quorate_other_keepers", default=())
+"""The work that can retain a lock, apart from Quorate's own transactions. The synchronous API sets it inside Django's atomic blocks."""
 
 
 class Grant:
@@ -43,6 +45,10 @@ class Grant:
 
     _span = tracing.NO_SPAN
     _backend: Backend | None = None
+    _lock: HeldLock | None = None
+    """The lock, if the grant has acquired it and has not re-entered it."""
+    _keepers: Sequence[LockKeeper] = ()
+    """The work in which the lock was acquired."""
     _inner_block_count = 0
     """The number of open blocks that have re-entered the lock. The last of them performs a release that is due."""
     _is_release_due = False
@@ -89,12 +95,16 @@ class Grant:
     async def release(self) -> None:
         """Releases the lock. A second call has no effect.
 
-        If the lock may have been lost before the call, `lost` is set when this method returns.
+        If the lock may have been lost before the call, `lost` is set when this method returns. Inside a transaction, the lock stays held
+        until the outcome.
         """
         if self._inner_block_count:
             self._is_release_due = True
             return
-        was_lost, self.is_released = self._may_be_lost, True
+        was_lost = self._may_be_lost
+        if self._lock is not None and not self.is_released:
+            self._lock.put_down([*self._keepers, *other_keepers.get(), *enclosing_keepers()])
+        self.is_released = True
         for callback in self._on_released:
             callback()
         try:
@@ -106,7 +116,7 @@ class Grant:
                 self.hold.lose(self._expired)
 
     def _release_hold(self) -> Awaitable[None]:
-        return self.hold.release()
+        return self.hold.release() if self._lock is None else self._lock.release_if_unused()
 
     @property
     def _may_be_lost(self) -> bool:
@@ -197,6 +207,7 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
     def _renamed(self, name: str) -> "BaseLock":
         return BaseLock(replace(self._wanted, name=name), self._backend, owner=self._owner, on_loss=self._on_loss)
 
+    @must_be_awaited
     async def acquire(self) -> Grant:
         """Acquires the lock without an `async with` block.
 
@@ -209,21 +220,28 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
             Busy: The timeout expired.
             LockLost: This process lost its position in the wait queue, or the `owner` grant is no longer valid.
         """
+        return await self._acquire()
+
+    async def _acquire(self) -> Grant:
         if self._owner is not None:
             await self._check_owner(self._owner)
             grant = self.grant(self._owner.wanted, _ReenteredHandle(self._owner))
             grant._backend = self._backend
             return grant
-        wanted, acquire = self._wanted, acquiring.get()
+        wanted = self._wanted
+        keepers = [*other_keepers.get(), *enclosing_keepers()]
         refuse_placeholders(wanted.name)
         attributes: tracing.Attributes = {"quorate.lock.name": wanted.name, "quorate.lock.shared": wanted.is_shared}
         with tracing.span(f"acquire {wanted.kind}", attributes) as span:
             try:
-                grant = await acquire(self._backend, wanted) if acquire else self.grant(wanted, await self._backend.acquire(wanted))
+                lock = await acquire_for(keepers, self._backend, wanted)
             except Busy:
                 if self._expects_busy:
                     span.end()
                 raise
+        grant = self.grant(wanted, lock.hold)
+        grant._lock = lock
+        grant._keepers = keepers
         grant._span = tracing.span(f"hold {wanted.kind}", {**attributes, "quorate.lock.token": grant.hold.token})
         grant._backend = self._backend
         return grant
@@ -245,7 +263,7 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
 
     async def __aenter__(self) -> Grant:
         if (grant := self._owner) is None:
-            grant = await self.acquire()
+            grant = await self._acquire()
         else:
             await self._check_owner(grant)
             grant._inner_block_count += 1
@@ -275,6 +293,9 @@ class Lock(BaseLock):
     """A fair distributed lock with fencing tokens. Waiters acquire the lock one at a time, in order of arrival.
 
     Use it in an `async with` statement, which returns a `Grant`, or as a decorator of an async function.
+
+    Inside a transaction, the lock is held until the outcome, so that the next holder sees what was committed under it. The transaction
+    can acquire it again without waiting, and rolls back if it loses the lock.
 
     A client's locks with the same `ttl` share a lease, which serves up to 10,000 holders and waiters. Beyond eight different TTLs, a new
     one is rounded down by less than 25%.

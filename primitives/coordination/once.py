@@ -16,6 +16,7 @@ from typing import Literal, NamedTuple
 
 from quorate.clock import LoopTiming, sleep, to_ms
 from quorate.cluster.client import Client
+from quorate.enclosing import admit_write
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.arguments import check_flags
 from quorate.interruptions import STOP_SIGNALS, InterruptionWatch
@@ -154,6 +155,7 @@ class OncePerPeriod:
         Returns:
             True if there was a record.
         """
+        await admit_write("OncePerPeriod.reset")
         return await self._records.delete(self._name)
 
     def _attempt(self, on_loss: OnLoss = "cancel") -> AsyncBlockFactory[Grant | Skipped]:
@@ -167,6 +169,7 @@ class OncePerPeriod:
         return AsyncBlockFactory(self._name, enter)
 
     async def _begin(self, held: AsyncExitStack, on_loss: OnLoss) -> Grant | Skipped:
+        await admit_write(f"the record of the job {self._name}", "begin the transaction inside the job")
         run = PeriodicRun(datetime.fromtimestamp(now_ms(self._timing) / 1000, UTC), this_process(), "started")
         period = self._periods.start_of(run.called_at)
         # A call for a finished period must not take the lock, because a concurrent call for the next period would be skipped.

@@ -13,11 +13,14 @@ handlers can confirm or compensate it.
 import asyncio
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
+from typing import Any
 
 from quorate.cluster.wire.request_limits import check_size
+from quorate.enclosing import expect_await
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, add_note, recreated
 from quorate.inputs.arguments import advise, require
 from quorate.inputs.signatures import signature_of
@@ -28,12 +31,14 @@ from quorate.transactions.actions.failures import Failure, failure_of
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy, durable_policy
 from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
-from quorate.transactions.actions.writes import StepWrites, note_inner_refusal, running_step
+from quorate.transactions.actions.writes import note_inner_refusal, running_step
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.current import detached
 from quorate.transactions.client.host import ActionHost, HostedAction
 from quorate.transactions.client.life_cycle import LifeCycle
+from quorate.transactions.client.local_work import Phase
 from quorate.transactions.client.scopes import Scope, Stage
+from quorate.transactions.client.write_rights import StepWrites
 from quorate.transactions.errors import Closed, NotJoined
 from quorate.transactions.log import unfinished_upgrade
 from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name
@@ -95,7 +100,11 @@ class Action[**P, T](ABC):
     def __repr__(self) -> str:
         return f"<Action {self.name}>"
 
-    async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+    @inspect.markcoroutinefunction
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
+        return expect_await(self.name, partial(self._await_call, args, kwargs))
+
+    async def _await_call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> T:
         try:
             return await self._invoke(args, kwargs)
         except Refused as refusal:
@@ -223,6 +232,8 @@ class CompensableAction[**P, T](Action[P, T], HostedAction):
 
     async def register(self, branches: Branches, args: tuple[object, ...], kwargs: Mapping[str, object]) -> BranchId:
         """:meta private:"""
+        if self._cancel is None:  # A rollback at the end of the block would be too late.
+            await branches.life.calls.check_all_started()
         self.check_call(branches.life, args, kwargs, phases=branches.registrar.phases)
         check_size((args, kwargs), f"the argument list of {self.name}")
         packed = pack_arguments(self.name, args, kwargs)
@@ -398,7 +409,8 @@ class SagaStep[**P, T](CompensableAction[P, T]):
     ) -> BranchState:
         if handler is not None:
             with with_branch_key(branch):
-                await handler.call(args, kwargs, timeout_s=HANDLER_TIMEOUT_S)
+                async with Phase(branch, has_local_transaction=False) as phase:
+                    await phase.checked(handler.call(args, kwargs, timeout_s=HANDLER_TIMEOUT_S))
         elif not commit:
             return BranchState.HEURISTIC
         return BranchState.COMMITTED if commit else BranchState.ROLLED_BACK
@@ -424,13 +436,14 @@ class TccAction[**P, T](CompensableAction[P, T]):
         """:meta private:"""
 
         async def work(session: object) -> tuple[T]:
-            return (await self.function(session, *args, **kwargs),)
+            return (await phase.checked(self.function(session, *args, **kwargs)),)
 
         scope = Scope(branches.life.scopes, f"the try phase of {self.name}")
         scope.compensated_action = self.name
         try:
             with branches.life.work_span("action", self.name, "tcc"):
-                done = await self.resource.run(branch, Operation.TRY, work)
+                async with Phase(branch) as phase:
+                    done = await self.resource.run(branch, Operation.TRY, work)
         except BaseException as error:
             branches.life.fail(error)
             raise
@@ -439,6 +452,16 @@ class TccAction[**P, T](CompensableAction[P, T]):
         assert done is not None, f"{branch} is new, so its try phase cannot have run before"
         await self._store_result(branches, branch, kwargs, done[0])
         return done[0]
+
+    async def try_once(
+        self, branch: BranchId, args: Sequence[object], kwargs: Mapping[str, object], encode: Callable[[object], bytes]
+    ) -> bytes:
+        """Runs the try phase for a durable saga, and returns its encoded result, which is stored with its writes.
+
+        :meta private:
+        """
+        async with Phase(branch) as phase:
+            return await self.resource.try_once(branch, lambda session: phase.checked(self.function(session, *args, **kwargs)), encode)
 
     async def _finish(
         self,
@@ -458,9 +481,9 @@ class TccAction[**P, T](CompensableAction[P, T]):
             if handler is not None:
                 if handler.runs_in_thread:  # See `Function.call`. Each of the handler's statements still has a timeout.
                     limit.reschedule(None)
-                await handler(session, *args, **kwargs | stored)
+                await phase.checked(handler(session, *args, **kwargs | stored))
 
-        async with asyncio.timeout(HANDLER_TIMEOUT_S) as limit:
+        async with Phase(branch) as phase, asyncio.timeout(HANDLER_TIMEOUT_S) as limit:
             if is_unreported:
                 await self.resource.cancel_with_result(branch, work, unpack_value)
             else:

@@ -13,14 +13,14 @@ import inspect
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from functools import wraps
-from typing import Any, NamedTuple, cast, overload
+from typing import Any, cast, overload
 
 from quorate.errors import BadRequest, Refused
 from quorate.logs import application_logger
 from quorate.transactions.client.current import current, decided_owner_in_thread, owning_transaction
 from quorate.transactions.client.host import ActionHost
+from quorate.transactions.client.write_rights import Rights, StepWrites, WriteOutsideAction, current_rights, excerpt_of, granted_rights
 
 Check = Callable[[], bool]
 
@@ -28,75 +28,21 @@ SCHEMA_CHANGE = re.compile(r"(?is)\s*(ALTER|CREATE(?!\s+OR\s+REPLACE\s+TABLE))\b
 """Matches a single CREATE or ALTER statement that neither copies rows nor empties a table."""
 
 
-class WriteOutsideAction(BadRequest):
-    """A statement tried to write through an ordinary session or connection inside a global transaction.
-
-    Such a write would survive a rollback. The statement was not run, and the global transaction will roll back.
-    """
-
-
-class StepWrites:
-    """The writes that one attempt of a saga step has made on ordinary connections."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.is_running = True
-        self.writes: dict[object, tuple[str, Callable[[], bool]]] = {}
-        self.inner_refusals: list[Refused] = []
-
-    def is_clean(self, error: BaseException) -> bool:
-        """Returns False if the attempt may have had an effect, even if the error that has ended it is a refusal."""
-        return not self.lasting_write() and all(each is not error for each in self.inner_refusals)
-
-    def record(self, key: object, sql: str, remains: Callable[[], bool] = lambda: True) -> None:
-        """Records a write. `remains` returns False once the database has rolled the write back."""
-        self.writes[key] = _excerpt(sql), remains
-
-    def lasting_write(self) -> str:
-        """Returns the start of the first write that has been committed or can still be committed, or an empty string if there is none."""
-        return next((excerpt for excerpt, remains in list(self.writes.values()) if remains()), "")
-
-
-def _excerpt(sql: str) -> str:
-    """Returns the first words of a statement, which usually name its table but none of its values."""
-    return f"{' '.join(sql.split(maxsplit=3)[:3]):.80} ..."
-
-
-class _Rights(NamedTuple):
-    """What the running code may write. These rights apply to one transaction only."""
-
-    transaction: ActionHost | None = None
-    allowed: tuple[object, ...] = ()
-    """Database names, Django aliases and Django connections. None stands for every database."""
-    step: StepWrites | None = None
-    caller: StepWrites | None = None
-    """The innermost running step, even if it belongs to another transaction."""
-
-
-_NO_RIGHTS = _Rights()
-_rights: ContextVar[_Rights] = ContextVar("quorate_write_scope", default=_NO_RIGHTS)
-
-
-def _current_rights() -> _Rights:
-    rights, transaction = _rights.get(), current.get()
-    return rights if rights.transaction is transaction else _Rights(transaction, caller=rights.caller)
-
-
 class WritePermission:
     """The context manager and decorator that `allow_writes` returns."""
 
     def __init__(self, target: object) -> None:
         self._target = target
-        self._outer: list[_Rights] = []
+        self._outer: list[Rights] = []
 
     def __enter__(self) -> None:
-        self._outer.append(_rights.get())
-        rights = _current_rights()
-        _rights.set(rights._replace(allowed=(*rights.allowed, self._target)))
+        self._outer.append(granted_rights.get())
+        rights = current_rights()
+        granted_rights.set(rights._replace(allowed=(*rights.allowed, self._target)))
 
     def __exit__(self, *_: object) -> None:
         # `reset` could unset the variable. The synchronous API copies only set variables to a thread's task, which would stay permitted.
-        _rights.set(self._outer.pop())
+        granted_rights.set(self._outer.pop())
 
     async def __aenter__(self) -> None:
         self.__enter__()
@@ -131,7 +77,8 @@ def allow_writes(using: str | Callable[..., object] | None = None) -> object:
     Tasks that are created in the block keep the permission. It does not extend to a transaction that begins inside the block.
 
     Args:
-        using: The name of a declared database, or the alias of a Django database. By default, all databases may be written.
+        using: The name of a declared database, or the alias of a Django database. By default, all databases may be written,
+            and so may keys, queues and counters.
 
     Raises:
         BadRequest: If `using` is neither a string nor a function.
@@ -146,34 +93,34 @@ def allow_writes(using: str | Callable[..., object] | None = None) -> object:
 @contextmanager
 def running_step(step: StepWrites) -> Iterator[None]:
     """Attributes the writes in the `with` block to a saga step."""
-    outer, rights = _rights.get(), _current_rights()
-    _rights.set(rights._replace(step=step, caller=step))
+    outer, rights = granted_rights.get(), current_rights()
+    granted_rights.set(rights._replace(step=step, caller=step))
     try:
         yield
     except Refused as error:
-        if (write := step.lasting_write()) and rights.transaction is not None:
+        if (write := step.lasting_write()) and (transaction := current.get()) is not None:
             reason = (
                 f"step {step.name} raised Refused ({error}) after it had written to a database ({write}), so a rollback must "
                 "compensate it. Roll the write back first, or wrap it in `with allow_writes():` if it should remain"
             )
             error.add_note(reason)  # The message stays unchanged, because applications show it to their users.
-            application_logger().warning("a refused step has left a write behind", gid=rights.transaction.life.gid, reason=reason)
+            application_logger().warning("a refused step has left a write behind", gid=transaction.life.gid, reason=reason)
         raise
     finally:
         step.is_running = False
-        _rights.set(outer)
+        granted_rights.set(outer)
 
 
 def note_inner_refusal(refusal: Refused) -> None:
     """Tells the calling step, if there is one, that an action has raised this refusal."""
-    if (caller := _rights.get().caller) is not None and caller.is_running:
+    if (caller := granted_rights.get().caller) is not None and caller.is_running:
         caller.inner_refusals.append(refusal)
 
 
 def admit_inbox_record(message_id: str, name: str) -> None:
     """Refuses an inbox record that commits before the transaction does, unless its id is specific to that transaction."""
     transaction = owning_transaction()
-    if transaction is None or transaction.life.gid in str(message_id) or any(each in _current_rights().allowed for each in (None, name)):
+    if transaction is None or transaction.life.gid in str(message_id) or any(each in current_rights().allowed for each in (None, name)):
         return
     if action := next(filter(None, (scope.compensated_action for scope in transaction.life.scopes.enclosing())), ""):
         refusal = WriteOutsideAction(
@@ -187,7 +134,7 @@ def admit_inbox_record(message_id: str, name: str) -> None:
 
 def current_step() -> StepWrites | None:
     """Returns the saga step to which the calling code belongs."""
-    return _current_rights().step
+    return current_rights().step
 
 
 def admit_write(
@@ -206,7 +153,7 @@ def admit_write(
     `only_reads` recognizes a call that cannot write, and `is_temporary` a write to a temporary table. Both cost queries, so they are lazy.
     `decided` waits for the decision on behalf of a task that has outlived the block, and returns None if the task is independent.
     """
-    rights = _current_rights()
+    rights = current_rights()
     if any(target in rights.allowed for target in (None, name, *synonyms)) or only_reads():
         return None
     if rights.step is not None and rights.step.is_running:
@@ -214,13 +161,13 @@ def admit_write(
     if is_temporary() or decided(transaction) is None:
         return None
     if SCHEMA_CHANGE.match(sql):  # No session of the transaction could make this change instead.
-        application_logger().warning("a schema change is not part of the transaction", gid=transaction.life.gid, statement=_excerpt(sql))
+        application_logger().warning("a schema change is not part of the transaction", gid=transaction.life.gid, statement=excerpt_of(sql))
         return None
     if not (scopes := transaction.join().life.scopes).is_in_vote:
         scopes.admit()
     refusal = WriteOutsideAction(
         f"this write to database {name!r} is not part of transaction {transaction.life.gid}, so a rollback would not undo it: "
-        f"{_excerpt(sql)} {remedy}, move the write out of the transaction, or wrap it in `with allow_writes():` if it should survive a "
+        f"{excerpt_of(sql)} {remedy}, move the write out of the transaction, or wrap it in `with allow_writes():` if it should survive a "
         "rollback or is a call that only reads"
     )
     transaction.life.fail(refusal)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Concatenate, Literal, Protocol, Unpack, overlo
 
 from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.inputs.arguments import advise, check_number, require
 from quorate.transactions.actions.actions import SagaStep
@@ -508,6 +509,7 @@ class Coordinator:
 
     # Messages
 
+    @must_be_awaited
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
         """Publishes a message. Inside a transaction, the message is published only if the transaction commits.
 

@@ -9,6 +9,7 @@ from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate._renamed import RenamedMembers, renamed_arguments
+from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest
 from quorate.inputs.arguments import check_number, require
 from quorate.transactions.actions.actions import TccAction
@@ -216,6 +217,7 @@ class Database[S: AsyncSession = AsyncSession](RenamedMembers):
             self._participants.relays.append(self.name)
         return self._outbox
 
+    @must_be_awaited
     async def is_first_delivery(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
         """Records a message in the inbox, and returns whether the consumer is receiving it for the first time.
 

@@ -13,9 +13,10 @@ from sqlalchemy import event
 from sqlalchemy.engine import AdaptedConnection, Connection, Engine
 
 from quorate.loops import running_loop
-from quorate.transactions.actions.writes import StepWrites, admit_write, current_step
+from quorate.transactions.actions.writes import admit_write, current_step
 from quorate.transactions.client.current import decided_owner, decided_owner_in_thread, owning_transaction
 from quorate.transactions.client.host import ActionHost
+from quorate.transactions.client.write_rights import StepWrites
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.location import Location, may_write_to

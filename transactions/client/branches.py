@@ -15,6 +15,7 @@ from quorate.interruptions import is_interruption
 from quorate.tasks import cancel_all, gather_all
 from quorate.transactions.client.events import Observer
 from quorate.transactions.client.life_cycle import Status
+from quorate.transactions.client.locks import TransactionLocks
 from quorate.transactions.client.open_branch import OpenBranch, OpenBranchStatus
 from quorate.transactions.client.participants import BranchFinisher
 from quorate.transactions.client.registrar import Registrar, local_mode_error
@@ -36,6 +37,8 @@ class Branches:
 
     flush_error: Exception | None = None
     """The error from the end of a session's block. It is the database's vote, so the transaction's block reports it as RolledBack."""
+    _locks: TransactionLocks | None = None
+    _has_released_locks = False
 
     def __init__(self, registrar: Registrar, suffix: str = "", observer: Observer | None = None) -> None:
         self.registrar = registrar
@@ -230,6 +233,7 @@ class Branches:
                 scopes.check_intact()
                 await run()
             await scopes.wait_for_children(self.life.ended_by)
+        await self.life.calls.check_all_started()
         self.life.advance(Status.PREPARING)
 
     async def prepare(self) -> None:
@@ -246,6 +250,8 @@ class Branches:
             finally:
                 vote.end()
             scopes.check_intact()
+        if self._locks is not None:
+            self._locks.check_held()
 
     async def _prepare_branches(self) -> None:
         if self._registering_early is not None:
@@ -263,6 +269,20 @@ class Branches:
             if self.observer is not None:
                 votes = [self.observer.vote(each.id, vote) for each, vote in zip(self.open.values(), votes)]
             await gather_all(votes)
+
+    @property
+    def locks(self) -> TransactionLocks | None:
+        """The keeper of the locks that are released inside the transaction, or None once the transaction has ended."""
+        if self._locks is None and not self._has_released_locks:
+            self._locks = TransactionLocks(self.registrar)
+        return self._locks
+
+    async def release_locks(self, *, is_finished: bool) -> None:
+        """Releases the retained locks once the branches are finished. `is_finished` says that they are known to be."""
+        locks, self._locks = self._locks, None
+        self._has_released_locks = True
+        if locks is not None:
+            await locks.release(is_finished=is_finished)
 
     def leftovers(self) -> list[str]:
         """Returns one line of text for each local branch whose changes were not completely undone by the rollback."""

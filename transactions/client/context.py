@@ -1,6 +1,7 @@
 """The base class of the transaction objects that applications hold. It only forwards the members that earlier releases have promised."""
 
 from quorate._renamed import RenamedMembers, forwarded_attribute, forwarded_method
+from quorate.enclosing import must_be_awaited
 from quorate.transactions.at import row_locks
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.host import ActionHost, TransactionHost
@@ -64,6 +65,7 @@ class TransactionContext(RenamedMembers):
     register_action = forwarded_method(Branches.register_action, "_branches")
     work_on = forwarded_method(Branches.work_on, "_branches")
 
+    @must_be_awaited
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
         """Publishes a message if and only if the transaction commits. See `Coordinator.send` for the arguments."""
         await self._branches.send(topic, body, key=key, id=id)

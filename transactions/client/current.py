@@ -7,8 +7,9 @@ still belongs to the transaction, which refuses its work. `detached` is the only
 import asyncio
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
+from typing import cast
 
-from quorate.inputs.arguments import advise
+from quorate.enclosing import current_transaction
 from quorate.loops import running_loop
 from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.life_cycle import LifeCycle
@@ -20,8 +21,8 @@ from quorate.transactions.log import CoordinatorLog
 DECISION_WAIT_S = 30.0
 """How long after a transaction's deadline a thread still waits for the decision. The transaction's event loop may have stopped."""
 
-current: ContextVar[ActionHost | None] = ContextVar("quorate_transaction", default=None)
-"""The transaction or durable run in whose block the calling code runs or its task was created, even if that block has ended."""
+current = cast(ContextVar[ActionHost | None], current_transaction)
+"""`current_transaction`, with the type that its values have."""
 
 
 def current_host(log: CoordinatorLog | None = None) -> ActionHost:
@@ -39,9 +40,7 @@ def current_host(log: CoordinatorLog | None = None) -> ActionHost:
 def owning_transaction() -> ActionHost | None:
     """Returns the transaction that must admit work which could also run without one, or None if the work is independent."""
     host = current.get()
-    if host is None or host.life.is_stale:
-        return None
-    return None if host.life.scopes.stage is Stage.RELEASED and host.life.scopes.failed_scope is None else host
+    return host if host is not None and host.life.owns_caller else None
 
 
 def owning_life_cycle() -> LifeCycle | None:
@@ -54,43 +53,23 @@ def open_transaction() -> ActionHost | None:
     return host if host is not None and host.life.scopes.stage < Stage.CLOSED else None
 
 
-def _is_being_decided(host: ActionHost) -> bool:
-    return Stage.CLOSED <= (scopes := host.life.scopes).stage < Stage.RELEASED and not (scopes.is_in_vote or scopes.failed_scope)
-
-
 async def decided_owner(log: CoordinatorLog) -> ActionHost | None:
     """Works like `owning_transaction` for one coordinator, but first waits for the decision if the transaction's block has ended."""
     host = current.get()
     if host is None or host.life.log is not log:
         return None
-    if _is_being_decided(host) and not await host.life.wait_for_decision():
-        _warn_of_unknown_decision(host)
-        return None
+    if host.life.is_being_decided:
+        await host.life.wait_for_decision()
     return owning_transaction()
 
 
 def decided_owner_in_thread(host: ActionHost) -> ActionHost | None:
     """Works like `decided_owner` in synchronous code. On the transaction's own event loop, such code cannot wait."""
     loop = host.life.log.loop
-    if not _is_being_decided(host):
-        return owning_transaction()
-    if running_loop() is loop or not loop.is_running():
-        if host.life.scopes.stage is Stage.CLOSED:
-            return host
-        _warn_of_unknown_decision(host)
-        return None
-    timeout_s = max(0, host.life.until - loop.time()) + DECISION_WAIT_S
-    return asyncio.run_coroutine_threadsafe(decided_owner(host.life.log), loop).result(timeout_s)
-
-
-def _warn_of_unknown_decision(host: ActionHost) -> None:
-    """Warns that a joined service runs work after its vote that cannot wait for the caller's decision."""
-    advise(
-        False,
-        "work after a joined request's vote remains even if the caller rolls back; do it before the response or in a confirm handler, or "
-        "wrap it in `with detached():` if it is independent",
-        host.life.gid,
-    )
+    if host.life.is_being_decided and running_loop() is not loop and loop.is_running():
+        timeout_s = max(0, host.life.until - loop.time()) + DECISION_WAIT_S
+        asyncio.run_coroutine_threadsafe(host.life.wait_for_decision(), loop).result(timeout_s)
+    return owning_transaction()
 
 
 def forget_ended_transaction() -> None:

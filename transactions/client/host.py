@@ -1,13 +1,17 @@
 """The interface through which the code inside a transaction or a durable run calls actions and adds other work."""
 
-from abc import ABC, abstractmethod
-from collections.abc import Mapping
+import asyncio
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any
 
+from quorate.enclosing import EnclosingTransaction
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.life_cycle import LifeCycle
+from quorate.transactions.client.locks import RunLocks, TransactionLocks
 from quorate.transactions.client.participants import BranchFinisher, Participants
 from quorate.transactions.client.scopes import Child, Effect
+from quorate.transactions.client.write_rights import WriteOutsideAction, current_rights
 from quorate.transactions.resources import BranchId
 
 
@@ -23,12 +27,36 @@ class HostedAction(BranchFinisher):
         """Runs a call that has been registered."""
 
 
-class ActionHost(ABC):
+class ActionHost(EnclosingTransaction):
     """A transaction or the run of a durable saga. `current` in current.py holds the host of the calling code."""
 
     def __init__(self, life: LifeCycle, participants: Participants) -> None:
         self.life = life
         self.participants = participants
+
+    def expect_await[T](self, operation: str, call: Callable[[], Awaitable[T]]) -> Coroutine[Any, Any, T]:
+        return self.life.calls.expect(operation, call)
+
+    @property
+    def lock_keeper(self) -> RunLocks | TransactionLocks | None:
+        return RunLocks(self.life)
+
+    async def admit_write(self, operation: str, remedy: str) -> None:
+        life, rights = self.life, current_rights()
+        if None in rights.allowed or (rights.step is not None and rights.step.is_running):
+            return
+        if life.is_being_decided and life.log.loop.is_running():  # A synchronous client writes on another event loop.
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(life.wait_for_decision(), life.log.loop))
+        if not life.owns_caller:
+            return
+        if not life.scopes.is_in_vote:
+            life.scopes.admit()
+        refusal = WriteOutsideAction(
+            f"{operation} takes effect at once, so a rollback of transaction {life.gid} would not undo it; {remedy and f'{remedy}, '}"
+            "move it into a saga step or out of the transaction, or wrap it in `with detached():` if it should survive a rollback"
+        )
+        life.fail(refusal)
+        raise refusal
 
     @abstractmethod
     async def call(self, action: HostedAction, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
@@ -61,3 +89,7 @@ class TransactionHost(ActionHost):
 
     def join(self) -> Branches:
         return self._branches
+
+    @property
+    def lock_keeper(self) -> TransactionLocks | None:
+        return None if self.life.is_stale else self._branches.locks

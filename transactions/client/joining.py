@@ -40,7 +40,7 @@ class JoinedLifeCycle(LifeCycle):
     is_responding = True
     """True until the response is complete. The caller might need all of it before it decides."""
 
-    async def wait_for_decision(self) -> bool:
+    async def wait_for_decision(self) -> None:
         await super().wait_for_decision()
         pause_s = DECISION_BACKOFF_S.first
         while self.status is Status.VOTED:  # The coordinator decides by the deadline.
@@ -49,17 +49,16 @@ class JoinedLifeCycle(LifeCycle):
             if any(isinstance(each, Decision) and each.state == State.ROLLED_BACK for each in (found, *calls)):
                 self.advance(Status.ABANDONED)
             elif not isinstance(found, Decision):
-                return False
+                return
             elif found.state == State.COMMITTED:
                 if any(isinstance(each, Forgotten) for each in calls):
-                    return False
+                    return
                 self.advance(Status.COMMITTED)
             elif self.is_responding and self.log.loop.time() >= self.voted_at + RESPONSE_DELAY_S_MAX:
-                return False
+                return
             else:
                 await asyncio.sleep(pause_s)
                 pause_s = DECISION_BACKOFF_S.after(pause_s)
-        return True
 
 
 class JoinedTransaction(TransactionContext):
@@ -110,6 +109,7 @@ class JoinedTransaction(TransactionContext):
                 await self._leave_without_vote(kind, error)
         finally:
             self._registrar.participants.transactions.remove(self._life)
+            await self._branches.release_locks(is_finished=False)  # This never blocks.
 
     async def _leave_without_vote(self, kind: type[BaseException] | None, error: BaseException | None) -> None:
         self._life.fail(error or RolledBack("the request ended without a vote"))

@@ -19,8 +19,10 @@ from quorate.cluster.kv_api.limits import PREPARED_KEYS_MAX
 from quorate.cluster.kv_api.results import BranchOutcome, KeyChanged, KeyLocked, KeyValue, PreparedList, RangeResult
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import too_large
+from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest, QuorateError, TooLarge, own_refusal, recreated
 from quorate.inputs.arguments import advise, check_flag, require
+from quorate.transactions.client.current import detached
 from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.scopes import Effect, ScopeTree
 from quorate.transactions.records import began_ms
@@ -93,7 +95,7 @@ class GroupKeys(ResourceManager):
         first, attempt = loop.time(), 0
         while True:
             try:
-                decoding.decode_prepare(await self.client().propose(command, timeout=work.left))
+                decoding.decode_prepare(await self._propose(command, work.left))
                 return
             except KeyLocked as locked:
                 until = work.until if began < locked.began else min(work.until, first + YOUNGER_WAIT_S)
@@ -113,7 +115,11 @@ class GroupKeys(ResourceManager):
             self._refused.remove(str(branch))
             return BranchResult.ROLLED_BACK
         command = commands.encode(commands.finish(str(branch), began_ms(branch.gid), commit=commit))
-        return FINISHED[decoding.decode_finish(await self.client().propose(command, timeout=FINISH_TIMEOUT_S)).outcome]
+        return FINISHED[decoding.decode_finish(await self._propose(command, FINISH_TIMEOUT_S)).outcome]
+
+    async def _propose(self, command: bytes, timeout_s: float) -> bytes:
+        with detached():  # The client refuses the writes of a transaction's code.
+            return await self.client().propose(command, timeout=timeout_s)
 
     async def prepared(self) -> list[BranchId]:
         found: list[str] = []
@@ -297,6 +303,7 @@ class Keys:
             assert isinstance(work, KeysWork), work
             yield work
 
+    @must_be_awaited
     async def get(self, key: Text) -> KeyValue | None:
         """Reads a key.
 
@@ -309,6 +316,7 @@ class Keys:
         async with self._work() as work:
             return await work.read(_checked(key))
 
+    @must_be_awaited
     async def range(
         self, start: Text = "", end: Text = "", *, prefix: Text | None = None, limit: int = 0, descending: bool = False
     ) -> RangeResult:
@@ -337,6 +345,7 @@ class Keys:
             low, high = commands.bounds(start, end, prefix)
             return await work.read_range(low, high, limit=limit, descending=bool(descending))
 
+    @must_be_awaited
     async def put(self, key: Text, value: Text, *, lease: Lease | int = 0, keep_lease: bool = False) -> None:
         """Sets a key when the transaction commits.
 
@@ -353,6 +362,7 @@ class Keys:
             lease = before.lease if before is not None else 0
         await self._write(key, value, lease.id if isinstance(lease, Lease) else lease)
 
+    @must_be_awaited
     async def delete(self, key: Text) -> None:
         """Deletes a key when the transaction commits. It is not an error if the key does not exist.
 
@@ -372,6 +382,7 @@ class Keys:
             branches.life.fail(error)
             raise
 
+    @must_be_awaited
     async def delete_range(self, start: Text = "", end: Text = "", *, prefix: Text | None = None) -> int:
         """Deletes the keys in [start, end), or the keys with a prefix, when the transaction commits.
 
@@ -398,6 +409,7 @@ class Keys:
                 work.write(self._current().life.scopes, item.key, None)
             return len(found.items)
 
+    @must_be_awaited
     async def compare_and_swap(self, key: Text, *, expected: Text | int | None, value: Text | None) -> bool:
         """Sets or deletes a key if it is in the expected state.
 

@@ -11,6 +11,7 @@ from quorate import isolation, tracing
 from quorate.errors import BadRequest
 from quorate.transactions.client.responses import PendingResponse
 from quorate.transactions.client.scopes import ScopeTree, Stage
+from quorate.transactions.client.unawaited import UnawaitedCalls
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CoordinatorLog
 
@@ -87,6 +88,7 @@ class LifeCycle:
         self.log = log
         self.gid = gid
         self.scopes = ScopeTree()
+        self.calls = UnawaitedCalls()
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
         """The acknowledgements of messages that take effect if the transaction commits."""
 
@@ -120,8 +122,23 @@ class LifeCycle:
         """The number of seconds until the deadline."""
         return max(0.001, self.until - asyncio.get_running_loop().time())
 
+    @property
+    def owns_caller(self) -> bool:
+        """False if the calling task has outlived a commit, so that its work is independent."""
+        return not self.is_stale and (self.scopes.stage is not Stage.RELEASED or self.scopes.failed_scope is not None)
+
+    @property
+    def is_being_decided(self) -> bool:
+        """True if the calling task has outlived the block, and must wait for the decision to learn whether its work is independent."""
+        return Stage.CLOSED <= self.scopes.stage < Stage.RELEASED and not (self.scopes.is_in_vote or self.scopes.failed_scope)
+
     def check_open(self) -> None:
         self.scopes.admit()
+        try:
+            self.calls.check_none_dropped()
+        except BadRequest as error:
+            self.fail(error)
+            raise
         if self.last_step:
             raise BadRequest(
                 f"no work can follow {self.last_step}: it has no compensation, so it must be the last step; do this work "
@@ -150,10 +167,9 @@ class LifeCycle:
         if self.scopes.failed_scope is None:
             self.scopes.append(self.after_commit, acknowledge, "an acknowledgement")
 
-    async def wait_for_decision(self) -> bool:
-        """Waits until the transaction has released or revoked the tasks that outlive its block. Returns False if that is impossible."""
+    async def wait_for_decision(self) -> None:
+        """Waits until the transaction has released or revoked the tasks that outlive its block, unless that is impossible."""
         await self.scopes.wait_until(lambda: self.scopes.stage > Stage.CLOSED)
-        return True
 
     def work_span(self, operation: str, target: str, mode: str = "") -> tracing.Span:
         """Starts the span of an action or a session under the current span, which can be the application's."""

@@ -124,6 +124,14 @@ class CommitProtocol:
                 gid=gid,
             )
 
+    @property
+    def is_finished(self) -> bool:
+        """True if the outcome is known to have been applied everywhere."""
+        is_open = any(branch.state == BranchState.OPEN for branch in self._results.values())
+        if self._life.status is Status.COMMITTED:
+            return not is_open and not self._registrar.votes
+        return self._life.outcome is Outcome.ROLLED_BACK
+
     def _deciding_branch(self) -> OpenBranch | None:
         """Returns the branch whose local commit decides the transaction, or None.
 

@@ -71,6 +71,8 @@ class OpenSession(ABC):
     outer_scopes: tuple["Scope", ...]
     """The scopes for which the whole session is one effect, as an AT session is."""
     is_held = False
+    has_snapshot = False
+    """True once the session's transaction no longer sees the commits of others."""
 
     @abstractmethod
     def pending(self) -> Mapping[object, object]:
@@ -100,6 +102,12 @@ class Scope:
         # A scope stays in the context if another task has ended it, or if it was left open until the end of its transaction.
         outer = [each for each in enclosing_scopes.get() if each.tree.holder and (each.effects is not None or each.has_failed)]
         enclosing_scopes.set((self, *outer))
+
+    @property
+    def has_added_work(self) -> bool:
+        """True if the scope has done something that is committed only with the transaction."""
+        sessions = list(self.tree.sessions)
+        return bool(self.effects) or any(each.pending().keys() - self.pending_before.get(each, {}).keys() for each in sessions)
 
     def end(self, *, has_failed: bool = False) -> None:
         """Ends the scope. This method is idempotent, and any thread can call it."""

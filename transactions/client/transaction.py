@@ -8,6 +8,7 @@ from types import TracebackType
 from typing import cast
 
 from quorate import isolation, tracing
+from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest, QuorateError, add_note
 from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
@@ -168,6 +169,7 @@ class Transaction(TransactionContext):
             if current.get() is self._host:  # A generator may be closed in another context.
                 current.set(self._outer)
 
+    @must_be_awaited
     async def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
         """Publishes a message if and only if the transaction commits.
 
@@ -284,7 +286,10 @@ class Transaction(TransactionContext):
                 await inner.end_blocks(RolledBack(reason) if reason else self._life.scopes.failure)
             except Exception as error:
                 self._life.fail(error)
-        await (self._protocol.roll_back(reason) if reason else self._protocol.commit())
+        try:
+            await (self._protocol.roll_back(reason) if reason else self._protocol.commit())
+        finally:
+            await self._branches.release_locks(is_finished=self._protocol.is_finished)
 
     async def _end(self, error: BaseException | None) -> None:
         self._life.ended_by = asyncio.current_task()

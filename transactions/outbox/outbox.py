@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session, scoped_session
 
 from quorate import tracing
 from quorate._renamed import RenamedMembers
+from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest, Unavailable
 from quorate.inputs.arguments import advise, check_column_text, check_number, require
 from quorate.isolation import track
@@ -90,6 +91,7 @@ class Outbox(BackgroundService, RenamedMembers):
         """The SQLAlchemy engine whose sessions and connections can send messages through this outbox."""
         return self._connections.engine
 
+    @must_be_awaited
     async def send(
         self,
         session: AsyncSession | AsyncConnection,
@@ -120,6 +122,7 @@ class Outbox(BackgroundService, RenamedMembers):
         with new_message(topic, body, key, headers, delay) as message:
             return await self._write(session, message, delay)
 
+    @must_be_awaited
     async def start_run[**P](
         self, session: AsyncSession | AsyncConnection, saga: Saga[P, Any], id: str, /, *args: P.args, **kwargs: P.kwargs
     ) -> str:
@@ -142,6 +145,7 @@ class Outbox(BackgroundService, RenamedMembers):
         """
         return await self._write(session, start_message(saga, id, args, kwargs))
 
+    @must_be_awaited
     async def signal_run(
         self, session: AsyncSession | AsyncConnection, run: SagaRun[Any], name: str, value: object = None, *, id: str | None = None
     ) -> str:

@@ -18,9 +18,10 @@ from quorate.tasks import cancel_all, cancellation_count
 from quorate.transactions.actions.actions import CompensableAction, SagaStep, TccAction, with_branch_key
 from quorate.transactions.actions.failures import Failure, failure_of
 from quorate.transactions.actions.retries import DURABLE_BACKOFF_S_MAX, durable_policy
-from quorate.transactions.actions.writes import StepWrites, running_step
+from quorate.transactions.actions.writes import running_step
 from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.scopes import Scope
+from quorate.transactions.client.write_rights import StepWrites
 from quorate.transactions.errors import error_text
 from quorate.transactions.records import TIMEOUT_MS_MAX, Branch
 from quorate.transactions.resources import BranchId
@@ -236,7 +237,7 @@ class DatabaseAttempt(ActionAttempt):
     async def _call(self) -> bytes:
         action, (args, kwargs) = self._action, decode(self._step.arguments)
         with self._life.work_span("action", action.name, "tcc"):
-            return await action.resource.try_once(self._id, lambda session: action.function(session, *args, **kwargs), self._encode)
+            return await action.try_once(self._id, args, kwargs, self._encode)
 
     def _failure(self, error: BaseException, earlier_cancellation_count: int) -> Failure:
         return failure_of(error, earlier_cancellation_count, is_clean=False, is_in_database=True, is_in_worker=True)

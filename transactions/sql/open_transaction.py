@@ -122,6 +122,8 @@ class OpenTransaction:
                     """Does all the setup in one call, because each switch from asyncio into SQLAlchemy costs as much as running a
                     statement.
                     """
+                    level = isolation or connection.get_execution_options().get("isolation_level") or connection.default_isolation_level
+                    self.writes.isolation = str(level)
                     connection.execution_options(**{OPTION: ref(self)}, **dialect.transaction_options)
                     # Quorate's BEGIN comes first, so that a SET LOCAL in the application's "begin" listener runs inside the transaction.
                     self._now(connection, lambda send: dialect.begin(send, branch, isolation=isolation, timeout=timeout))
@@ -264,6 +266,7 @@ class OpenTransaction:
         if self._is_used:
             raise BadRequest("the isolation level must be set before the first statement of a session")
         del options["isolation_level"]
+        self.writes.isolation = str(level)
 
         async def again(send: Send) -> None:
             await self._dialect.rollback(send, self._branch)

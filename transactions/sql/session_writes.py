@@ -3,6 +3,7 @@
 Invariant: a change to an ORM object belongs to the scope in which it was made, and not to the one in which it happens to be flushed.
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from weakref import WeakKeyDictionary, ref
@@ -11,12 +12,16 @@ from sqlalchemy import inspect
 from sqlalchemy.engine import Connection
 from sqlalchemy.orm import Session
 
+from quorate.enclosing import current_local_work
 from quorate.transactions.client.current import open_transaction
 from quorate.transactions.client.scopes import OpenSession, enclosing_scopes, held_sessions
 from quorate.transactions.sql.statements import is_write
 
 COMPARED_MAX = 200
 """The number of unflushed objects above which they are only counted. Comparing them at each savepoint would make an import quadratic."""
+REPEATABLE_READ = re.compile("repeatable.read", re.IGNORECASE)
+SNAPSHOT_READ = re.compile(r"(?is)\A\s*(SELECT|WITH)\b(?!.*\b(FOR\s+(UPDATE|SHARE)|SHARE\s+MODE)\b).*\bFROM\b")
+"""Matches the queries that fix the snapshot of a transaction on MariaDB and MySQL. On PostgreSQL, every statement does."""
 
 _of_sessions: WeakKeyDictionary[Session, "ref[SessionWrites]"] = WeakKeyDictionary()
 """The values are weak too, because a connection can refer to its session through a listener."""
@@ -28,9 +33,11 @@ class SessionWrites(OpenSession):
     is_branch = False
     """True if the database transaction stays open until the global one ends."""
     has_written = False
+    isolation = ""
     _is_flushing = False
 
     def __init__(self, session: Session) -> None:
+        self._local_work = current_local_work.get()
         self._session = ref(session)
         self.connection = session.bind
         self.outer_scopes = enclosing_scopes.get()
@@ -65,6 +72,10 @@ class SessionWrites(OpenSession):
     def on_statement(self, connection: Connection, sql: str) -> None:
         is_in_scope = enclosing_scopes.get() != self.outer_scopes and not self._is_flushing
         is_mysql = connection.dialect.name in ("mysql", "mariadb")
+        if not self.has_snapshot and REPEATABLE_READ.fullmatch(self.isolation) and (not is_mysql or SNAPSHOT_READ.search(sql)):
+            self.has_snapshot = True
+            if self._local_work is not None:
+                self._local_work.has_snapshot = True
         if (is_in_scope or (self.is_branch and not self.has_written)) and is_write(sql, is_mysql=is_mysql):
             self.has_written = True
             if is_in_scope and (owner := open_transaction()) is not None:

@@ -4,6 +4,7 @@ A session that takes part in a transaction uses that transaction's connection an
 """
 
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 from sqlalchemy import event
@@ -11,6 +12,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
+from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest
 
 MAKERS = (async_sessionmaker, sessionmaker)
@@ -19,10 +21,19 @@ JOINING = {"join_transaction_mode": "rollback_only", "twophase": False}
 
 With another join_transaction_mode, closing the session would discard its writes, or its commit() would end the transaction.
 """
+CHANGING_METHODS = ("execute", "scalar", "scalars", "delete", "delete_all", "merge", "merge_all", "run_sync", "rollback")
+"""The coroutine methods of a session without which its transaction would commit something else."""
+
+
+@cache
+def _checking_awaits(kind: type[AsyncSession]) -> type[AsyncSession]:
+    """Returns a subclass in which a call without `await` fails the transaction."""
+    methods = {name: must_be_awaited(getattr(kind, name)) for name in CHANGING_METHODS if hasattr(kind, name)}
+    return type(kind.__name__, (kind,), {**methods, "__module__": kind.__module__})
 
 
 def plain_session(connection: AsyncConnection) -> AsyncSession:
-    return AsyncSession(bind=connection, expire_on_commit=False)
+    return _checking_awaits(AsyncSession)(bind=connection, expire_on_commit=False)
 
 
 def engine_of(maker: Any) -> object:
@@ -57,6 +68,8 @@ class Sessions:
         """Returns a session that joins the transaction that is open on `connection`."""
         binds = {key: connection if bind is connection.engine else bind for key, bind in (self._factory.kw.get("binds") or {}).items()}
         session: AsyncSession = self._factory(bind=connection, binds=binds, **JOINING)
+        kind: type = type(session)
+        session.__class__ = _checking_awaits(kind)
         refuse_other_connections(session.sync_session)
         return session
 

@@ -25,8 +25,11 @@ from quorate.cluster.kv_api.results import (
 )
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.request_limits import check_size, unencodable
+from quorate.enclosing import admit_write, current_transaction
 from quorate.errors import BadRequest, TooLarge
 from quorate.inputs.arguments import check_flags, check_integer
+
+USE_KEYS = "write through `coordinator.keys()`"
 
 
 class KeyOperations(Operations):
@@ -65,6 +68,8 @@ class KeyOperations(Operations):
             LimitReached: The lease already has 10,000 keys.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
+        if current_transaction.get() is not None:  # The check saves a call on the hottest path.
+            await admit_write("Client.put", USE_KEYS)
         if lease != 0 or not keep_lease is previous is keep_value is must_exist is False:
             operation = commands.put(
                 key,
@@ -231,6 +236,7 @@ class KeyOperations(Operations):
         Raises:
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
+        await admit_write("Client.delete", USE_KEYS)
         return decoding.decode_delete(await self._write(commands.delete(key, previous=previous), timeout))
 
     async def delete_range(
@@ -252,6 +258,7 @@ class KeyOperations(Operations):
             TooLarge: The previous pairs exceed 10,000 keys or 4 MiB, or there are over 10,000 keys during an upgrade. Use `limit`.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
+        await admit_write("Client.delete_range", USE_KEYS)
         return decoding.decode_delete(await self._write(commands.delete_range(start, end, limit=limit, previous=previous), timeout))
 
     async def delete_prefix(self, prefix: Text, *, limit: int = 0, previous: bool = False, timeout: float | None = None) -> DeleteResult:
@@ -270,6 +277,7 @@ class KeyOperations(Operations):
             TooLarge: The previous pairs exceed 10,000 keys or 4 MiB, or there are over 10,000 keys during an upgrade. Use `limit`.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
+        await admit_write("Client.delete_prefix", USE_KEYS)
         return decoding.decode_delete(
             await self._write(commands.delete_range(prefix=to_bytes(prefix), limit=limit, previous=previous), timeout)
         )
@@ -293,6 +301,7 @@ class KeyOperations(Operations):
             LeaseNotFound: The lease has expired, was revoked, or was never granted.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
+        await admit_write("Client.compare_and_swap", USE_KEYS)
         return decoding.decode_swap(await self._write(commands.compare_and_swap(key, expected, value, lease=_lease_id(lease)), timeout))
 
     async def transaction(
@@ -326,8 +335,20 @@ class KeyOperations(Operations):
             FutureRevision: A read refers to a revision that does not exist yet.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
+        if current_transaction.get() is not None and not commands.only_reads(then, otherwise):
+            await admit_write("Client.transaction", USE_KEYS)
+        return await self._transaction(comparisons, then, otherwise, timeout)
+
+    async def _transaction(
+        self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None, timeout: float | None = None
+    ) -> TxnResult:
+        """Runs a transaction even inside a global one. Each primitive decides for itself whether its operation may run there."""
         check_size((comparisons, then, otherwise), "the transaction")
         return decoding.decode_transaction(await self._write(commands.transaction(comparisons, then, otherwise), timeout))
+
+    async def _delete(self, key: Text) -> DeleteResult:
+        """Deletes a key of a primitive. See `_transaction`."""
+        return decoding.decode_delete(await self._write(commands.delete(key), None))
 
     def txn(self, *, timeout: float | None = None) -> KeyValueTransaction:
         """Returns a builder for a transaction, used as `await client.txn().when(...).then(...).otherwise(...).commit()`.

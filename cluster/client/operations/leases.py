@@ -11,6 +11,7 @@ from quorate.cluster.kv_api.results import (
     LeaseList,
     LeaseRevoked,
 )
+from quorate.enclosing import admit_write
 
 
 class LeaseOperations(Operations):
@@ -77,6 +78,7 @@ class LeaseOperations(Operations):
             LeaseNotFound: The lease has expired, was revoked, or was never granted.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
+        await admit_write("Client.revoke_lease")
         return decoding.decode_lease_revoke(await self._write(commands.lease_revoke(id), timeout))
 
     async def lease_info(self, id: int, *, keys: bool = False, timeout: float | None = None) -> LeaseInfo:

@@ -8,6 +8,7 @@ from quorate.cluster.client.subscription import Subscription
 from quorate.cluster.replicated_log import Consistency, Leadership
 from quorate.cluster.wire.request_limits import check_size
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
+from quorate.enclosing import admit_write
 from quorate.errors import BadRequest, Uncertain
 from quorate.inputs.arguments import as_bytes, check_flags
 
@@ -116,6 +117,7 @@ class ServiceOperations(Operations):
         Returns:
             The result that the state machine returned.
         """
+        await admit_write("Client.propose")
         self._reopen_if_loop_closed()
         return await self._writes.propose(as_bytes("command", command), self._deadline_ms(timeout))
 

@@ -90,7 +90,7 @@ class ClientStore:
     def __init__(self, client: Client) -> None:
         self.client, self.group_name = client, client.group_name
         self.timing, self.rng, self.background = client.timing, client.rng, client.background
-        self.transaction, self.delete, self.range, self.watch = client.transaction, client.delete, client.range, client.watch
+        self.transaction, self.delete, self.range, self.watch = client._transaction, client._delete, client.range, client.watch
         self.lease, self.call, self.notify, self.subscribe = client.lease, client.call, client.notify, client.subscribe
 
     def __repr__(self) -> str:

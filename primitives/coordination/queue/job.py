@@ -11,6 +11,7 @@ from typing import Protocol
 from quorate._renamed import RenamedMembers
 from quorate.backoff import Backoff
 from quorate.cluster.kv_api.results import KeyValue
+from quorate.enclosing import admit_write
 from quorate.errors import QuorateError
 from quorate.interruptions import SHUTDOWN_SIGNALS, InterruptionWatch
 from quorate.logs import application_logger
@@ -102,6 +103,11 @@ class Job(RenamedMembers):
         if self._cancellation is not None:
             raise JobLost(f"queue {self._queue.name}: cannot process a job that is already running or has finished; enter each job once")
         _ = self.token  # Raises JobLost if the lease has expired.
+        try:
+            await admit_write("the end of a job", "begin the transaction inside the job's block")
+        except BaseException:
+            self.requeue()  # Otherwise this process would keep the job without working on it.
+            raise
         self._cancellation = BlockCancellation()
         self._earlier_cancellation_count = cancellation_count()
         self._stream, self._signals = watch_stream(), InterruptionWatch(SHUTDOWN_SIGNALS)

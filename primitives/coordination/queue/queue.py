@@ -8,6 +8,7 @@ from quorate.clock import to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
+from quorate.enclosing import admit_write
 from quorate.errors import TooLarge
 from quorate.inputs.arguments import check_integer, check_number, require
 from quorate.primitives.backends.interface import TTL_S_MAX, Backend, checked_limit
@@ -126,6 +127,7 @@ class Queue:
             TooLarge: The job exceeds 1,032,192 bytes, or the ID is too long.
             Uncertain: The cluster did not respond in time, so the job may or may not have been added.
         """
+        await admit_write("Queue.put", "publish a message with `tx.send`")
         require(isinstance(id, str | int | UUID) and not isinstance(id, bool), "id", "a string, an integer or a UUID", id)
         check_number(delay, "delay", minimum=0, maximum=DELAY_S_MAX)
         if timeout is not None:
@@ -207,6 +209,7 @@ class Queue:
         Returns:
             The number of dead letters that were requeued.
         """
+        await admit_write("Queue.revive")
         return await self._dead_letters.revive(numbers)
 
     async def drop(self, numbers: Iterable[int] | None = None) -> int:
@@ -218,4 +221,5 @@ class Queue:
         Returns:
             The number of dead letters that were discarded.
         """
+        await admit_write("Queue.drop")
         return await self._dead_letters.drop(numbers)

@@ -17,6 +17,7 @@ from quorate import tracing
 from quorate._renamed import RenamedMembers
 from quorate.cluster.client import Client, Subscription
 from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
+from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.inputs.arguments import advise, check_number, check_text, require
 from quorate.logs import application_logger
@@ -130,6 +131,7 @@ class TopicMessage(RenamedMembers):
         """The publication time in Unix seconds, on the cluster's clock."""
         return float(self._published_ms / 1000)
 
+    @must_be_awaited
     async def ack(self) -> None:
         """Acknowledges the message, so that it is not delivered to this group again.
 

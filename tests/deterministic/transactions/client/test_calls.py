@@ -31,12 +31,12 @@ async def test_a_call_to_a_service_matters_to_later_calls_and_to_its_attempt_onl
 
 @pytest.mark.parametrize("is_awaited", [False, True])
 @simulated
-async def test_work_after_a_vote_follows_the_decision_unless_the_response_waits_for_it(shop, is_awaited):
+async def test_work_after_a_vote_does_not_survive_a_rollback_even_if_the_response_waits_for_it(shop, is_awaited):
     async def serve(header):
         async with shop.coordinator.join(header) as joined:
             await joined.vote()
             sending = asyncio.create_task(shop.coordinator.send("orders", 7))
-            await (sending if is_awaited else asyncio.sleep(0.01))
+            await asyncio.wait([sending], timeout=None if is_awaited else 0.01)
         return sending
 
     async with shop.coordinator:
@@ -47,7 +47,7 @@ async def test_work_after_a_vote_follows_the_decision_unless_the_response_waits_
                 raise LookupError
         await asyncio.wait([sending])
 
-    assert (not is_awaited, is_awaited) == (isinstance(sending.exception(), Closed), has_warned("after a joined request's vote"))
+    assert isinstance(sending.exception(), Closed)
 
 
 @pytest.mark.parametrize("delay_s", [0, 5])

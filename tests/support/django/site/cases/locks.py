@@ -103,13 +103,35 @@ class InAtomicBlocks(TransactionTestCase):
         transaction.commit()
         assert not is_held()
 
-    def test_an_operation_that_cannot_wait_for_the_commit_is_refused_or_reported(self):
-        grant, jobs = Lock("a", on=client).acquire(), Queue("jobs", on=InMemoryBackend())
-        jobs.put("job")
-        with self.assertLogs("quorate") as logged, transaction.atomic(), jobs.get():
+    def test_a_lock_from_before_the_block_is_held_until_the_commit(self):
+        grant = Lock("a", on=client).acquire()
+        with transaction.atomic():
+            write()
             grant.release()
+            assert is_held()
+        assert not is_held()
+
+    def test_an_operation_that_cannot_wait_for_the_commit_is_refused(self):
+        jobs = Queue("jobs", on=InMemoryBackend())
+        jobs.put("job")
+        with transaction.atomic():
+            with self.assertRaisesRegex(BadRequest, "atomic block"), jobs.get():
+                write()
             self.assertRaisesRegex(BadRequest, "atomic block", OncePerPeriod("a", period="1d", on=client)(write))
-        assert 2 == sum("atomic block" in line for line in logged.output)
+        with jobs.get() as job:
+            assert ([], b"job") == (entries(), job.value)
+
+    @skipIf(connection.vendor == "sqlite", "SQLite has no such isolation level")
+    def test_a_lock_is_refused_if_the_transaction_might_not_see_the_previous_holder(self):
+        from psycopg import IsolationLevel
+
+        options = {"isolation_level": IsolationLevel.REPEATABLE_READ if connection.vendor == "postgresql" else "repeatable read"}
+        with closing(connection), patch.dict(connection.settings_dict["OPTIONS"], options):
+            connection.close()
+            with transaction.atomic():
+                self.assertRaisesRegex(BadRequest, "READ COMMITTED", Lock("a", on=client)(write))
+            Lock("a", on=client)(transaction.atomic(write))()
+        assert ["written"] == entries()
 
     @patch("quorate.sync.atomic_blocks.DEADLOCK_S", 0.02)
     def test_a_deadlock_rolls_the_transaction_back(self):

@@ -1,0 +1,106 @@
+"""Holds the locks that are released inside a transaction until its outcome has been applied.
+
+Invariant: a transaction commits only while it holds every lock that it has retained. It releases them when no branch that this process has
+added or called is left to finish.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from random import Random
+
+from quorate.backoff import Backoff
+from quorate.errors import BadRequest, QuorateError
+from quorate.primitives.backends.interface import LockRequest
+from quorate.primitives.coordination.retained_locks import LockKeeper, RetainedLocks, stale_snapshot_error
+from quorate.transactions.client.life_cycle import LifeCycle
+from quorate.transactions.client.open_transactions import ENDING_WAIT_S
+from quorate.transactions.client.registrar import Registrar
+from quorate.transactions.client.scopes import Scope, Stage
+from quorate.transactions.log import CALL_TIMEOUT_S
+
+FINISH_BACKOFF_S = Backoff(0.005, 0.1)
+"""The delays between the queries for branches that other processes finish. Each delay can keep the next holder waiting."""
+PATIENCE = (1 / 3, 2 / 3)
+"""The range of the share of its remaining time for which a transaction endures a possible deadlock. The jitter lets one party survive."""
+
+_by_gid: dict[str, list[RetainedLocks]] = {}
+
+
+def locks_of(gid: str) -> Sequence[RetainedLocks]:
+    """Returns what a transaction retains in this process. Its handlers and its further requests would otherwise wait for those locks."""
+    return tuple(_by_gid.get(gid, ()))
+
+
+class TransactionLocks(LockKeeper):
+    """The locks of this process's share of a transaction."""
+
+    def __init__(self, registrar: Registrar) -> None:
+        self._registrar = registrar
+        self._life = registrar.life
+        self._retained = RetainedLocks()
+        _by_gid.setdefault(self._life.gid, []).append(self._retained)
+
+    def available(self) -> Sequence[RetainedLocks]:
+        return locks_of(self._life.gid)
+
+    def check_new_lock(self, wanted: LockRequest) -> None:
+        if wanted.permits == 1 and self._running_action() is None and any(each.has_snapshot for each in list(self._life.scopes.sessions)):
+            raise stale_snapshot_error(wanted)
+
+    def retaining(self) -> RetainedLocks | None:
+        # An action that has committed all its work needs no lock. Two sagas that lock accounts in opposite orders would deadlock.
+        action = self._running_action()
+        return self._retained if action is None or action.has_added_work else None
+
+    def patience_s(self) -> float:
+        return Random(self._life.gid).uniform(*PATIENCE) * (self._life.until - self._life.log.loop.time())
+
+    def _running_action(self) -> Scope | None:
+        return next((scope for scope in self._life.scopes.enclosing() if scope.compensated_action and scope.effects is not None), None)
+
+    def check_held(self) -> None:
+        self._retained.check_held()
+
+    async def release(self, *, is_finished: bool) -> None:
+        """Releases the locks. Unless all branches are known to be finished, this happens in the background, once they are."""
+        if is_finished or not self._retained:
+            await self._release()
+        else:
+            self._life.log.spawn(self._release_when_finished())
+
+    async def _release(self) -> None:
+        (shares := _by_gid[self._life.gid]).remove(self._retained)
+        if not shares:
+            del _by_gid[self._life.gid]
+        await self._retained.release()
+
+    async def _release_when_finished(self) -> None:
+        life, pause_s = self._life, FINISH_BACKOFF_S.first
+        own_ids = {*self._registrar.branches, *self._registrar.votes}
+        try:
+            while life.log.loop.time() < life.until + ENDING_WAIT_S and any(lock.hold.is_valid for lock in self._retained.all()):
+                await asyncio.sleep(pause_s)
+                pause_s = FINISH_BACKOFF_S.after(pause_s)
+                with suppress(QuorateError):
+                    record = await life.log.show(life.gid, timeout=CALL_TIMEOUT_S)
+                    if record is None or own_ids.isdisjoint(branch.id for branch in record.open_branches):
+                        return
+        finally:
+            await self._release()
+
+
+class RunLocks(LockKeeper):
+    """Refuses locks in the function of a durable saga, which no process keeps running."""
+
+    def __init__(self, life: LifeCycle) -> None:
+        self._life = life
+
+    def check_new_lock(self, wanted: LockRequest) -> None:
+        if self._life.scopes.stage is Stage.OPEN and not any(self._life.scopes.enclosing()):
+            refusal = BadRequest(
+                f"the function of a durable saga cannot hold {wanted}, because a run can pause or move to another process at any step; "
+                "acquire it inside a step, or declare the saga with `concurrency`"
+            )
+            self._life.fail(refusal)
+            raise refusal
