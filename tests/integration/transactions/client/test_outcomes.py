@@ -124,7 +124,7 @@ async def test_a_key_stays_taken_until_the_compensation_has_run(cluster: Client)
 
     async with coordinator:
         with pytest.raises(Stop):
-            async with coordinator.begin(idempotency_key="trip", service="shop"):
+            async with coordinator.begin(idempotency_key="trip"):
                 await book()
                 raise Stop
         with pytest.raises(DuplicateTransaction) as duplicate:
@@ -146,7 +146,7 @@ async def test_a_key_stays_taken_until_the_compensation_has_run(cluster: Client)
 )
 async def test_the_outcome_and_the_key_follow_a_resolution(cluster: Client, decision: Outcome, note: str, expected: Outcome) -> None:
     log, gone = Administration(cluster), [Branch(id, Mode.ACTION, "", "book") for id in ("book.1", "book.2")]
-    gid = await log.begin_without_caller(lasts=60, idempotency_key="trip")
+    gid = await log.begin_without_caller(lasts=60, idempotency_key="trip", service="shop")
     await log.register(gid, gone, timeout=5)
     await log.decide(gid, commit=decision is Outcome.COMMITTED, ready=["book.1", "book.2"], timeout=5)
 
