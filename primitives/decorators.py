@@ -19,7 +19,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackTyp
 from typing import Any, cast
 
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
-from quorate.loops import running_loop, runs_coroutines
+from quorate.loops import running_loop
 from quorate.primitives.blocks import Blocks, resumed
 from quorate.primitives.endings import Stop
 
@@ -239,8 +239,6 @@ def check_function(argument: str, value: object, *, plain: bool = False) -> None
 def _wrapped_kind(function: Any) -> Kind:
     """Returns the `Kind` of the function inside a plain wrapper. The result is only a hint, because the wrapper can return anything."""
     while function is not None and (kind := kind_of(function)) is Kind.PLAIN:
-        if runs_coroutines(function):
-            break
         if isinstance(function, partial):
             function = function.func
         else:
@@ -323,7 +321,8 @@ def _protect_plain(layers: Sequence[Policy], function: Function) -> Function:
     except BadRequest:
         if hint not in ASYNC_KINDS:
             raise
-        return _protect(layers, _expecting(hint, function), hint)
+        protected = _protect(layers, _expecting(hint, function), hint)
+        return _requiring_loop(protected) if hint is Kind.COROUTINE else protected
     confirmed: Function | None = None
 
     def dispatching(*args: object, **kwargs: object) -> object:
@@ -349,6 +348,21 @@ def _protect_plain(layers: Sequence[Policy], function: Function) -> Function:
         return _protect(remaining, _named_like(function, attempt), kind)(*args, **kwargs)
 
     return dispatching
+
+
+def _requiring_loop(protected: Function) -> Function:
+    """Refuses a call outside an event loop. The `def` wrapper might run its coroutine itself, and its caller would then await nothing."""
+
+    @inspect.markcoroutinefunction
+    def checked(*args: object, **kwargs: object) -> object:
+        if running_loop() is None:
+            raise BadRequest(
+                f"{name_of(protected)} has a synchronous wrapper, so it cannot wait outside an event loop; put this decorator directly "
+                "above the `async def`"
+            )
+        return protected(*args, **kwargs)
+
+    return checked
 
 
 def _is_started_generator(result: object) -> bool:

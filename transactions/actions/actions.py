@@ -329,20 +329,17 @@ class SagaStep[**P, T](CompensableAction[P, T]):
         message = f"{self.name} timed out after {timeout_s:g} s"
 
         def report() -> None:
-            if self.function.runs_in_thread:
-                application_logger().warning("a step is overdue, but its thread cannot be interrupted", reason=message)
-                if on_overdue is not None:
-                    on_overdue(message)
+            application_logger().warning("a step is overdue, but its thread cannot be interrupted", reason=message)
+            if on_overdue is not None:
+                on_overdue(message)
 
-        timer = asyncio.get_running_loop().call_later(timeout_s, report)
+        until = asyncio.get_running_loop().time() + timeout_s
         try:
-            return await self.function.call(tuple(args), dict(kwargs), timeout_s=timeout_s, is_apart=is_apart)
+            return await self.function.call(tuple(args), dict(kwargs), timeout_s=timeout_s, on_overdue=report, is_apart=is_apart)
         except TimeoutError as error:
-            if error.args or asyncio.get_running_loop().time() < timer.when():
+            if error.args or asyncio.get_running_loop().time() < until:
                 raise
             raise TimeoutError(message) from error
-        finally:
-            timer.cancel()
 
     async def _call(self, branches: Branches, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
         """Calls the function, and retries it while its outcome is unknown. Each attempt is a scope."""

@@ -14,10 +14,10 @@ from functools import partial
 from typing import Any, cast
 
 from quorate.errors import BadRequest
+from quorate.forks import call_in_forked_child, detect_fork
 from quorate.inputs.signatures import signature_of
 from quorate.interruptions import TIMER_SIGNALS, InterruptionWatch
 from quorate.logs import warn_once
-from quorate.loops import is_missing_loop_error, needs_event_loop
 
 THREAD_COUNT_MAX = 32
 """The maximum number of concurrent calls of one synchronous function.
@@ -30,9 +30,8 @@ event loop's default executor.
 class Function[T]:
     """Wraps an application's callable so that it can always be awaited.
 
-    An `async def` runs on the event loop, as does a function that creates tasks or futures, such as `lambda: asyncio.gather(...)`. Any
-    other callable runs in a worker thread, with a copy of the caller's context variables. If it returns an awaitable, as `lambda:
-    send(message)` does, the result is awaited, and later calls skip the thread.
+    An `async def` runs on the event loop. Any other callable runs in a worker thread, with a copy of the caller's context variables. If it
+    returns an awaitable, as `lambda: send(message)` does, the result is awaited on the loop.
 
     `role` names the callable in errors, for example "the cancel handler of book". With `takes_session`, the callable receives an
     AsyncSession, which cannot be used from a thread. The constructor raises BadRequest for a value that is not callable or is a generator
@@ -54,15 +53,16 @@ class Function[T]:
         target = _target(function)
         if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
             raise BadRequest(self._generator_message())
-        is_async = inspect.iscoroutinefunction(_target(inspect.unwrap(target, stop=inspect.iscoroutinefunction)))
-        self._runs_on_loop = is_async or takes_session or needs_event_loop(target)
-        # Threads start on demand, so the pool is still usable after a fork.
-        self._threads = ThreadPoolExecutor(THREAD_COUNT_MAX, f"quorate-{self.name}")
+        self.is_async = inspect.iscoroutinefunction(_target(inspect.unwrap(target, stop=inspect.iscoroutinefunction)))
+        """True if the callable is an `async def`, or a decorator's wrapper around one."""
+        self.runs_in_thread = not (inspect.iscoroutinefunction(target) or takes_session)
+        """True if each call starts in a worker thread."""
+        self._on_forked()
+        call_in_forked_child(self)
 
-    @property
-    def runs_in_thread(self) -> bool:
-        """True if the next call starts in a worker thread."""
-        return not self._runs_on_loop
+    def _on_forked(self) -> None:
+        """Creates the pool. An inherited one would count on idle threads that do not exist in this process."""
+        self._threads = ThreadPoolExecutor(THREAD_COUNT_MAX, f"quorate-{self.name}")
 
     def check_binds(self, argument_count: int, keywords: Collection[str]) -> None:
         """Raises BadRequest unless the function accepts this many positional arguments together with these keyword arguments."""
@@ -87,20 +87,21 @@ class Function[T]:
         kwargs: dict[str, object],
         *,
         timeout_s: float | None = None,
+        on_overdue: Callable[[], object] | None = None,
         is_apart: bool = False,
     ) -> T:
         """Calls the function, and raises TimeoutError if the part of the call that runs on the event loop takes longer than `timeout_s`.
 
         The timeout does not apply to time spent in a worker thread. A thread cannot be interrupted, so a timeout would only discard the
-        result and cause the function to be called again. With `is_apart`, the part on the event loop has a task of its own.
+        result and cause the function to be called again. `on_overdue` is called instead. With `is_apart`, the part on the event loop has a
+        task of its own.
         """
         if self._refusal:
             raise BadRequest(self._refusal)
         call = partial(self._function, *args, **kwargs)
         with InterruptionWatch(TIMER_SIGNALS):
-            result: object = call() if self._runs_on_loop else await self._call_in_thread(call)
+            result: object = await self._watch_thread(call, timeout_s, on_overdue) if self.runs_in_thread else call()
             if inspect.isawaitable(result):
-                self._runs_on_loop = True
                 result = _await_apart(result) if is_apart else result
                 if timeout_s is None:
                     return cast(T, await result)
@@ -114,6 +115,15 @@ class Function[T]:
             return cast(T, result)
         raise BadRequest(self._refusal)
 
+    async def _watch_thread(self, call: Callable[[], object], timeout_s: float | None, on_overdue: Callable[[], object] | None) -> object:
+        if timeout_s is None or on_overdue is None:
+            return await self._call_in_thread(call)
+        timer = asyncio.get_running_loop().call_later(timeout_s, on_overdue)
+        try:
+            return await self._call_in_thread(call)
+        finally:
+            timer.cancel()
+
     async def _call_in_thread(self, call: Callable[[], object]) -> object:
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
 
@@ -121,6 +131,7 @@ class Function[T]:
             with suppress(RuntimeError):  # The event loop has been closed.
                 loop.call_soon_threadsafe(ended.set)
 
+        detect_fork()
         future = self._threads.submit(copy_context().run, call_and_wait, call)
         future.add_done_callback(on_ended)
         try:
@@ -133,12 +144,7 @@ class Function[T]:
                 if future.exception() is None and inspect.iscoroutine(unstarted := future.result()):
                     unstarted.close()
             raise
-        try:
-            return future.result()
-        except RuntimeError as error:
-            if is_missing_loop_error(error):  # This attempt fails, but a retry will run on the event loop.
-                self._runs_on_loop = True
-            raise
+        return future.result()
 
     def _generator_message(self) -> str:
         return f"{self._role} is a generator, so calling {self.name} does not run its body; remove the `yield`"

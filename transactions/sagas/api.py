@@ -293,7 +293,7 @@ class Saga[**P, T]:
         require(is_valid, "concurrency", "a positive integer or None", concurrency)
         self._function: Function[T] = as_function(function, role=f"the saga {name}")
         # The synchronous API passes a `Function` of its own.
-        is_awaitable = isinstance(function, Function) or not self._function.runs_in_thread
+        is_awaitable = isinstance(function, Function) or self._function.is_async
         require(is_awaitable, f"the saga {name}", "an `async def` function, unless it is declared with quorate.sync", function)
         self._registry = registry
         registry.declare(name, version, Declaration(self._call, concurrency or 0))

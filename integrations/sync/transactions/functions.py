@@ -22,7 +22,6 @@ class PlainFunction[T](Function[T]):
     def __init__(self, function: Callable[..., T], *, role: str, around: Callable[..., object] | None = None) -> None:
         check_plain(function, role)
         super().__init__(function, role=role)
-        self._runs_on_loop = False
         if around is not None:
             self._function = partial(around, function)  # type: ignore[assignment]
 

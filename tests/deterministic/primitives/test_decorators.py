@@ -306,8 +306,8 @@ def test_a_wrapper_that_does_the_work_itself_is_a_plain_function():
     assert 1 == breaker(blocking)()
     assert [1] == breaker(wraps(rows)(lambda: list(rows())))()
     assert "0 of 2 calls failed" in repr(breaker)
-    with pytest.raises(BadRequest, match="is synchronous, so it cannot wait"):
-        Lock("x", on=InMemoryBackend())(blocking)
+    with pytest.raises(BadRequest, match="directly above the `async def`"):
+        Lock("x", on=InMemoryBackend())(blocking)()
 
 
 async def test_calls_of_a_wrapped_coroutine_function_wait_for_their_turn():

@@ -1,8 +1,11 @@
 """Every kind of callable as an action or a handler, and the order of a step in a thread and its compensation."""
 
 import asyncio
+import subprocess
+import sys
 import threading
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from pathlib import Path
@@ -74,7 +77,6 @@ ASYNCHRONOUS = {
     "object": Doubler(),
     "partial of an object": partial(Doubler()),
     "lambda": lambda number: double(number),
-    "lambda that needs the loop": lambda number: asyncio.get_running_loop().create_task(double(number)),
     "def that delegates": double_by_delegation,
     "decorated": decorated(double),
     "decorated with wraps": wraps(double)(decorated(double)),
@@ -110,32 +112,60 @@ async def test_a_synchronous_function_that_receives_a_session_is_refused_at_its_
         await getattr(action, "function" if place == "action" else f"_{place}")(MagicMock())
 
 
-async def test_a_function_that_uses_the_event_loop_after_its_effect_runs_once() -> None:
-    calls = []
-
-    def charge():
-        calls.append("charged")
-        return asyncio.gather(double(1), double(2))
-
-    assert ([2, 4], ["charged"]) == (await Function(charge, role="the handler")(), calls)
+EARLIER_CALLS = {
+    "returned a result": lambda: 6,
+    "returned a coroutine": lambda: double(3),
+    "needed the running loop": asyncio.get_running_loop,
+    "needed a current loop": asyncio.get_event_loop,
+}
 
 
-async def test_a_function_that_runs_its_own_event_loop_gets_a_thread() -> None:
-    def charge():
-        with pytest.raises(RuntimeError):
-            asyncio.get_running_loop()
-        return asyncio.run(double(3))
+@pytest.mark.parametrize("wrap", [partial, wraps(double)], ids=["def", "wrapper of an async def"])
+@pytest.mark.parametrize("earlier", EARLIER_CALLS)
+async def test_a_def_runs_in_a_thread_whatever_its_earlier_calls_did(earlier: str, wrap) -> None:
+    function = Function(wrap(lambda work: work()), role="the handler")
+    with suppress(RuntimeError):
+        await function(EARLIER_CALLS[earlier])
 
-    assert 6 == await Function(charge, role="the handler")()
+    assert 6 == await function(lambda: asyncio.run(double(3)))
 
 
-@pytest.mark.parametrize("get_loop", [asyncio.get_running_loop, asyncio.get_event_loop])
-async def test_a_call_that_fails_for_lack_of_an_event_loop_is_left_to_the_callers_retry(get_loop) -> None:
-    function = Function(lambda number: get_loop().create_task(double(number)), role="the handler")
-    with pytest.raises(RuntimeError, match=r"no (running|current) event loop"):
-        await function(3)
+async def test_a_def_runs_in_a_thread_whatever_names_it_uses() -> None:
+    def charge(is_async: bool):
+        return asyncio.get_running_loop() if is_async else threading.current_thread()
 
-    assert 6 == await function(3)
+    assert threading.current_thread() is not await Function(charge, role="the handler")(False)
+
+
+async def test_only_a_running_thread_is_reported_as_overdue() -> None:
+    release, reports = threading.Event(), []
+    assert await Function(release.wait, role="the step").call((PATIENCE_S,), {}, timeout_s=0, on_overdue=release.set)
+
+    class Delegating(Function):
+        async def _call_in_thread(self, call):  # The thread's part takes no time.
+            return call()
+
+    with pytest.raises(TimeoutError):
+        await Delegating(lambda: asyncio.Event().wait(), role="the step").call((), {}, timeout_s=0, on_overdue=lambda: reports.append(1))
+    assert [] == reports
+
+
+FORKING = """
+import asyncio, os, signal
+from quorate.transactions.actions.functions import Function
+
+function = Function(os.getpid, role="the step")
+asyncio.run(function())
+if os.fork() == 0:
+    signal.alarm(20)
+    os._exit(asyncio.run(function()) != os.getpid())
+raise SystemExit(os.wait()[1] != 0)
+"""
+
+
+@pytest.mark.full
+def test_a_def_runs_in_a_child_that_was_forked_after_its_first_call() -> None:
+    subprocess.run([sys.executable, "-c", FORKING], check=True, timeout=PATIENCE_S)
 
 
 async def test_a_function_that_turns_out_to_be_synchronous_with_a_session_is_not_called_again() -> None:
