@@ -13,6 +13,7 @@ from dataclasses import replace
 from os import PathLike
 from pathlib import Path
 from random import Random
+from tempfile import gettempdir
 
 from quorate import isolation, logs
 from quorate.clock import unfrozen
@@ -71,8 +72,7 @@ def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_o
 
     Args:
         data: The data directory. A leading `~` is expanded to the home directory, and a relative path is resolved against the working
-            directory. For a relative path, a warning is logged if the directory is not created next to the program's script, or if the
-            program already has data in another directory.
+            directory. Starting the client raises `BadRequest` if a relative path has led this program to data in another directory before.
         timeout: The default timeout of every operation, in seconds.
         exactly_once: Whether writes use a session, which makes retries safe. See `connect`.
         quota_mib: The storage quota in MiB, or 0 for no quota. By default, it is derived from the memory available to the process.
@@ -99,6 +99,9 @@ def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_o
 
 class EmbeddedClient(Client):
     """The client that `embedded` returns. Its node runs from `start` until `close`."""
+
+    service = ""
+    """The name of the service whose coordinator uses the node, if any."""
 
     def __init__(self, data: Path, *, timeout: float, exactly_once: bool, quota_mib: int | None = None) -> None:
         require_node_support()
@@ -152,7 +155,7 @@ class EmbeddedClient(Client):
 
     async def _start_node(self) -> None:
         if not self._data.is_absolute():
-            _warn_of_relative_path(_configuration(self._data, self._store_settings))
+            _check_relative_path(_configuration(self._data, self._store_settings), self.service)
             self._data = self._data.absolute()  # The program may change its working directory before it reopens the client.
         loop = unfrozen(asyncio.get_running_loop())
         started_or_exited: asyncio.Future[None] = loop.create_future()
@@ -228,22 +231,31 @@ class EmbeddedClient(Client):
             )
 
 
-def _warn_of_relative_path(config: NodeConfig) -> None:
-    """Logs a warning if a relative data path looks like a mistake. A standalone node refuses to start in this situation. For an embedded
-    node this is only a warning, because a program might intentionally keep separate data in each working directory.
+def _check_relative_path(config: NodeConfig, service: str) -> None:
+    """Raises BadRequest if the program's data is in another directory than the one to which its relative path leads now.
+
+    All embedded nodes have the same name, so only the places that belong to this program are searched: the directory that it has used
+    last, and that of its script.
     """
     main_file = getattr(sys.modules.get("__main__"), "__file__", None)
-    script = Path(main_file).resolve() if main_file else None
-    location = DataLocation(config, str(config.data), script)
-    # An interactive session, a notebook or `python -c` has no script, so the working directory is the only sensible location.
-    is_next_to_script = script is None or script.parent == Path.cwd()
-    warning, elsewhere = location_warning(config.data), location.data_elsewhere()
-    if warning and (elsewhere or not is_next_to_script or has_data(config.data)):
-        logs.application_logger().warning(
-            "check the data directory", what=f"{warning}; existing data was found in {elsewhere}" if elsewhere else warning
-        )
-    if not is_next_to_script:
+    if not main_file:  # An interactive session or `python -c` has only its working directory.
+        return
+    script, here = Path(main_file).resolve(), config.data.resolve()
+    is_launcher = any(script.is_relative_to(Path(prefix).resolve()) for prefix in (sys.prefix, sys.base_prefix))
+    location = DataLocation(config, str(config.data), script / service if is_launcher else script)
+    # An installed launcher, such as uvicorn or pytest, runs many programs. Only a service's name identifies one of them.
+    # Each test run has a temporary directory of its own.
+    if not is_launcher or (service and not here.is_relative_to(Path(gettempdir()).resolve())):
+        beside_script = [] if is_launcher or has_data(here) else [script.parent / config.data]
+        for found in (*location.recorded(), *beside_script):
+            if has_data(found) and found.resolve() != here:
+                raise BadRequest(
+                    f"data: {str(config.data)!r} resolves to {here}, but this program has its data in {found}; pass data={str(found)!r} to "
+                    f"use it from any working directory, or data={str(here)!r} to start without it"
+                )
         location.record()
+    if (warning := location_warning(config.data)) and (script.parent != Path.cwd() or has_data(here)):
+        logs.application_logger().warning("check the data directory", what=warning)
 
 
 def _node_context() -> Context:

@@ -112,6 +112,13 @@ class DataLocation:
                 note.parent.mkdir(parents=True, exist_ok=True)
                 note.write_bytes(os.fsencode(self._config.data.absolute()))
 
+    def recorded(self) -> list[Path]:
+        """Returns the directory that `record` has stored last, if there is one."""
+        try:
+            return [Path(os.fsdecode(self._note().read_bytes()))]
+        except OSError, RuntimeError:
+            return []
+
     def _note(self) -> Path:
         config = self._config
         owner = self._file.resolve() if self._file else (config.peer.listen, config.client.listen)
@@ -120,8 +127,7 @@ class DataLocation:
         return state / "quorate" / "data-locations" / sha256(key.encode()).hexdigest()[:32]
 
     def _candidates(self) -> Iterator[Path]:
-        with suppress(OSError, RuntimeError):
-            yield Path(os.fsdecode(self._note().read_bytes()))
+        yield from self.recorded()
         bases = [*(self._file.resolve().parents if self._file else ()), Path(os.path.expanduser("~")), Path("/")]
         yield from (base / self._written for base in bases)
 

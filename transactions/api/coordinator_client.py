@@ -286,7 +286,7 @@ class Coordinator:
         if self._log is not None:
             raise BadRequest("this Coordinator has already been entered; use it without another `async with`")
         async with AsyncExitStack() as running:
-            client = self._cluster = await _open_client(running, self._endpoints, self._data)
+            client = self._cluster = await _open_client(running, self._endpoints, self._data, self._participants.service)
             self._log = await self._start(running, client)
             running.push_async_exit(self._leave)
             running.push_async_callback(self._participants.stop_services)  # Services may use this Coordinator until they have stopped.
@@ -366,8 +366,8 @@ class Coordinator:
                 3 inside a two-phase transaction, each check runs right before its action.
             label: A text by which operators can find the transaction, such as "order 7". The default is the idempotency key.
             idempotency_key: A text that identifies the request. If a transaction with this key has committed, entering the block raises
-                `DuplicateTransaction`. If one is running, entering waits for its outcome. A key is kept for a day, or for an hour while the
-                cluster has more than 50,000. A label or a key has at most 100 characters.
+                `DuplicateTransaction`. If one is running, entering waits for its outcome. A key is kept for a day.
+                A label or a key has at most 100 characters.
             on_event: A function that receives a `TransactionEvent` for each vote, the decision and each finished branch. It runs
                 on the event loop and must not block. A nested block and an empty commit have no events.
 
@@ -579,17 +579,22 @@ class Coordinator:
     """
 
 
-async def _open_client(running: AsyncExitStack, endpoints: str | Iterable[str] | Client | None, data: str | os.PathLike[str]) -> Client:
+async def _open_client(
+    running: AsyncExitStack, endpoints: str | Iterable[str] | Client | None, data: str | os.PathLike[str], service: str
+) -> Client:
     """Returns a client of the cluster. If `endpoints` is None, it starts an embedded node and returns a client of that node."""
     if isinstance(endpoints, Client):
         return endpoints
     if endpoints is not None:
         return await running.enter_async_context(connect(endpoints))
-    from quorate.cluster.embedded import embedded  # The server is imported only by programs that run it.
+    from quorate.cluster.embedded import EmbeddedClient, embedded  # The server is imported only by programs that run it.
     from quorate.cluster.storage.errors import DirectoryInUse
 
+    client = embedded(data)
+    assert isinstance(client, EmbeddedClient), client
+    client.service = service
     try:
-        return await running.enter_async_context(embedded(data))
+        return await running.enter_async_context(client)
     except DirectoryInUse as error:
         # The node's error suggests using another directory. That advice is wrong here, because a database accepts only one coordinator.
         raise DirectoryInUse(

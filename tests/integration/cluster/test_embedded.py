@@ -210,24 +210,6 @@ async def test_a_tilde_is_expanded(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert ["home"] == os.listdir()
 
 
-@pytest.mark.parametrize(("first", "second"), [("program", "other"), ("other", "program")])
-async def test_a_program_that_is_started_elsewhere_is_warned_of_its_new_directory(
-    tmp_path: Path, first: str, second: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr(sys.modules["__main__"], "__file__", str(tmp_path / "program/app.py"), raising=False)
-    warnings = []
-    for folder in (first, first, second):
-        (tmp_path / folder).mkdir(exist_ok=True)
-        monkeypatch.chdir(tmp_path / folder)
-        caplog.clear()
-        await read(Path("data"), "x")
-        warnings.append("".join(message for message in caplog.messages if "data directory" in message))
-
-    assert [first == "other", False, True] == [bool(each) for each in warnings]
-    assert f"existing data was found in {tmp_path / first / 'data'}" in warnings[2]
-
-
 @pytest.mark.parametrize("version", [2, 3])
 async def test_a_directory_of_an_earlier_release_is_upgraded_before_the_program_uses_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
