@@ -74,6 +74,7 @@ from quorate.transactions.records import (
     is_gid,
     unscoped,
 )
+from quorate.transactions.sagas.records import STRICT_VERSION
 
 CLOCK_VERSION = 2
 """The version of the coordinator's commands that introduced the log's clock (log_clock.py), `Start`, `StoreResult` and row scopes."""
@@ -126,6 +127,11 @@ class Decisions:
     def has_clock(self) -> bool:
         """True once the log has reached `CLOCK_VERSION`. Earlier entries must keep the effect that they had."""
         return self.version is None or self.version >= CLOCK_VERSION
+
+    @property
+    def keeps_all_keys(self) -> bool:
+        """True once the log has reached the version in which idempotency keys expire only by their age."""
+        return self.version is None or self.version >= STRICT_VERSION
 
     def begin_anew(self, index: int) -> None:
         """Leaves the undecided transactions of a restored backup to an operator. Most of them committed just after it was taken.
@@ -206,7 +212,7 @@ class Decisions:
                 self._record_decision(now_ms, transaction, commit=False, reason=CALLER_GONE)
             elif transaction.deadline_ms <= now_ms or (expiry.worker == OVERDUE and self.has_clock):
                 self._record_decision(now_ms, transaction, commit=False, reason="its deadline has passed")
-        self.idempotency_keys.evict(self.outcomes.clock.steady_ms, EVICTED_KEYS_MAX)
+        self.idempotency_keys.evict(self.outcomes.clock.steady_ms, EVICTED_KEYS_MAX, is_strict=self.keeps_all_keys)
         return Done()
 
     # Before the decision
@@ -388,7 +394,9 @@ class Decisions:
     def _remember(self, now_ms: int, transaction: TransactionRecord) -> None:
         gid, state, is_resolved = transaction.gid, transaction.state, transaction.is_resolved
         is_mixed = is_resolved and transaction.is_mixed  # Only an operator can end a mixed transaction.
-        self.idempotency_keys.on_ended(gid, self.outcomes.clock.steady_ms, is_committed=state == COMMITTED, is_mixed=is_mixed)
+        self.idempotency_keys.on_ended(
+            gid, self.outcomes.clock.steady_ms, is_committed=state == COMMITTED, is_mixed=is_mixed, is_strict=self.keeps_all_keys
+        )
         self.outcomes.add(gid, state, now_ms, flags=RESOLVED_FLAG * is_resolved | MIXED_FLAG * is_mixed)
 
     # Reading

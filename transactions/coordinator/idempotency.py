@@ -1,16 +1,16 @@
 """The idempotency keys of transactions.
 
 Invariant: a key belongs to at most one transaction. It is released when that transaction has been rolled back completely, and is retained
-for at least `RETENTION_MS_MIN` after the transaction has committed, wholly or in part.
+for `RETENTION_MS` after the transaction has committed, wholly or in part.
 """
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 
-RETENTION_MS_MIN, RETENTION_MS_MAX = 3_600_000, 24 * 3_600_000
-"""How long the key of a committed transaction is retained in any case, and how long while there are at most `RETAINED_COUNT` such keys."""
-RETAINED_COUNT = 50_000
-"""The number of keys above which the shorter retention applies. This many keys take about 20 MB."""
+RETENTION_MS = 24 * 3_600_000
+"""How long the key of a committed transaction is retained. The storage quota bounds the number of keys."""
+RETENTION_MS_MIN, RETAINED_COUNT = 3_600_000, 50_000
+"""Log entries before `STRICT_VERSION` retain a key only for this time while there are more than this many."""
 KEY_BYTES = 400
 """The estimated memory that one key takes."""
 
@@ -43,17 +43,17 @@ class IdempotencyKeys:
     def take(self, key: str, gid: str) -> None:
         self._unfinished[key], self._keys[gid] = gid, key
 
-    def on_ended(self, gid: str, steady_ms: int, *, is_committed: bool, is_mixed: bool) -> None:
+    def on_ended(self, gid: str, steady_ms: int, *, is_committed: bool, is_mixed: bool, is_strict: bool) -> None:
         if (key := self._keys.pop(gid, None)) is not None:
             del self._unfinished[key]
             if is_committed or is_mixed:
                 self.committed[key] = gid, steady_ms, is_mixed
-                self.evict(steady_ms, 2)
+                self.evict(steady_ms, 2, is_strict=is_strict)
 
-    def evict(self, steady_ms: int, count_max: int) -> None:
+    def evict(self, steady_ms: int, count_max: int, *, is_strict: bool) -> None:
         for _ in range(min(count_max, len(self.committed))):
             _, ended_ms, _ = next(iter(self.committed.values()))
-            if steady_ms - ended_ms < (RETENTION_MS_MIN if len(self.committed) > RETAINED_COUNT else RETENTION_MS_MAX):
+            if steady_ms - ended_ms < (RETENTION_MS if is_strict or len(self.committed) <= RETAINED_COUNT else RETENTION_MS_MIN):
                 return
             self.committed.popitem(last=False)
 

@@ -246,8 +246,8 @@ class Coordinator:
                 3 inside a two-phase transaction, each check runs right before its action.
             label: A text by which operators can find the transaction, such as "order 7". The default is the idempotency key.
             idempotency_key: A text that identifies the request. If a transaction with this key has committed, entering the block raises
-                `DuplicateTransaction`. If one is running, entering waits for its outcome. A key is kept for a day, or for an hour while the
-                cluster has more than 50,000. A label or a key has at most 100 characters.
+                `DuplicateTransaction`. If one is running, entering waits for its outcome. A key is kept for a day.
+                A label or a key has at most 100 characters.
             on_event: A function that receives a `TransactionEvent` for each vote, the decision and each finished branch. It runs
                 in Quorate's background thread and must not block. A nested block and an empty commit have no events.
 

@@ -16,6 +16,7 @@ from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.coordinator.outcomes import RETAINED_MAX, RETENTION_MS
 from quorate.transactions.encoding import ResultTag, stamped
 from quorate.transactions.records import KEYS_MAX, BranchState, Mode, State
+from quorate.transactions.sagas.records import STRICT_VERSION
 
 NOW_MS = 1_700_000_000_000
 SEEDS = range(300)
@@ -190,6 +191,24 @@ def test_removing_any_rule_causes_a_violation(rule: str, monkeypatch: pytest.Mon
     with pytest.raises(AssertionError):
         for seed in SEEDS:
             World(seed).run()
+
+
+@pytest.mark.parametrize(("version", "crowded_hours"), [(STRICT_VERSION, 24), (STRICT_VERSION - 1, 1)])
+def test_an_idempotency_key_is_kept_for_a_day_however_many_there_are(version: int, crowded_hours: int, monkeypatch) -> None:
+    monkeypatch.setattr("quorate.transactions.coordinator.idempotency.RETAINED_COUNT", 1)
+    log = Log()
+    log.machine.version = version
+    for number in range(2):
+        log.write(Command.START, 0, "", f"key {number}", (Command.BEGIN, gid(number), "w1", 5_000, 2, []))
+        log.write(Command.DECIDE, gid(number), True, [], [], "")
+
+    minute_count = 0
+    while log.machine.idempotency_keys.holder("key 0") is not None:
+        minute_count += 2
+        log.now_ms += 120_000
+        log.write(Command.EXPIRE, [])
+
+    assert 60 * crowded_hours == minute_count
 
 
 def test_a_snapshot_contains_the_complete_state() -> None:
