@@ -22,6 +22,7 @@ from quorate.transactions.client.write_rights import StepWrites
 from quorate.transactions.sql.routines import is_reading_call
 from quorate.transactions.sql.savepoints import follow_statement
 from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
+from quorate.transactions.sql.visibility import follow_generated_ids
 
 DRIVER_METHODS = {
     "postgresql": {"stream": "{}", "copy": "{}", "copy_expert": "{}", "copy_from": "COPY FROM STDIN", "callproc": "DO $$ {} $$"},
@@ -43,9 +44,11 @@ def install_guard(connection: BaseDatabaseWrapper, **_: object) -> None:
 
 
 def _guard(execute: Callable[..., object], sql: Any, parameters: object, many: bool, context: Mapping[str, Any]) -> object:
+    connection = context["connection"]
+    if isinstance(sql, str):
+        follow_generated_ids(connection, connection.vendor, sql)
     if (transaction := owning_transaction()) is None:
         return execute(sql, parameters, many, context)
-    connection = context["connection"]
     text = _text(sql, connection)
     follow_statement(connection, text)
     step = _admit(transaction, connection, text)

@@ -1,7 +1,7 @@
 """Applies the rules of actions/writes.py to every SQLAlchemy engine of the process, including engines that Quorate was never given.
 
 Invariant: only the application's writes to a database of the current transaction's coordinator are checked. Outside a transaction, a
-listener reads a context variable and returns.
+listener only follows generated ids (sql/visibility.py).
 """
 
 from collections.abc import Sequence
@@ -25,6 +25,7 @@ from quorate.transactions.sql.routines import is_reading_call
 from quorate.transactions.sql.savepoints import follow_sessions
 from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
 from quorate.transactions.sql.urls import DIALECTS, MARIADB
+from quorate.transactions.sql.visibility import follow_generated_ids
 
 _rolled_back: WeakSet[object] = WeakSet()
 """The local transactions that the database has rolled back, on connections that a saga step has written to."""
@@ -42,10 +43,11 @@ def guard_engines() -> None:
 
 
 def _before_statement(cursor: object, sql: str, *arguments: Any) -> None:
-    if (transaction := owning_transaction()) is None or (context := arguments[-1]) is None:  # Only sequences run without a context.
+    if (context := arguments[-1]) is None:  # Only sequences run without a context.
         return
     connection: Connection = context.root_connection
-    if is_quorate_connection(connection):
+    follow_generated_ids(connection, connection.dialect.name, sql)
+    if (transaction := owning_transaction()) is None or is_quorate_connection(connection):
         return
     resources, backend = transaction.participants.resources.values(), connection.dialect.name
 

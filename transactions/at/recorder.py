@@ -26,6 +26,7 @@ from quorate.transactions.at.sql import MARKER, Result
 from quorate.transactions.at.syntax.analysis import analyze
 from quorate.transactions.at.syntax.statement import Insert, Kind, LockingRead, Modification, Savepoint, Statement
 from quorate.transactions.sql.sqlalchemy_internals import has_backslash_escapes
+from quorate.transactions.sql.visibility import check_independent
 
 _CUSTOM_SETTING = re.compile(r"\w+(\.\w+)+")
 _ROW_OF_PLACEHOLDERS = re.compile(r"\bVALUES?\s*(\(\s*%s\s*(?:,\s*%s\s*)*\))(?!\s*,)", re.IGNORECASE)
@@ -40,6 +41,9 @@ class RecordedStatement(NamedTuple):
 
 class Recorder:
     """Runs and records the statements of one local transaction."""
+
+    _has_just_captured = False
+    """True if the application's previous statement was followed by queries of the recorder."""
 
     def __init__(self, images: ImageDialect, connection: Connection, check_free: WaitForRows) -> None:
         self.recorded: list[RecordedStatement] = []
@@ -112,6 +116,10 @@ class Recorder:
         statement, keys = analyze(text, self._capture.images.language, style, backslash_escapes=escapes)
         if self.refusal is not None and statement.kind is not Kind.ROLLBACK_TO:
             raise self.refusal
+        is_captured = isinstance(statement, Insert | Modification | LockingRead)
+        if (is_captured or self._has_just_captured) and self._capture.images.language == "mysql":
+            check_independent(text, "AT mode runs its own statements around writes and locking reads", "use the result's rowcount, or XA")
+        self._has_just_captured = is_captured
         if statement.kind is not Kind.READ or statement.sets:
             try:
                 sql.values = [

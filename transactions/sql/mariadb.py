@@ -22,6 +22,7 @@ from quorate.sql_engines import root
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Durability, Failure, ReadOnlyServer, Send, scalar
 from quorate.transactions.sql.statements import Routine, mysql_ending
+from quorate.transactions.sql.visibility import check_independent
 
 FAILURES = {
     1397: Failure.UNKNOWN_BRANCH,
@@ -180,6 +181,7 @@ class MariaDB(Dialect):
             """Returns the body of a stored procedure, or an empty string if the database user lacks the privilege to read it."""
             if is_branch:  # Inside XA the server itself refuses to commit.
                 return ""
+            check_independent(sql, "Quorate reads a procedure's definition before its call", "pass the value in a variable or a parameter")
             with closing(connection.connection.cursor()) as cursor:
                 cursor.execute(
                     "SELECT routine_definition FROM information_schema.routines "

@@ -7,6 +7,7 @@ Invariant: an error on a declared database's engine is raised to the application
 connections, because saga steps and the outbox rely on them.
 """
 
+import re
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -18,11 +19,17 @@ from sqlalchemy.engine import Connection, Dialect, Engine
 from quorate.transactions.sql.cursors import BufferedCursor
 from quorate.transactions.sql.open_transaction import transaction_of
 from quorate.transactions.sql.statements import is_ordinary
+from quorate.transactions.sql.visibility import check_independent
 
 refusing_stacked: WeakSet[Dialect] = WeakSet()
 """The dialects of the engines that stand in for a driver without stacked statements, which Quorate's own statements need."""
 NOT_PREPARABLE = 1295
 """The error for a statement such as EXECUTE, which the server reports after it has parsed the whole text."""
+_PLAINLY_SINGLE = re.compile(
+    r"""(?: [^'"`;$\[\#/-] | '[^']*' | "[^"]*" | `[^`]*` | /(?!\*) | -(?!-) | /\*[ ][\w ,.;]*\*/ | (?:--[ ]|\#)[^\n]* )*+[;\s]*""",
+    re.VERBOSE,
+)
+"""Matches one statement in every SQL mode and character set, if the text is ASCII and has no backslash or null character."""
 
 
 class _CheckedCursor:
@@ -73,12 +80,16 @@ def _prevent_commit(connection: Connection, error: Exception) -> None:
 
 async def _require_single(sql: str, parameters: list[Any], driver: Any) -> None:
     """Raises the server's syntax error for stacked statements. Only the server's parser is exact, and SQL injection exploits any gap."""
-    try:
-        async with driver.cursor() as cursor:
-            await cursor.execute("PREPARE quorate_statement FROM %s", (cursor.mogrify(sql, *parameters),))
-    except Exception as error:
-        if NOT_PREPARABLE not in error.args:
-            raise
+    async with driver.cursor() as cursor:
+        text = cursor.mogrify(sql, *parameters)
+        if text.isascii() and "\\" not in text and "\0" not in text and _PLAINLY_SINGLE.fullmatch(text):
+            return
+        try:
+            await cursor.execute("PREPARE quorate_statement FROM %s", (text,))
+        except Exception as error:
+            if NOT_PREPARABLE not in error.args:
+                raise
+    check_independent(sql, "Quorate checks whether this text holds several statements", "pass the text with the semicolon as a parameter")
 
 
 _LISTENERS = {name: partial(_execute, name) for name in ("do_execute", "do_executemany", "do_execute_no_params")}

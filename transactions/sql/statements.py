@@ -62,7 +62,11 @@ _QUERY = re.compile(
 )
 """Matches the start of a statement that changes no persistent row, unless the rest of it contains a write."""
 _MYSQL_EVALUATION = re.compile(r"\s*(?:SET|(?P<do>DO))\b(?!\s*\$)", _FLAGS)
-_PREVIOUS_RESULT = re.compile(r"\b(?:ROW_COUNT|FOUND_ROWS)\b", _FLAGS)
+_PREVIOUS_RESULT = re.compile(
+    r"""\b(?:ROW_COUNT|FOUND_ROWS)\s*\(\s*\) | @@(?:\w+\.)?(?:warning|error)_count\b | \bGET\s+(?:CURRENT\s+)?DIAGNOSTICS\b
+    | \bSHOW\s+(?:COUNT\s*\(\s*\*\s*\)\s*)?(?:WARNINGS|ERRORS)\b""",
+    _FLAGS,
+)
 _COUNTED = re.compile(r"\s*(?:INSERT(?=.*\b(?:SELECT|IGNORE|CONFLICT|DUPLICATE)\b)|UPDATE|DELETE)\b(?!.*;)", _FLAGS)
 """The writes that can find nothing to do. Any other INSERT reports no row only if a trigger has redirected it."""
 _INERT_CLAUSE = re.compile(
@@ -122,7 +126,7 @@ def names_in(sql: str) -> set[str]:
 
 def reads_previous_result(sql: str) -> bool:
     """Returns True if a query just before `sql` would change its effect on MariaDB or MySQL."""
-    return _PREVIOUS_RESULT.search(sql) is not None
+    return _PREVIOUS_RESULT.search(sql) is not None and _PREVIOUS_RESULT.search(_mysql_code(sql)) is not None
 
 
 def written_table(sql: str, *, is_mysql: bool) -> str | None:

@@ -13,6 +13,10 @@ ATTACKS = [
     f"SELECT 1; {EMPTY}",
     f"SELECT 1 /*! ; {EMPTY} */",
     f"SELECT 1 --\x01'\n; {EMPTY} -- '",
+    f"SELECT '\\''; {EMPTY} -- '",
+    f"SELECT 1 /* ' */; {EMPTY} -- '",
+    f"SELECT 1 # '\n; {EMPTY} -- '",
+    f"SELECT 1 AS `'`; {EMPTY} -- '",
     *(f"{first}; {EMPTY}" for first in ("DEALLOCATE PREPARE quorate_statement", "PREPARE other FROM 'DO 0'", "SHOW WARNINGS", "HELP ''")),
 ]
 SOURCES = {

@@ -63,7 +63,7 @@ def test_the_synchronous_api_refuses_them_too(tmp_path: Path) -> None:
     with sync.Coordinator(data=tmp_path) as coordinator:
         for operation in OPERATIONS.values():
             with pytest.raises(BadRequest, match=REFUSAL):
-                operation(coordinator)
+                next(operation(coordinator))
 
 
 @pytest.mark.full(keep=1)

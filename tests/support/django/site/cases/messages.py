@@ -36,6 +36,12 @@ class InTestCase(TestCase):
             (each.id, each.topic, each.body, each.key, each.headers) for each in outbox.pending()
         ]
 
+    def test_the_id_of_a_message_is_not_taken_for_that_of_the_applications_row(self):
+        function = {"postgresql": "lastval", "mysql": "LAST_INSERT_ID", "sqlite": "last_insert_rowid"}[connection.vendor]
+        outbox.send("orders", 1)
+        with connection.cursor() as cursor, self.assertRaisesMessage(BadRequest, "directly after its INSERT"):
+            cursor.execute(f"SELECT {function}()")
+
     def test_a_delay_postpones_the_due_time(self):
         outbox.send("orders", 1, delay=90)
         with connection.cursor() as cursor:
