@@ -48,9 +48,8 @@ class Blocks[T]:
     Call `begin` from `__enter__` or `__aenter__`, and `end` from `__exit__` or `__aexit__`. For `with` statements, exit stacks and
     delegating context managers, `end` finds the matching `begin` exactly and in constant time.
 
-    If a program enters and exits the context manager manually from different functions, `end` has to guess. It prefers the block that the
-    calling task or thread entered most recently. Its second choice is the most recent block that was entered by a function that has since
-    returned.
+    If a program enters and exits the context manager manually from different functions, `end` accepts only an exit that fits exactly one
+    block. If several fit, the wrong choice would release the lock of a caller that is still working.
     """
 
     __slots__ = ("_open",)
@@ -71,7 +70,7 @@ class Blocks[T]:
         self._open[owner] = state, _task_or_thread(), self._open.get(owner)
 
     def end(self) -> T:
-        """Removes and returns the state of the `with` block that is being exited. Raises BadRequest if no such block is open."""
+        """Removes and returns the state of the `with` block that is being exited. Raises BadRequest unless exactly one block fits."""
         owner = _owner(sys._getframe(2))
         while True:
             try:
@@ -80,7 +79,7 @@ class Blocks[T]:
                 break
             except KeyError:
                 pass
-            owner = self._likeliest_owner()
+            owner = self._manual_owner()
         state, _, enclosing = block
         if enclosing is not None:
             self._open[owner] = enclosing
@@ -94,12 +93,19 @@ class Blocks[T]:
                 if enclosing is not None:
                     self._open[owner] = enclosing
 
-    def _likeliest_owner(self) -> Hashable:
+    def _manual_owner(self) -> Hashable:
         blocks, caller = self._open.copy(), _task_or_thread()
         if not blocks:
             raise BadRequest("cannot exit a `with` block that was never entered")
-        likeliest: Hashable = max(reversed(blocks), key=lambda owner: (blocks[owner][1] == caller, _has_returned(owner)))
-        return likeliest
+        own = {owner for owner in blocks if blocks[owner][1] == caller}
+        returned = set(filter(_has_returned, blocks))
+        candidates = own & returned or own | returned or set(blocks)
+        if len(candidates) > 1:
+            raise BadRequest(
+                f"cannot tell which of {len(candidates)} open blocks this call exits; use a `with` statement or an exit stack, or create "
+                "a separate object for each block"
+            )
+        return candidates.pop()
 
 
 def _owner(frame: FrameType) -> Hashable:

@@ -99,8 +99,9 @@ def lock(
         typer.Option("--once-per", metavar="PERIOD", help="Run the command once per calendar period, such as 15min, 1d, 1w or month."),
     ] = None,
     timezone: Annotated[
-        str, typer.Option("--timezone", metavar="ZONE", help="The time zone of the periods, such as Europe/Berlin.")
-    ] = "UTC",
+        str | None,
+        typer.Option("--timezone", metavar="ZONE", help="The time zone of the schedule, such as UTC. Required for periods above 1h."),
+    ] = None,
     tolerance: Annotated[
         float | None,
         typer.Option(
@@ -132,12 +133,12 @@ def lock(
     - `quorate lock deploy -- ./deploy.sh production`
     - `quorate lock backup --timeout 0 -- pg_dump -f backup.sql`
     - `quorate lock gpu --permits 4 -- python train.py`
-    - `quorate lock nightly-report --once-per 1d -- ./report.sh`
+    - `quorate lock nightly-report --once-per 1d --timezone Europe/Berlin -- ./report.sh`
     - `quorate lock migrate --backend env:DATABASE_URL -- ./migrate.sh`
     """
     if shared and permits is not None:
         raise UsageError("--shared and --permits cannot be combined, because a semaphore has no shared holders")
-    if once_per is None and (timezone != "UTC" or tolerance is not None or at_most_once or skipped_code):
+    if once_per is None and (timezone is not None or tolerance is not None or at_most_once or skipped_code):
         raise UsageError("--timezone, --tolerance, --at-most-once and --skipped-code can be used only with --once-per")
     if once_per is not None:
         if shared or permits is not None:

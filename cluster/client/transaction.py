@@ -20,6 +20,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from quorate import _renamed
+from quorate.awaiting import decision
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import (
     Comparison,
@@ -246,6 +247,7 @@ class KeyValueTransaction:
         self._otherwise += operations
         return self
 
+    @decision
     async def commit(self) -> TxnResult:
         """Executes the transaction as a single write. It raises the same errors as `Client.transaction`.
 

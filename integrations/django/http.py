@@ -43,12 +43,13 @@ class TransactionMiddleware:
         return response
 
 
-def _client_host(request: HttpRequest) -> str:
+def client_host(request: HttpRequest) -> str:
+    """Returns a request's `REMOTE_ADDR`, or its /64 network for IPv6, as a rate limit key. Behind a proxy, that is the proxy's address."""
     return host_key(request.META.get("REMOTE_ADDR") or "")
 
 
 def rate_limit[View: Callable[..., HttpResponseBase | Awaitable[HttpResponseBase]]](
-    limiter: RateLimiter | DistributedRateLimiter, *, key: Callable[[HttpRequest], Key | Awaitable[Key | None] | None] = _client_host
+    limiter: RateLimiter | DistributedRateLimiter, *, key: Callable[[HttpRequest], Key | Awaitable[Key | None] | None]
 ) -> Callable[[View], View]:
     """Returns a decorator that applies a rate limit to a view. A rejected request gets status 429 with a Retry-After header.
 
@@ -56,9 +57,8 @@ def rate_limit[View: Callable[..., HttpResponseBase | Awaitable[HttpResponseBase
 
     Args:
         limiter: A rate limiter from `quorate.sync`. Each request costs one unit.
-        key: A function that returns the rate limit key for a request, or None to exempt the request. By default, the key is `REMOTE_ADDR`,
-            or its /64 network for IPv6. The function can be asynchronous. A synchronous function never runs in the event loop, so it can
-            read `request.user`.
+        key: A function that returns the rate limit key for a request, or None to exempt the request. `client_host` limits each address.
+            The function can be asynchronous. A synchronous function never runs in the event loop, so it can read `request.user`.
 
     Raises:
         BadRequest: If the limiter is not from `quorate.sync`, or if `key` or the view is not a function.

@@ -82,7 +82,7 @@ class Election(Wrapper[aio.Election]):
             while not term.lost.wait(60):
                 send_reminders(fence=term.token)
 
-        with Election("scheduler", on=client).leading(schedule, on_error="retry"):
+        with Election("scheduler", on=client).leading(schedule):
             serve_forever()
         ```
     """
@@ -90,14 +90,14 @@ class Election(Wrapper[aio.Election]):
     def __init__(self, name: str, *, on: Client | Backend, ttl: float = TTL_S) -> None:
         super().__init__(lambda: aio.Election(name, on=asyncio_backend(on), ttl=ttl))
 
-    def leading(self, function: Callable[[LeaderTerm], object], *, on_error: aio.OnError = "raise") -> Candidacy:
+    def leading(self, function: Callable[[LeaderTerm], object], *, on_error: aio.OnError = "retry") -> Candidacy:
         """Returns a context manager that campaigns for leadership, and calls the function in a background thread for each term.
 
         Args:
             function: The leader function. A thread cannot be cancelled, so the function must return when `term.lost` is set. If it returns
                 earlier, this process remains the leader.
-            on_error: What to do after the function has failed and the process has resigned. "retry" campaigns again after a backoff,
-                which is what a server needs. "raise" leaves the election, and raises the exception at the end of the `with` block.
+            on_error: What to do after the function has failed and the process has resigned. "retry" campaigns again after a backoff.
+                "raise" leaves the election, and raises the exception at the end of the `with` block.
 
         Raises:
             BadRequest: The function is asynchronous.

@@ -8,6 +8,7 @@ from functools import wraps
 from quorate.errors import BadRequest
 from quorate.interruptions import STOP_SIGNALS, InterruptionWatch
 from quorate.primitives.coordination import once as aio
+from quorate.primitives.coordination.job_arguments import digest_of
 from quorate.primitives.coordination.lock_names import JOB_NAME
 from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.coordination.once import Skipped
@@ -31,7 +32,7 @@ class OncePerPeriod(Wrapper[aio.OncePerPeriod]):
         *,
         period: Duration,
         on: Client | Backend,
-        timezone: str | tzinfo = "UTC",
+        timezone: str | tzinfo | None = None,
         tolerance: Duration | None = None,
         at_most_once: bool = False,
         ttl: float = TTL_S,
@@ -66,7 +67,8 @@ class OncePerPeriod(Wrapper[aio.OncePerPeriod]):
                     f"{name_of(function)} cannot run inside an atomic block, which could roll it back after its success has been recorded; "
                     "call it with `transaction.on_commit`, or exempt the view with @non_atomic_requests"
                 )
-            with InterruptionWatch(STOP_SIGNALS), _Attempt(lambda: self._inner._attempt()) as attempt:
+            arguments = digest_of(function, args, kwargs)
+            with InterruptionWatch(STOP_SIGNALS), _Attempt(lambda: self._inner._attempt(arguments)) as attempt:
                 if isinstance(attempt, Skipped):
                     return attempt
                 with InterruptionWatch(STOP_SIGNALS):  # The job can replace the handler's exception.

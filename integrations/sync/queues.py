@@ -1,6 +1,6 @@
 """The synchronous work queue."""
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from types import TracebackType
 from typing import Self
@@ -117,14 +117,15 @@ class Queue(Wrapper[aio.Queue]):
         return self
 
     def __next__(self) -> Job:
-        return self.get()
+        return self._take(self._inner.__anext__)
 
     @documented_like(aio.Queue.get)
     def get(self, *, timeout: float | None = None) -> Job:
-        inner = self._inner
+        return self._take(partial(self._inner.get, timeout=timeout))
 
+    def _take(self, take: Callable[[], Awaitable[aio.Job]]) -> Job:
         async def get() -> Job:
-            return Job(await inner.get(timeout=timeout))
+            return Job(await take())
 
         return run(get, undo=lambda job: job._object.requeue())
 
@@ -132,13 +133,18 @@ class Queue(Wrapper[aio.Queue]):
 
     @documented_like(aio.Queue.revive)
     def revive(self, numbers: Iterable[int] | None = None) -> int:
-        return run(partial(self._inner.revive, None if numbers is None else list(numbers)))
+        return run(partial(self._inner.revive, _evaluated(numbers)))
 
     @documented_like(aio.Queue.drop)
     def drop(self, numbers: Iterable[int] | None = None) -> int:
-        return run(partial(self._inner.drop, None if numbers is None else list(numbers)))
+        return run(partial(self._inner.drop, _evaluated(numbers)))
 
     put = blocking(aio.Queue.put)
     size = blocking(aio.Queue.size)
     stats = blocking(aio.Queue.stats)
     dead_letters = blocking(aio.Queue.dead_letters)
+
+
+def _evaluated(numbers: Iterable[int] | None) -> Iterable[int] | None:
+    """Runs a generator or a query in the caller's thread. Any wrong value is left for the asyncio queue to refuse."""
+    return list(numbers) if isinstance(numbers, Iterable) and not isinstance(numbers, bytes) else numbers

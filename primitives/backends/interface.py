@@ -242,7 +242,8 @@ class Backend(RenamedMembers, ABC):
         to_ms(wanted.ttl, "ttl", seconds_max=TTL_S_MAX)
         if wanted.timeout is not None:
             check_number(wanted.timeout, "timeout", minimum=0, maximum=TIMEOUT_S_MAX)
-        check_number(wanted.delay, "delay", minimum=0, maximum=TIMEOUT_S_MAX)
+        if wanted.delay != 0:
+            check_number(wanted.delay, "delay", minimum=0, maximum=TIMEOUT_S_MAX)
 
     @abstractmethod
     async def acquire(self, wanted: LockRequest) -> LockHandle:

@@ -14,7 +14,7 @@ from quorate.clock import Timing, to_ms, unix_ms
 from quorate.errors import BadRequest, QuorateError
 from quorate.forks import after_fork
 from quorate.logs import application_logger
-from quorate.primitives.backends.interface import Contender, LockHandle, LockRequest
+from quorate.primitives.backends.interface import Backend, Contender, LockHandle, LockRequest
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import Busy, LockLost
 
@@ -187,6 +187,26 @@ def reject_cluster_only_features(wanted: LockRequest, backend: str) -> None:
         raise BadRequest(f"{wanted}: the {backend} backend does not support read-write locks; use a Quorate cluster")
     if wanted.delay:
         raise BadRequest(f"{wanted}: the {backend} backend does not support the delay argument (lock delay); use a Quorate cluster")
+
+
+def check_permits(wanted: LockRequest, oldest: Contender | None) -> None:
+    """Refuses a contender that disagrees with the oldest one about a semaphore's limit, because the larger limit would apply to both."""
+    if oldest is not None and oldest.permits != wanted.permits:
+        raise BadRequest(
+            f"{wanted} is in use with permits={oldest.permits} by {oldest.who}, got permits={wanted.permits}; pass the same number "
+            "everywhere, and use a new name when you change it"
+        )
+
+
+async def with_checked_permits(backend: Backend, wanted: LockRequest, hold: LockHandle) -> LockHandle:
+    """Applies `check_permits` after the acquisition, for a backend that does not learn the oldest contender while it joins."""
+    if wanted.kind == "semaphore":
+        try:
+            check_permits(wanted, await anext(backend.observe_first(wanted.kind, wanted.name)))
+        except Exception, asyncio.CancelledError:
+            await hold.release()
+            raise
+    return hold
 
 
 def check_name(kind: str, name: str) -> None:

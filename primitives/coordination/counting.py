@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 
+from quorate.awaiting import decision
 from quorate.cluster.client import Client
 from quorate.cluster.client.transaction import version
 from quorate.cluster.kv_api import commands
@@ -199,6 +200,7 @@ class Counter:
         """Returns the current value, which includes all additions that completed before the call."""
         return self._sum(await self._backend.store.range(prefix=self._prefix))
 
+    @decision
     async def compare_and_swap(self, *, expected: int, value: int) -> bool:
         """Atomically sets the counter to `value` if it equals `expected`.
 

@@ -96,7 +96,7 @@ class Election:
                 await run_due_jobs(fence=term.token)
                 await asyncio.sleep(1)
 
-        async with Election("scheduler", on=client).leading(schedule, on_error="retry"):
+        async with Election("scheduler", on=client).leading(schedule):
             await serve()
         ```
     """
@@ -112,14 +112,14 @@ class Election:
         caveat = f", {self._backend.caveat}" if self._backend.caveat else ""
         return f"<Election {self._wanted.name} on {self._backend!r}{caveat}>"
 
-    def leading(self, function: LeaderFunction, *, on_error: OnError = "raise") -> "Candidacy":
+    def leading(self, function: LeaderFunction, *, on_error: OnError = "retry") -> "Candidacy":
         """Returns a context manager that makes this process a candidate while the `async with` block runs.
 
         Args:
             function: The coroutine function to run as the leader. It is called with a `LeaderTerm` each time this process is elected, and
                 is cancelled when leadership is lost. If the function returns, the process remains the leader.
-            on_error: What to do after the function has failed and the process has resigned. "retry" campaigns again after a backoff,
-                which is what a server needs. "raise" cancels the `async with` block and raises the exception from it.
+            on_error: What to do after the function has failed and the process has resigned. "retry" campaigns again after a backoff.
+                "raise" leaves the election, cancels the `async with` block and raises the exception from it.
 
         Raises:
             LeadershipLost: The current term is found to have expired when the `async with` block exits, for example because code blocked
@@ -223,7 +223,7 @@ class Election:
 class Candidacy:
     """The context manager that `Election.leading` returns. While its `async with` block runs, this process is a candidate or the leader."""
 
-    def __init__(self, election: Election, function: LeaderFunction, *, on_error: OnError = "raise") -> None:
+    def __init__(self, election: Election, function: LeaderFunction, *, on_error: OnError = "retry") -> None:
         self._on_error = on_error
         self._failure_count = 0
         self._backoff_s = 0.0
@@ -319,7 +319,7 @@ class Candidacy:
         if isinstance(error, SystemExit):
             self._failure, action = error, "exiting"
         elif self._on_error == "raise":
-            self._failure, action = error, 'leaving the election; pass on_error="retry" to stay'
+            self._failure, action = error, "leaving the election"
         else:
             if asyncio.get_running_loop().time() - elected_at > FAILURE_BACKOFF_S.longest:
                 self._failure_count = 0

@@ -10,7 +10,6 @@ from functools import partial
 
 from quorate.errors import BadRequest
 from quorate.inputs.signatures import signature_of
-from quorate.logs import warn_once
 from quorate.primitives.decorators import Function, PerCallPolicy, Policy, name_of
 
 PLACEHOLDER = re.compile(r"\{([^\W\d]\w*|0?)(?:[.\[!:][^{}]*)?\}")
@@ -32,7 +31,7 @@ def named_by_arguments(lock: Policy, names: Sequence[str], rename: Callable[...,
     takes_any = any(each.kind is each.VAR_KEYWORD for each in signature.parameters.values())
     # A decorator that supplies the first argument shifts the others. If they have defaults, the call still fits the signature.
     later = [each for each in signature.parameters.values() if each.name not in ("self", "cls")][1:]
-    shiftable = fields & {each.name for each in later if each.kind < each.KEYWORD_ONLY and hasattr(function, "__wrapped__")}
+    shiftable = fields & {each.name for each in later if each.kind < each.KEYWORD_ONLY and _may_shift_arguments(function)}
 
     def lock_for(*args: object, **kwargs: object) -> Policy:
         try:
@@ -40,7 +39,7 @@ def named_by_arguments(lock: Policy, names: Sequence[str], rename: Callable[...,
             call.apply_defaults()
             values: dict[str, object] = call.arguments
             if (positional := shiftable - kwargs.keys()) and args and _accepts(signature, None, *args, **kwargs):
-                warn_once(
+                raise BadRequest(
                     f"the lock name of {name_of(function)} is wrong if a decorator below the lock supplies a positional argument; pass "
                     f"`{min(positional)}` by keyword, or put the lock directly above the `def`"
                 )
@@ -66,6 +65,14 @@ def named_by_arguments(lock: Policy, names: Sequence[str], rename: Callable[...,
         return rename(*(PLACEHOLDER.sub(fill, name) for name in names))
 
     return PerCallPolicy(lock, lock_for)
+
+
+def _may_shift_arguments(function: Function) -> bool:
+    """Returns True if the function has a decorator other than those of Quorate and contextlib, which pass all arguments unchanged."""
+    if not hasattr(function, "__wrapped__"):
+        return False
+    package = getattr(function, "__globals__", {}).get("__name__", "").partition(".")[0]
+    return package not in ("quorate", "contextlib") or _may_shift_arguments(function.__wrapped__)
 
 
 def _accepts(signature: inspect.Signature, /, *args: object, **kwargs: object) -> bool:

@@ -393,7 +393,7 @@ class Semaphore(BaseLock):
 
     Args:
         name: The name of the semaphore.
-        permits: The maximum number of concurrent holders. All semaphores with the same name must use the same value.
+        permits: The maximum number of concurrent holders. If a current holder has another value, acquiring raises `BadRequest`.
         on: A `Client` or a `Backend`.
         ttl: The time in seconds after which the permit of a dead or disconnected holder expires.
         timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.

@@ -49,6 +49,7 @@ class RateLimitMiddleware:
         app: The ASGI application to wrap.
         limiter: The rate limiter. Each request costs one unit.
         key: A function that returns the rate limit key for an ASGI scope, or None to exempt the request. It can be asynchronous.
+            `client_host` limits each address.
         draft_headers: Whether to add the RateLimit and RateLimit-Policy headers of draft-ietf-httpapi-ratelimit-headers to each response.
 
     Example:
@@ -62,7 +63,7 @@ class RateLimitMiddleware:
         app: Application,
         *,
         limiter: "RateLimiter | DistributedRateLimiter",
-        key: Callable[[Scope], str | Awaitable[str | None] | None] = client_host,
+        key: Callable[[Scope], str | Awaitable[str | None] | None],
         draft_headers: bool = False,
     ) -> None:
         check_function("app", app)

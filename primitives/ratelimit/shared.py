@@ -4,12 +4,13 @@ While the cluster is reachable, at most `max_per_period` units are admitted per 
 rejected. Only during an outage (see outages.py) does each process fall back to an equal share of the rate.
 """
 
-from collections.abc import AsyncIterator, Coroutine, Generator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from math import ceil
-from typing import Any, Literal, get_args
+from typing import Literal, get_args
 from uuid import UUID
 
+from quorate import awaiting
 from quorate._renamed import RenamedMembers
 from quorate.clock import sleep
 from quorate.cluster.client import Client
@@ -64,29 +65,6 @@ class LimiterReconnected:
     """A `DistributedRateLimiter` event reporting that the cluster is responding again."""
 
 
-class PendingDecision(Coroutine[Any, Any, bool]):
-    """A coroutine that refuses to be used as a condition. An ordinary coroutine is true, so a missing `await` would admit every request."""
-
-    def __init__(self, coroutine: Coroutine[Any, Any, bool]) -> None:
-        self._coroutine = coroutine
-
-    def __bool__(self) -> bool:
-        self.close()
-        raise TypeError("the result of allow() must be awaited; write `if await limiter.allow(key):`, or use `quorate.sync`")
-
-    def __await__(self) -> Generator[Any, None, bool]:
-        return self._coroutine.__await__()
-
-    def send(self, value: object) -> Any:
-        return self._coroutine.send(value)
-
-    def throw(self, *error: Any) -> Any:
-        return self._coroutine.throw(*error)
-
-    def close(self) -> None:
-        self._coroutine.close()
-
-
 class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
     """A rate limiter that is shared by all processes that use the same name on a cluster. It applies the rate to each key separately.
 
@@ -120,6 +98,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
             only to the mode "owner".
         timeout: The time in seconds without any response after which the cluster counts as unreachable.
         fallback: Whether this process uses its share of the rate while the cluster is unreachable. If False, requests raise `Unavailable`.
+            In the mode "strict", a process that has not reached the cluster yet has no share, and rejects its requests.
 
     Raises:
         BadRequest: An argument is invalid, or does not apply to the mode.
@@ -221,7 +200,8 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
             "strict": count,
         }[self.mode]
 
-    def allow(self, key: Key = "", cost: int = 1) -> Coroutine[Any, Any, bool]:
+    @awaiting.decision
+    async def allow(self, key: Key = "", cost: int = 1) -> bool:
         """Admits the request if the limit allows it now. The arguments and the errors are those of `take`.
 
         Args:
@@ -231,12 +211,9 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         Returns:
             True if the units were consumed, and False if the request was rejected.
         """
+        return (await self.take(key, cost=cost)).allowed
 
-        async def allow() -> bool:
-            return (await self.take(key, cost=cost)).allowed
-
-        return PendingDecision(allow())
-
+    @awaiting.decision
     async def take(self, key: Key = "", *, cost: int = 1) -> RateLimitDecision:
         """Admits the request if the limit allows it now.
 
@@ -271,7 +248,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
             group = self._hashing.node(key) if len(self._owners) > 1 else next(iter(self._owners))
         monitor = self._group_monitors.get(group, self._monitor)
         if monitor in self._outages and self._timing.now_ms() < self._outages[monitor]:
-            return self._share.take(short_key(key), cost=cost)
+            return self._decide_in_outage(key, cost)
         try:
             decision = await self._request_decision(monitor, group, key, cost)
         except BadRequest, Forbidden, TooLarge:
@@ -283,7 +260,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
                 raise Unavailable(f"rate limiter {self.name} got no decision from the cluster: {error}") from error
             if not isinstance(error, REFUSALS):
                 self._on_outage(monitor, error)
-                return self._share.take(short_key(key), cost=cost)
+                return self._decide_in_outage(key, cost)
             decision = self._refuse_for_capacity(error)
         if not decision.allowed and self.mode != "local" and limiter.observer is not None:
             limiter.observer.refused(self.name)
@@ -352,6 +329,11 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
     @property
     def _is_disconnected(self) -> bool:
         return bool(self._outages)
+
+    def _decide_in_outage(self, key: str, cost: int) -> RateLimitDecision:
+        if self.mode == "strict" and not self._members.are_known:  # The other processes have divided the whole rate without this one.
+            return RateLimitDecision(False, 0, RETRY_MS / 1000, self.rate.period_s)
+        return self._share.take(short_key(key), cost=cost)
 
     def _on_outage(self, monitor: OutageMonitor, error: QuorateError) -> None:
         if not self._is_disconnected:

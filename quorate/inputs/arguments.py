@@ -94,17 +94,3 @@ def advise(is_sound: bool, advice: str, value: object) -> None:
     """Logs a warning unless the value is sound. `advice` must not contain the value, because each text is logged once."""
     if not is_sound:
         warn_once(advice, got=f"{value!r:.80}")
-
-
-def check_flag(value: object, argument: str) -> None:
-    """Checks a Boolean argument of a transaction. Unlike in `flag`, text has always counted as True there."""
-    if value not in (True, False, None):
-        advise(False, f'{argument} should be True or False; any text, even "false", counts as True', value)
-
-
-def check_column_text(value: object, argument: str, length_max: int) -> None:
-    """Works like `check_text`, but tolerates bytes, which some database drivers accept for a text column."""
-    if isinstance(value, bytes):
-        advise(False, f"{argument} should be a string, because a database might not match bytes with the same text; decode it", value)
-        value = value.decode("latin-1")
-    check_text(value, argument, length_max)

@@ -109,6 +109,10 @@ class Verdict:
     facts: dict[str, int | float | str] = field(default_factory=dict)
     """Statistics for display, such as the number of operations, unknown outcomes, independent parts, steps and seconds."""
 
+    def __bool__(self) -> bool:
+        """Returns True only for a valid history, so that `assert check(...)` can fail."""
+        return self.answer is Validity.VALID
+
 
 def limit_findings(findings: Iterable[Finding]) -> tuple[Finding, ...]:
     """Returns the first `FINDINGS_MAX` findings for each kind of anomaly. The last finding of each kind records how many more

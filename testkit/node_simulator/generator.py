@@ -49,7 +49,7 @@ class Nodes(Generator[Result]):
             run.seed,
             _kind(run),
             "\n".join(lines) if run.violation or self.show else "",
-            undecided=run.verdict.reason if run.verdict and run.verdict.answer is Validity.UNKNOWN else "",
+            undecided=run.verdict.reason if run.verdict is not None and run.verdict.answer is Validity.UNKNOWN else "",
             counts={"events": run.calls, "virtual seconds": run.virtual_ns // SECOND, f"seeds with {run.settings.engine}": 1},
             options={"engine": run.settings.engine, "without": self._omitted(run)},
         )

@@ -13,7 +13,7 @@ from typing import Protocol
 
 import pytest
 
-from quorate import Busy, Election, LeaderTerm, Lock, LockLost, OncePerPeriod, Semaphore, Skipped
+from quorate import BadRequest, Busy, Election, LeaderTerm, Lock, LockLost, OncePerPeriod, Semaphore, Skipped
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
 from tests.support.waiting import PATIENCE_S, doubling, until
 
@@ -358,7 +358,7 @@ class BackendContract:
         assert await records.delete(name)
 
     async def test_a_job_runs_until_it_has_succeeded_once_in_its_period(self, world: World, name: str) -> None:
-        job, elsewhere = [OncePerPeriod(name, period=CENTURY, on=await world.backend(), ttl=LONG_S) for _ in range(2)]
+        job, elsewhere = [OncePerPeriod(name, period=CENTURY, timezone="UTC", on=await world.backend(), ttl=LONG_S) for _ in range(2)]
 
         async def work(*, fails: bool = False) -> object:
             if fails:
@@ -371,9 +371,22 @@ class BackendContract:
         assert ["started", "busy"] == await job(work)()
         skipped = await elsewhere(work)()
         assert (Skipped, "done") == (type(skipped), skipped.reason)
+        with pytest.raises(BadRequest, match="arguments that differ"):
+            await job(work)(fails=True)
         assert await elsewhere.reset()
         assert ["started", "busy"] == await job(work)()
         assert await job.reset()
+
+    async def test_a_semaphore_refuses_other_permits_while_it_is_in_use(self, world: World, name: str) -> None:
+        backend = await world.backend()
+        one, two = (LockRequest("semaphore", name, LONG_S, None, permits=permits) for permits in (1, 2))
+        hold = await backend.acquire(one)
+        with pytest.raises(BadRequest, match=r"permits=1 by .*, got permits=2"):
+            await backend.acquire(two)
+        await hold.release()
+
+        await (await backend.acquire(one)).release()  # The refused contender has left the queue.
+        await (await backend.acquire(two)).release()
 
     async def test_an_operator_lists_the_contenders_of_every_kind(self, world: World, name: str) -> None:
         backend, operator = await world.backend(), await world.backend()

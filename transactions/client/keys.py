@@ -21,7 +21,7 @@ from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import too_large
 from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest, QuorateError, TooLarge, own_refusal, recreated
-from quorate.inputs.arguments import advise, check_flag, require
+from quorate.inputs.arguments import check_flags, check_integer, require
 from quorate.transactions.client.current import detached
 from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.scopes import Effect, ScopeTree
@@ -339,11 +339,11 @@ class Keys:
             TooLarge: If more than 10,000 keys would be read.
             KeyChanged: If a key has changed since this transaction last read it.
         """
-        require(not limit or (isinstance(limit, int) and limit > 0), "limit", "a positive integer, or 0 for no limit", limit)
-        check_flag(descending, "descending")
+        check_integer(limit, "limit")
+        check_flags(descending=descending)
         async with self._work() as work:
             low, high = commands.bounds(start, end, prefix)
-            return await work.read_range(low, high, limit=limit, descending=bool(descending))
+            return await work.read_range(low, high, limit=limit, descending=descending)
 
     @must_be_awaited
     async def put(self, key: Text, value: Text, *, lease: Lease | int = 0, keep_lease: bool = False) -> None:
@@ -355,8 +355,7 @@ class Keys:
             lease: The lease to attach the key to, or its id. 0 means no lease.
             keep_lease: Whether to keep the key's current lease instead of using `lease`.
         """
-        check_flag(keep_lease, "keep_lease")
-        advise(value is not None, "value should be a string or bytes; put() with None deletes the key", value)
+        check_flags(keep_lease=keep_lease)
         if keep_lease:
             before = await self.get(key)
             lease = before.lease if before is not None else 0
@@ -369,15 +368,15 @@ class Keys:
         Args:
             key: The key, which must not be empty.
         """
-        await self._write(key, None, 0)
+        await self._write(key, "", 0, deletes=True)
 
-    async def _write(self, key: Text, value: Text | None, lease: int) -> None:
+    async def _write(self, key: Text, value: Text, lease: int, *, deletes: bool = False) -> None:
         branches = self._current().join()
         work = await branches.idle_work(self._resource)
         assert isinstance(work, KeysWork), work
         try:
-            require(isinstance(lease, int) and lease >= 0, "lease", "a Lease or its id", lease)
-            work.write(branches.life.scopes, _checked(key), None if value is None else to_bytes(value), lease)
+            require(type(lease) is int and lease >= 0, "lease", "a Lease or its id", lease)
+            work.write(branches.life.scopes, _checked(key), None if deletes else to_bytes(value), lease)
         except (BadRequest, TooLarge) as error:
             branches.life.fail(error)
             raise
@@ -395,15 +394,11 @@ class Keys:
             The number of keys that will be deleted.
 
         Raises:
+            BadRequest: If neither a range nor a prefix is given. To delete all keys, pass `prefix=""`.
             TooLarge: If the range has more than 10,000 keys.
         """
         async with self._work() as work:
-            low, high = commands.bounds(start, end, prefix)
-            advise(
-                bool(low or high) or prefix is not None,
-                'delete_range() without bounds deletes all keys; if that is intended, pass prefix=""',
-                prefix,
-            )
+            low, high = commands.bounds_to_delete(start, end, prefix)
             found = await work.read_range(low, high, limit=0, descending=False)
             for item in found.items:
                 work.write(self._current().life.scopes, item.key, None)
@@ -426,11 +421,7 @@ class Keys:
             name = _checked(key)
             item = await work.read(name)
             if isinstance(expected, int):
-                advise(
-                    not isinstance(expected, bool),
-                    "expected should be a value, a revision or None; a bool counts as revision 1 or 0",
-                    expected,
-                )
+                check_integer(expected, "expected")
                 revision = 0 if item is None else item.mod_revision
                 is_expected = expected == revision and isinstance(expected, _Uncommitted) == isinstance(revision, _Uncommitted)
             else:

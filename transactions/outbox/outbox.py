@@ -13,14 +13,14 @@ from quorate import tracing
 from quorate._renamed import RenamedMembers
 from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest, Unavailable
-from quorate.inputs.arguments import advise, check_column_text, check_number, require
+from quorate.inputs.arguments import check_instance, check_number, check_text, require
 from quorate.isolation import track
 from quorate.logs import application_logger
 from quorate.loops import running_loop
 from quorate.tasks import cancel_all
 from quorate.transactions.client.participants import BackgroundService
 from quorate.transactions.outbox.administration import OutboxAdministration, OutboxStatus
-from quorate.transactions.outbox.message import NAME_LENGTH_MAX, SAGA_TOPICS, OutboxMessage, encode, encode_headers, new_id
+from quorate.transactions.outbox.message import NAME_LENGTH_MAX, SAGA_TOPICS, OutboxMessage, encode, new_id
 from quorate.transactions.outbox.notifications import listen, notify
 from quorate.transactions.outbox.publisher import Destination, Publish, Publisher
 from quorate.transactions.outbox.relay import Relay, RelaySettings
@@ -203,9 +203,9 @@ class Outbox(BackgroundService, RenamedMembers):
         """
         from prometheus_client import REGISTRY
 
-        require(not registry or hasattr(registry, "register"), "registry", "a CollectorRegistry", registry)
-        is_running = event.contains(self.engine.sync_engine, "checkin", self._on_checkin)
-        advise(not is_running, "export() has no effect on a running outbox; call it before entering the Coordinator", self)
+        require(registry is None or hasattr(registry, "register"), "registry", "a CollectorRegistry", registry)
+        if event.contains(self.engine.sync_engine, "checkin", self._on_checkin):
+            raise BadRequest("export() has no effect on a running outbox; call it before entering the Coordinator")
         self._registry = registry or REGISTRY
 
     async def _create(self) -> None:
@@ -292,19 +292,16 @@ class Outbox(BackgroundService, RenamedMembers):
 @contextmanager
 def new_message(topic: str, body: object, key: str | None, headers: Mapping[str, str] | None, delay: float) -> Iterator[OutboxMessage]:
     """Validates the arguments of `Outbox.send` before the caller's transaction is used, and yields a new message inside its span."""
-    check_column_text(topic, "topic", NAME_LENGTH_MAX)
+    check_text(topic, "topic", NAME_LENGTH_MAX)
     if topic.rstrip() in SAGA_TOPICS:  # MariaDB ignores trailing spaces.
         raise BadRequest(f"the topic {topic!r} is reserved for durable sagas; use `outbox.start_run`, `outbox.signal_run` or another topic")
     if key is not None:
-        check_column_text(key, "key", NAME_LENGTH_MAX)
-    check_number(delay, "delay")
-    if not 0 <= delay <= DELAY_S_MAX:
-        raise BadRequest(f"delay must be between 0 and {DELAY_S_MAX:.0f} seconds, got {delay!r}")
-    if headers:
-        encode_headers(headers)
+        check_text(key, "key", NAME_LENGTH_MAX)
+    check_number(delay, "delay", minimum=0, maximum=DELAY_S_MAX)
+    check_instance("headers", headers, Mapping | None, "a mapping from strings to strings")
     id, headers = new_id(), dict(headers or {})
     for name, value in headers.items():
-        advise(isinstance(value, str), "headers should have string values, because some brokers reject other types", name)
+        require(isinstance(name, str) and isinstance(value, str), "headers", "a mapping from strings to strings", {name: value})
     with tracing.message_span("create", topic, id):
         tracing.inject(headers)
         yield OutboxMessage(id, topic, *encode(body), key, headers)

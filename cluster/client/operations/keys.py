@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from typing import cast
 
+from quorate.awaiting import decision
 from quorate.clock import to_ms
 from quorate.cluster.client.lease import Lease
 from quorate.cluster.client.operations.base import LINEARIZABLE, Operations
@@ -282,6 +283,7 @@ class KeyOperations(Operations):
             await self._write(commands.delete_range(prefix=to_bytes(prefix), limit=limit, previous=previous), timeout)
         )
 
+    @decision
     async def compare_and_swap(
         self, key: Text, *, expected: Text | int | None, value: Text | None, lease: "Lease | int" = 0, timeout: float | None = None
     ) -> SwapResult:

@@ -36,7 +36,8 @@ class RateLimitMiddleware:
     Args:
         app: The WSGI application to wrap.
         limiter: The rate limiter. Each request costs one unit.
-        key: A function that returns the rate limit key for a WSGI environment, or None to exempt the request.
+        key: A function that returns the rate limit key for a WSGI environment, or None to exempt the request. `client_host` limits each
+            address.
         draft_headers: Whether to add the RateLimit and RateLimit-Policy headers of draft-ietf-httpapi-ratelimit-headers to each response.
 
     Raises:
@@ -44,7 +45,7 @@ class RateLimitMiddleware:
 
     Example:
         ```python
-        app.wsgi_app = RateLimitMiddleware(app.wsgi_app, limiter=DistributedRateLimiter("api", rate="100/min", on=client))
+        app.wsgi_app = RateLimitMiddleware(app.wsgi_app, limiter=RateLimiter("api", rate="100/min"), key=client_host)
         ```
     """
 
@@ -53,7 +54,7 @@ class RateLimitMiddleware:
         app: WSGIApplication,
         *,
         limiter: RateLimiter | DistributedRateLimiter,
-        key: Callable[[WSGIEnvironment], str | None] = client_host,
+        key: Callable[[WSGIEnvironment], str | None],
         draft_headers: bool = False,
     ) -> None:
         check_plain(app, "app")

@@ -22,12 +22,11 @@ from contextlib import suppress
 from quorate.clock import to_ms, unix_ms
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.errors import QuorateError
-from quorate.logs import warn_once
 from quorate.primitives.backends.interface import DELETED, LockHandle, QueueState
 from quorate.primitives.backends.keys.entry import QueueEntry
 from quorate.primitives.backends.keys.handle import KeyHandle
 from quorate.primitives.backends.keys.wait_queue import blocking_keys, describe, first_of, in_order, read_since, split_at, wait_for_one_of
-from quorate.primitives.backends.waiter import LONG_WAIT_MS, Waiter, contender_of
+from quorate.primitives.backends.waiter import LONG_WAIT_MS, Waiter, check_permits, contender_of
 
 
 class KeyWaiter(Waiter):
@@ -57,9 +56,7 @@ class KeyWaiter(Waiter):
                 raise self.failure_error()
         before = await self.entry.put_on_lease(self)
         if self.wanted.kind == "semaphore" and before.items and before.items[0].value:
-            permits = contender_of(before.items[0].value, 0).permits
-            if permits != self.wanted.permits:
-                warn_once(f"{self.wanted} is used with both permits={permits} and permits={self.wanted.permits}; the larger limit applies")
+            check_permits(self.wanted, contender_of(before.items[0].value, 0))
         is_free = before.total < self.wanted.permits and not self.entry.is_repeated
         return before.revision if is_free else await self._wait_for_turn(before)
 

@@ -17,7 +17,7 @@ from quorate.primitives.backends.redis.scripts import (
     FORCE_RELEASE,
     LIST,
 )
-from quorate.primitives.backends.waiter import contender_of, reject_cluster_only_features
+from quorate.primitives.backends.waiter import contender_of, reject_cluster_only_features, with_checked_permits
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis, RedisCluster
@@ -120,7 +120,7 @@ class RedisBackend(RedisConnector, Backend):
             BadRequest: The request is for a shared lock or has a lock delay.
         """
         reject_cluster_only_features(wanted, "Redis")
-        return await RedisWaiter(self, wanted).acquire()
+        return await with_checked_permits(self, wanted, await RedisWaiter(self, wanted).acquire())
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         """Returns the holders of a lock, followed by its waiters. See `Backend.contenders`."""

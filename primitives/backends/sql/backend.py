@@ -17,7 +17,7 @@ from quorate.primitives.backends.interface import COUNT_MAX, OBSERVE_S, Backend,
 from quorate.primitives.backends.sql.database import Database, Leave
 from quorate.primitives.backends.sql.tables import key_of, unescaped
 from quorate.primitives.backends.sql.wait_queue import REMOVED, Entry
-from quorate.primitives.backends.waiter import Waiter, contender_of, reject_cluster_only_features
+from quorate.primitives.backends.waiter import Waiter, contender_of, reject_cluster_only_features, with_checked_permits
 from quorate.primitives.errors import LockLost
 from quorate.sql_tables import guard_autogenerate
 
@@ -107,7 +107,7 @@ class SqlBackend(Backend):
             BadRequest: The request is for a shared lock or has a lock delay.
         """
         reject_cluster_only_features(wanted, "SQL")
-        return await SqlWaiter(self._dispatchers.get(), wanted, self._task_prefix).acquire()
+        return await with_checked_permits(self, wanted, await SqlWaiter(self._dispatchers.get(), wanted, self._task_prefix).acquire())
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         """Returns the holders of a lock, followed by its waiters. See `Backend.contenders`."""

@@ -21,7 +21,14 @@ from quorate.errors import Forbidden, Unavailable, own_refusal
 from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
 from quorate.primitives.backends.interface import KINDS, OBSERVE_S, Backend, Contender, JobRecords, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
-from quorate.primitives.backends.waiter import CLOSED, FORCE_RELEASED, SETTLED_MS, Waiter, reject_cluster_only_features
+from quorate.primitives.backends.waiter import (
+    CLOSED,
+    FORCE_RELEASED,
+    SETTLED_MS,
+    Waiter,
+    reject_cluster_only_features,
+    with_checked_permits,
+)
 from quorate.primitives.backends.zookeeper.job_records import delete_record, read_records, write_record
 from quorate.primitives.backends.zookeeper.queue import (
     NodeRemoved,
@@ -132,7 +139,7 @@ class ZooKeeperBackend(Backend):
         """
         reject_cluster_only_features(wanted, "ZooKeeper")
         to_ms(wanted.ttl)  # Raises BadRequest if the TTL is out of range.
-        return await ZooKeeperWaiter(self, wanted).acquire()
+        return await with_checked_permits(self, wanted, await ZooKeeperWaiter(self, wanted).acquire())
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         """Returns the holders of a lock, followed by its waiters. See `Backend.contenders`."""

@@ -9,6 +9,7 @@ from collections import OrderedDict
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
+from hashlib import blake2b
 from itertools import islice
 from weakref import WeakValueDictionary
 
@@ -17,7 +18,7 @@ from quorate.cluster.client.transaction import version
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, absent, single
 from quorate.cluster.kv_api.results import GetResult
-from quorate.errors import QuorateError, Unavailable, Uncertain
+from quorate.errors import BadRequest, QuorateError, Unavailable, Uncertain
 from quorate.isolation import reset_between_tests
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.keys.handle import KeyHandle
@@ -55,6 +56,11 @@ class Put:
     may_wait: bool
     result: "asyncio.Future[None]"
     is_sent: bool = False
+
+    @property
+    def digest(self) -> bytes:
+        """The hash of the payload, which is stored with the ID to tell a repeat from a different job."""
+        return blake2b(self.value, digest_size=8).digest()
 
 
 class Producer:
@@ -141,6 +147,9 @@ class Producer:
 
     def _full(self) -> Busy:
         return Busy(f"queue {self._layout.name} is full: it has {self._maxsize} unfinished jobs")
+
+    def _other_payload(self, put: Put) -> BadRequest:
+        return BadRequest(f"queue {self._layout.name} has had another job with the ID {put.id!r:.80}; give each job an ID of its own")
 
     async def _run(self) -> None:
         while self._waiting:
@@ -230,8 +239,9 @@ class Producer:
             for put in batch:
                 put.is_sent = False
             for (put, _), found in zip(id_keys, result.results):
-                if isinstance(found, GetResult) and found.item is not None:
-                    self._resolve(put)
+                if isinstance(found, GetResult) and found.item is not None and put in self._waiting:
+                    is_repeat = found.item.value in (put.digest, b"")  # A producer of 0.6.0 stores no digest.
+                    self._resolve(put, None if is_repeat else self._other_payload(put))
             before, is_guess = after, False
         self._latest = before
         for put in [put for put in (self._waiting if turn is None else islice(self._waiting, BATCH_JOBS_MAX)) if not put.may_wait]:
@@ -257,7 +267,7 @@ class Producer:
         writes: list[Operation] = []
         for job, put in zip(jobs, batch, strict=True):
             writes += self._layout.insertion(job, put.value, put.due_ms)
-        if noting := [commands.put(self._id_key(put.id, period), b"") for put in batch if put.id]:
+        if noting := [commands.put(self._id_key(put.id, period), put.digest) for put in batch if put.id]:
             writes += [*noting, commands.delete_range(self._layout.ids, self._id_key("", max(0, period - 1)), limit=IDS_DELETED_MAX)]
         return writes
 

@@ -4,13 +4,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from uuid import UUID
 
-from quorate.clock import to_ms
+from quorate.clock import sleep, to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.enclosing import admit_write
-from quorate.errors import TooLarge
+from quorate.errors import Overloaded, TooLarge, Unavailable, Uncertain
 from quorate.inputs.arguments import check_integer, check_number, require
+from quorate.logs import application_logger
 from quorate.primitives.backends.interface import TTL_S_MAX, Backend, checked_limit
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.blocks import time_limit
@@ -26,6 +27,8 @@ SIZE_MAX = 10_000
 """The default maximum number of jobs in a queue. The number is limited because every node keeps the jobs in memory."""
 BACKOFF_S, BACKOFF_S_MAX = 0.5, 300.0
 """The default backoff after the first failure, and its upper bound. Topic messages use the same values."""
+OUTAGE_BACKOFF_MS = 500
+"""The backoff of a worker during an outage. It is short because the client has already waited for a response."""
 DELAY_S_MAX = 10 * 365 * 24 * 3600
 """The maximum delay, ten years. A longer delay is probably a Unix time that was passed by mistake."""
 
@@ -123,6 +126,7 @@ class Queue:
             timeout: The maximum time in seconds to wait while the queue is full. 0 does not wait, and None waits forever.
 
         Raises:
+            BadRequest: The ID belongs to a job with another payload.
             Busy: The timeout expired before the job was sent, because the queue was full or the cluster had not responded.
             TooLarge: The job exceeds 1,032,192 bytes, or the ID is too long.
             Uncertain: The cluster did not respond in time, so the job may or may not have been added.
@@ -147,7 +151,13 @@ class Queue:
         return self
 
     async def __anext__(self) -> Job:
-        return await self.get()
+        """Waits for the next job. Unlike `get`, the wait outlasts an outage, which would otherwise end every worker's loop at once."""
+        while True:
+            try:
+                return await self.get()
+            except (Unavailable, Overloaded, Uncertain) as error:
+                application_logger().warning("cannot take a job", queue=self.name, reason=str(error))
+                await sleep(self._store.timing, OUTAGE_BACKOFF_MS)
 
     async def get(self, *, timeout: float | None = None) -> Job:
         """Takes the next job. The job belongs to this process until the job's `async with` block exits or the job is requeued.

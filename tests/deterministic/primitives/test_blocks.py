@@ -158,6 +158,23 @@ async def test_explicit_calls_are_matched_by_task_and_leave_other_blocks_alone()
         await leave()
 
 
+@pytest.mark.parametrize("run", [lambda step: step, asyncio.create_task], ids=["one task", "three tasks"])
+async def test_a_manual_exit_that_fits_two_blocks_ends_neither(run):
+    shared = Numbered()
+
+    async def enter():
+        await shared.__aenter__()
+
+    async def leave():
+        await shared.__aexit__()
+
+    for _ in range(2):
+        await run(enter())
+    with pytest.raises(BadRequest, match="which of 2 open blocks"):
+        await run(leave())
+    assert [] == shared.ended
+
+
 @asynccontextmanager
 async def one_second():
     cancellation = BlockCancellation()

@@ -22,6 +22,7 @@ from quorate import (
     RateLimiter,
 )
 from quorate.primitives.discovery.registration import check_of
+from quorate.testkit.checkers.verdict import Validity, Verdict
 
 
 async def asynchronous(*_: object) -> None:
@@ -41,7 +42,7 @@ REQUIRED = {
     "Maglev": {},
     "Rate": {"count": 1, "period_s": 1},
     "RateLimiter": {"name": "x", "rate": "1/h"},
-    "RateLimitMiddleware": {"app": asynchronous, "limiter": RateLimiter("x", rate="1/h")},
+    "RateLimitMiddleware": {"app": asynchronous, "limiter": RateLimiter("x", rate="1/h"), "key": quorate.client_host},
     "Registration": {"name": "x", "address": "127.0.0.1:1"},
     "Retry": {},
     "RetryBudget": {},
@@ -125,8 +126,28 @@ async def test_a_rejection_is_false_and_a_missing_await_is_an_error() -> None:
 
     assert [True, False] == [bool(local.take()) for _ in range(2)]
     assert [True, False, True] == [await asyncio.create_task(shared.allow(42)), await shared.allow("42"), await shared.allow(UUID(int=1))]
-    with pytest.raises(TypeError, match="must be awaited"):
-        bool(shared.allow())
+    counter, client = quorate.Counter("x", on=InMemoryBackend()), quorate.connect("127.0.0.1:1")
+    for unawaited in (
+        shared.allow(),
+        shared.take(),
+        counter.compare_and_swap(expected=0, value=1),
+        client.compare_and_swap("a", expected=None, value="b"),
+        client.txn().commit(),
+    ):
+        with pytest.raises(TypeError, match="must be awaited"):
+            bool(unawaited)
+    assert 0 == await counter.get()
+
+
+@pytest.mark.parametrize("answer", Validity)
+def test_only_a_valid_verdict_is_true(answer: Validity) -> None:
+    assert (answer is Validity.VALID) == bool(Verdict("register", answer, ""))
+
+
+@pytest.mark.parametrize("key", [None, object()])
+def test_a_key_that_identifies_no_caller_is_refused(key: object) -> None:
+    with pytest.raises(BadRequest, match="identifies the caller"):
+        create("RateLimiter").allow(key)
 
 
 async def test_a_wrong_key_cost_or_timeout_is_refused() -> None:

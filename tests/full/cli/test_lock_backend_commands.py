@@ -56,7 +56,9 @@ def test_holders_exclude_others_and_are_listed_and_force_released(shell: Termina
 def test_each_job_runs_once_and_is_listed(shell: Terminal) -> None:
     names = ["a", "b", "c", "d"]  # Redis Cluster stores them on several nodes.
     for expected in "ran\n", "":
-        assert {(0, expected)} == {shell("lock", name, "--once-per", "5200w", "--", "echo", "ran")[:2] for name in names}
+        assert {(0, expected)} == {
+            shell("lock", name, "--once-per", "5200w", "--timezone", "UTC", "--", "echo", "ran")[:2] for name in names
+        }
 
     assert names == [run["name"] for run in shell.json("runs")["runs"]]
 

@@ -12,7 +12,7 @@ __all__ = ["mariadb", "mysql", "postgresql", "project"]
 JOB = """
 from quorate.django import backend
 from quorate.sync import Lock, OncePerPeriod, claim_token
-job = OncePerPeriod("report", period="100w", on=backend)(lambda: "ran")
+job = OncePerPeriod("report", period="100w", timezone="UTC", on=backend)(lambda: "ran")
 """
 RUN = JOB + "print(job() or 'skipped')"
 FENCE = """

@@ -22,7 +22,15 @@ from tests.support.redis_topologies import command
 __all__ = ["own_redis", "postgresql", "redis_server", "url"]
 
 CENTURY = "5200w"
-LINES = ["lock a -- true", "lock a --once-per 1d -- true", "elect a -- true", "elect a --watch", "locks", "locks --break a", "runs"]
+LINES = [
+    "lock a -- true",
+    "lock a --once-per 1d --timezone UTC -- true",
+    "elect a -- true",
+    "elect a --watch",
+    "locks",
+    "locks --break a",
+    "runs",
+]
 
 
 def with_backend(line: str, url: str) -> list[str]:
@@ -32,7 +40,7 @@ def with_backend(line: str, url: str) -> list[str]:
 
 @pytest.mark.parametrize("url", ["redis", "sqlite", pytest.param("postgresql", marks=pytest.mark.full)], indirect=True)
 def test_a_job_runs_once_with_a_fencing_token_and_can_be_listed_and_reset(quorate: Command, url: str, tmp_path: Path) -> None:
-    job = with_backend(f"lock report --once-per {CENTURY} --skipped-code 9 -- sh -c", url)
+    job = with_backend(f"lock report --once-per {CENTURY} --timezone UTC --skipped-code 9 -- sh -c", url)
     assert [(0, "no locks are held\n", ""), (0, "no runs are recorded\n", "")] == [
         quorate(name, "--backend", url) for name in ("locks", "runs")
     ]

@@ -80,7 +80,9 @@ class World:
     def __init__(self, api):
         self.q, self.is_sync = APIS[api], api == "sync"
         self.on = self.q.InMemoryBackend()
-        self.new_job = lambda: self.q.OncePerPeriod("x", period="1d", on=self.q.InMemoryBackend(clock=quorate.ManualClock()))
+        self.new_job = lambda: self.q.OncePerPeriod(
+            "x", period="1d", timezone="UTC", on=self.q.InMemoryBackend(clock=quorate.ManualClock())
+        )
         self.raised = None
 
     def run(self, test):
@@ -262,7 +264,7 @@ def test_a_failed_leader_function_is_logged_and_called_again(w, ending, caplog, 
     calls = []
 
     async def test():
-        await w.inside(w.candidacy(failing_once(ending, calls), on_error="retry"), lambda: w.until(lambda: len(calls) == 2))
+        await w.inside(w.candidacy(failing_once(ending, calls)), lambda: w.until(lambda: len(calls) == 2))
         await w.lead()
 
     if ending == "exit" and not w.is_sync:  # It ends the event loop, as it does from any task.
@@ -278,7 +280,7 @@ async def test_a_swallowed_cancellation_does_not_excuse_a_stray_one_in_a_leader_
         await swallow_cancellation()
         raise asyncio.CancelledError
 
-    async with quorate.Election("x", on=quorate.InMemoryBackend()).leading(lead, on_error="retry"):
+    async with quorate.Election("x", on=quorate.InMemoryBackend()).leading(lead):
         await until(lambda: "campaigning again" in caplog.text)
 
 
@@ -297,7 +299,7 @@ async def test_a_swallowed_cancellation_does_not_excuse_a_stray_one_in_a_health_
 
 
 @crossed(FAILURES)
-def test_by_default_a_failed_leader_function_resigns_at_once_and_fails_the_block(w, ending, caplog):
+def test_with_on_error_raise_a_failed_leader_function_resigns_at_once_and_fails_the_block(w, ending, caplog):
     resigned = []
 
     async def body():
@@ -308,7 +310,7 @@ def test_by_default_a_failed_leader_function_resigns_at_once_and_fails_the_block
         resigned.append(True)
 
     with pytest.raises(BaseException) as raised:
-        w.run(lambda: w.inside(w.candidacy(ENDINGS[ending]), body))
+        w.run(lambda: w.inside(w.candidacy(ENDINGS[ending], on_error="raise"), body))
     assert w.is_sync == bool(resigned)
     assert w.raised is (raised.value.__cause__ if raised.type is RuntimeError else raised.value)
 
@@ -389,7 +391,7 @@ class TestSql:
     @pytest.fixture
     def w(self, w, sql_url):
         w.on = w.q.SqlBackend(sql_url)
-        w.new_job = lambda: w.q.OncePerPeriod(f"x{uuid4().hex}", period="5000w", on=w.on)
+        w.new_job = lambda: w.q.OncePerPeriod(f"x{uuid4().hex}", period="5000w", timezone="UTC", on=w.on)
         engine = make_sync_engine(sql_url)
 
         def rows():
@@ -425,7 +427,7 @@ class TestSql:
 
     @crossed(FAILURES)
     def test_a_leader_function_that_fails_the_block(self, w, ending, caplog):
-        test_by_default_a_failed_leader_function_resigns_at_once_and_fails_the_block(w, ending, caplog)
+        test_with_on_error_raise_a_failed_leader_function_resigns_at_once_and_fails_the_block(w, ending, caplog)
 
     @pytest.mark.parametrize("api", APIS)
     @pytest.mark.parametrize("primitive", ON_SQL)

@@ -18,7 +18,7 @@ __all__ = ["quorate", "served", "typed"]
 
 def test_a_job_runs_in_the_calling_thread_until_it_succeeds_in_each_period() -> None:
     backend = InMemoryBackend(clock=(clock := ManualClock()))
-    daily = OncePerPeriod("report", period="1d", on=backend)
+    daily = OncePerPeriod("report", period="1d", timezone="UTC", on=backend)
     with pytest.raises(ZeroDivisionError):
         daily(divmod)(1, 0)
     with pytest.raises(LockLost):
@@ -38,7 +38,7 @@ def test_a_job_that_would_run_unprotected_is_refused() -> None:
     class Task:
         __call__ = apply_async = print
 
-    daily = OncePerPeriod("report", period="1d", on=InMemoryBackend())
+    daily = OncePerPeriod("report", period="1d", timezone="UTC", on=InMemoryBackend())
     for function in asyncio.sleep, generate, Task():
         with pytest.raises(BadRequest):
             daily(function)
@@ -50,11 +50,11 @@ def test_the_command_shares_the_record_which_an_operator_can_see_and_reset(
     typed: Command, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def lock(*words: str) -> int:
-        return typed("lock", "report", "--once-per", "1d", *words).code
+        return typed("lock", "report", "--once-per", "1d", "--timezone", "UTC", *words).code
 
     monkeypatch.setattr("quorate.primitives.coordination.once.now_ms", lambda _: 12 * 3_600_000)
     with connect(served.cluster.endpoints) as client:
-        daily = OncePerPeriod("report", period="1d", on=client)
+        daily = OncePerPeriod("report", period="1d", timezone="UTC", on=client)
         assert 7 == lock("--", "sh", "-c", "exit 7")
         assert ["report", "1970-01-01", "12:00:00", "failed"] == typed("runs").out.splitlines()[1].split()[:4]
         assert 9 == lock("--at-most-once", "--skipped-code", "9", "--", "true")
@@ -63,7 +63,7 @@ def test_the_command_shares_the_record_which_an_operator_can_see_and_reset(
         assert [0, 1] == [typed("runs", "report", "--reset").code for _ in range(2)]
         assert 9 == daily(lock)("--skipped-code", "9", "--", "true")
 
-    skipped = typed("lock", "report", "--once-per", "1d", "--", "false")
+    skipped = typed("lock", "report", "--once-per", "1d", "--timezone", "UTC", "--", "false")
     assert (0, True) == (skipped.code, skipped.err.startswith("skipped: report already succeeded"))
     assert ["succeeded"] == [run["state"] for run in json.loads(typed("runs", "--json").out)["runs"]]
     assert [2] * 3 == [lock(option, "--", "true") for option in ("--shared", "--timezone=Nowhere", "--tolerance=2d")]
@@ -72,7 +72,7 @@ def test_the_command_shares_the_record_which_an_operator_can_see_and_reset(
 
 @pytest.mark.parametrize(("code", "state"), [(0, "succeeded"), (None, "succeeded"), (1, "failed"), ("", "failed")])
 def test_the_exit_code_of_a_job_is_its_outcome(code: object, state: str) -> None:
-    daily = OncePerPeriod("report", period="1d", on=InMemoryBackend())
+    daily = OncePerPeriod("report", period="1d", timezone="UTC", on=InMemoryBackend())
     with pytest.raises(SystemExit):
         daily(sys.exit)(code)
 
@@ -80,7 +80,7 @@ def test_the_exit_code_of_a_job_is_its_outcome(code: object, state: str) -> None
 
 
 def test_a_lock_that_would_always_skip_the_job_is_refused() -> None:
-    job = OncePerPeriod("report", period="1d", on=(backend := InMemoryBackend()))(divmod)
+    job = OncePerPeriod("report", period="1d", timezone="UTC", on=(backend := InMemoryBackend()))(divmod)
     with pytest.raises(BadRequest, match="takes the lock report itself"):
         Lock("report", on=backend)(job)
 
@@ -88,7 +88,7 @@ def test_a_lock_that_would_always_skip_the_job_is_refused() -> None:
 
 
 def test_a_busy_job_is_not_an_error_in_a_trace() -> None:
-    daily = OncePerPeriod("report", period="1d", on=InMemoryBackend())
+    daily = OncePerPeriod("report", period="1d", timezone="UTC", on=InMemoryBackend())
     with recording() as spans:
         assert "busy" == daily(daily(pytest.fail))().reason
 

@@ -104,9 +104,9 @@ def test_a_handwritten_wrapper_passes_on_every_argument(objects: dict, wrapper: 
 
 
 def test_a_rate_limiter_passes_its_arguments_to_both_steps_of_a_wait(objects: dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert ["timeout"] == lost_arguments(objects["RateLimiter"].wait, quorate.RateLimiter, "allow")
+    assert ["timeout"] == lost_arguments(objects["RateLimiter"].wait, quorate.RateLimiter, "allow", {"timeout": (7, 7)})
     monkeypatch.setattr(quorate.RateLimiter, "allow", lambda *_: False)
-    assert [] == lost_arguments(objects["RateLimiter"].wait, quorate.RateLimiter, "_wait_after_refusal")
+    assert [] == lost_arguments(objects["RateLimiter"].wait, quorate.RateLimiter, "_wait_after_refusal", {"timeout": (7, 7)})
 
 
 def test_a_call_of_a_service_passes_on_its_arguments(objects: dict) -> None:

@@ -73,7 +73,7 @@ def test_the_backends_of_flask_requests_share_one_connection(postgresql: Server)
     app = Flask(__name__)
     app.config["SQLALCHEMY_DATABASE_URI"] = new_url(postgresql, "psycopg2")
     db = SQLAlchemy(app)
-    app.get("/")(lambda: OncePerPeriod("report", period="100w", on=SqlBackend(db.engine))(lambda: "ran")() or "skipped")
+    app.get("/")(lambda: OncePerPeriod("report", period="100w", timezone="UTC", on=SqlBackend(db.engine))(lambda: "ran")() or "skipped")
 
     assert ["ran", "skipped", "skipped"] == [app.test_client().get("/").text for _ in range(3)]
     with app.app_context(), SqlBackend(db.engine):

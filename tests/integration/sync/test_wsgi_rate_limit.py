@@ -29,8 +29,12 @@ def test_the_responses_match_the_asgi_middleware(draft_headers):
     asgi = FastAPI()
     asgi.get("/")(lambda: "hello")
     asgi_limiter = quorate.RateLimiter("api", rate="2/min", clock=ManualClock())
-    asgi.add_middleware(quorate.RateLimitMiddleware, limiter=asgi_limiter, draft_headers=draft_headers)
-    wsgi = validator(RateLimitMiddleware(hello, limiter=RateLimiter("api", rate="2/min", clock=ManualClock()), draft_headers=draft_headers))
+    asgi.add_middleware(quorate.RateLimitMiddleware, limiter=asgi_limiter, key=quorate.client_host, draft_headers=draft_headers)
+    wsgi = validator(
+        RateLimitMiddleware(
+            hello, limiter=RateLimiter("api", rate="2/min", clock=ManualClock()), key=client_host, draft_headers=draft_headers
+        )
+    )
 
     expected, actual = ([client.get("/") for _ in range(3)] for client in (TestClient(asgi), browser(wsgi)))
 
@@ -46,7 +50,9 @@ def test_two_flask_applications_share_a_distributed_limit(tmp_path):
         for _ in range(2):
             app = Flask(__name__)
             app.get("/")(lambda: served.append(1) or "hello")
-            app.wsgi_app = RateLimitMiddleware(app.wsgi_app, limiter=DistributedRateLimiter("api", rate="3/hour", on=client, mode="strict"))
+            app.wsgi_app = RateLimitMiddleware(
+                app.wsgi_app, limiter=DistributedRateLimiter("api", rate="3/hour", on=client, mode="strict"), key=client_host
+            )
             browsers.append(browser(app))
 
         assert [200, 200, 200, 429] == [each.get("/").status_code for each in browsers * 2]
@@ -54,7 +60,7 @@ def test_two_flask_applications_share_a_distributed_limit(tmp_path):
 
 
 def test_each_client_network_has_its_own_limit():
-    app = RateLimitMiddleware(hello, limiter=RateLimiter("api", rate="1/hour"))
+    app = RateLimitMiddleware(hello, limiter=RateLimiter("api", rate="1/hour"), key=client_host)
     addresses = ["192.0.2.7", "::ffff:192.0.2.7", "2001:db8::1", "2001:db8::2", "2001:db8:1::1"]
 
     assert [200, 429, 200, 429, 200] == [browser(app, address).get("/").status_code for address in addresses]
@@ -79,11 +85,11 @@ def test_an_error_response_passes_its_exc_info_to_the_server():
         return []
 
     with pytest.raises(LookupError):
-        browser(RateLimitMiddleware(failing, limiter=RateLimiter("api", rate="1/hour"), draft_headers=True)).get("/")
+        browser(RateLimitMiddleware(failing, limiter=RateLimiter("api", rate="1/hour"), key=client_host, draft_headers=True)).get("/")
 
 
 def test_asynchronous_arguments_are_refused():
     with pytest.raises(BadRequest, match="limiter must be synchronous"):
-        RateLimitMiddleware(hello, limiter=quorate.DistributedRateLimiter("api", rate="1/s", on=quorate.InMemoryBackend()))
+        RateLimitMiddleware(hello, limiter=quorate.DistributedRateLimiter("api", rate="1/s", on=quorate.InMemoryBackend()), key=client_host)
     with pytest.raises(BadRequest, match="app must be a plain function"):
-        RateLimitMiddleware(FastAPI(), limiter=RateLimiter("api", rate="1/s"))
+        RateLimitMiddleware(FastAPI(), limiter=RateLimiter("api", rate="1/s"), key=client_host)

@@ -226,7 +226,15 @@ class _Program:
         await asyncio.sleep((JOB_NS - time.monotonic_ns() % JOB_NS) / 1e9)
         number = time.monotonic_ns() // JOB_NS
 
-        @OncePerPeriod(f"{name}/{number}", period="5000w", on=self.backend, ttl=TTL_S, at_most_once=True, timeout=self.rng.choice((0, 1)))
+        @OncePerPeriod(
+            f"{name}/{number}",
+            period="5000w",
+            timezone="UTC",
+            on=self.backend,
+            ttl=TTL_S,
+            at_most_once=True,
+            timeout=self.rng.choice((0, 1)),
+        )
         async def job() -> None:
             self.log("ran", name, number)
 

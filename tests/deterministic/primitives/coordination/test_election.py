@@ -66,12 +66,12 @@ async def test_the_leader_function_is_cancelled_on_loss_and_called_again_on_reel
         assert not before.hold.is_valid
 
 
-async def test_an_exception_in_the_leader_function_ends_the_block(memory: InMemoryBackend) -> None:
+async def test_with_on_error_raise_an_exception_in_the_leader_function_ends_the_block(memory: InMemoryBackend) -> None:
     async def fail(term: LeaderTerm) -> None:
         raise ValueError("no jobs")
 
     with pytest.raises(ValueError, match="no jobs"):
-        async with Election("scheduler", on=memory).leading(fail):
+        async with Election("scheduler", on=memory).leading(fail, on_error="raise"):
             await asyncio.Event().wait()
 
     assert [] == await memory.contenders("election", "scheduler")
@@ -90,7 +90,7 @@ async def test_a_failure_of_the_leader_function_during_exit_is_raised(memory: In
             raise ValueError("cannot clean up")
 
     with pytest.raises(ValueError, match="cannot clean up"):
-        async with Election("scheduler", on=memory).leading(fail):
+        async with Election("scheduler", on=memory).leading(fail, on_error="raise"):
             await began.wait()
 
 
@@ -102,7 +102,7 @@ async def test_a_failure_in_the_same_loop_iteration_as_the_exit_is_raised(memory
         raise ValueError("no jobs")
 
     with pytest.raises(ValueError, match="no jobs"):
-        async with Election("scheduler", on=memory).leading(fail):
+        async with Election("scheduler", on=memory).leading(fail, on_error="raise"):
             await began.wait()
 
 
@@ -307,7 +307,7 @@ async def test_a_candidacy_does_not_raise_the_failure_of_an_earlier_block(memory
     async def lead(term: LeaderTerm) -> None:
         raise ValueError
 
-    candidacy = Election("scheduler", on=memory).leading(lead)
+    candidacy = Election("scheduler", on=memory).leading(lead, on_error="raise")
     with pytest.raises(ValueError):
         async with candidacy:
             await asyncio.Event().wait()

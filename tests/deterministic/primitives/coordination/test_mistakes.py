@@ -4,7 +4,7 @@ import asyncio
 import inspect
 from contextlib import asynccontextmanager
 from functools import partial, wraps
-from types import SimpleNamespace
+from types import NoneType, SimpleNamespace
 
 import pytest
 
@@ -19,12 +19,12 @@ from quorate import (
     OncePerPeriod,
     Queue,
     ReadWriteLock,
-    Semaphore,
     TooLarge,
     connect,
     logs,
 )
-from quorate.cluster.client.transaction import delete_range, exists, get
+from quorate.cluster.client.transaction import delete_range, exists, get, put
+from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 
 
@@ -38,8 +38,8 @@ def on():
     ("declare", "message"),
     [
         (lambda on: Lock("\udcff", on=on), "UTF-8"),
-        (lambda on: OncePerPeriod("", period="1d", on=on), "^name must be a non-empty"),
-        (lambda on: Lock("a", on=on)(OncePerPeriod("a", period="1d", on=on)(asyncio.sleep)), "itself"),
+        (lambda on: OncePerPeriod("", period="1d", timezone="UTC", on=on), "^name must be a non-empty"),
+        (lambda on: Lock("a", on=on)(OncePerPeriod("a", period="1d", timezone="UTC", on=on)(asyncio.sleep)), "itself"),
         (lambda on: Lock(42, on=on), "name"),
         (lambda on: Lock("a", on=on, ttl="10"), "ttl"),
         (lambda on: Lock("a", on=on, timeout=-1), "timeout"),
@@ -60,9 +60,46 @@ def test_a_wrong_argument_is_refused_at_the_declaration(on, declare, message):
         declare(on)
 
 
-async def test_semaphores_that_disagree_about_their_permits_are_reported(on, caplog):
-    async with Semaphore("a", permits=1, on=on), Semaphore("a", permits=5, on=on):
-        assert "permits=1 and permits=5" in caplog.text
+async def test_another_job_with_a_known_id_is_refused(on):
+    queue = Queue("a", on=on)
+    results = await asyncio.gather(*(queue.put(job, id=id) for job, id in ["a1", "b1", "a1", "b2"]), return_exceptions=True)
+
+    assert [NoneType, BadRequest, NoneType, NoneType] == list(map(type, results))
+    assert 2 == await queue.size()
+
+
+async def test_an_id_that_was_stored_without_its_payloads_hash_still_deduplicates(on):
+    await on.store.transaction([], [put("_quorate/queue/a\0id/0000000000000000/1", "")])
+    await Queue("a", on=on).put("job", id="1")
+
+    assert 0 == await Queue("a", on=on).size()
+
+
+async def test_a_leader_function_runs_again_after_an_exception(on):
+    tokens = asyncio.Queue()
+
+    async def lead(term):
+        tokens.put_nowait(term.token)
+        raise ConnectionError
+
+    async with Election("a", on=on).leading(lead):
+        assert await tokens.get() < await tokens.get()
+
+
+def test_a_workers_loop_outlasts_an_outage():
+    async def work(queue):
+        return (await anext(queue)).value
+
+    with quiet_cluster(1) as cluster:
+        client, process = cluster.client("client")
+        queue = Queue("a", on=client)
+        cluster.run(process.spawn(queue.put("job")))
+        links = [pair for host in cluster.hosts for pair in (("client", host), (host, "client"))]
+        cluster.cut(links)
+        working = process.spawn(work(queue))
+        assert not cluster.run_until(working.done, 20 * SECOND)
+        cluster.restore(links)
+        assert b"job" == cluster.run(working)
 
 
 async def test_zero_is_an_idempotency_key(on):
@@ -161,7 +198,7 @@ def test_a_deletion_without_bounds_is_refused(bounds):
         delete_range(**bounds)
 
 
-async def test_a_default_that_could_hide_a_shifted_argument_is_reported(on, caplog):
+async def test_a_call_in_which_a_default_could_hide_a_shifted_argument_is_refused(on):
     async def pay(session, account, cents=0): ...
 
     @Lock("a/{account}", on=on)
@@ -171,9 +208,10 @@ async def test_a_default_that_could_hide_a_shifted_argument_is_reported(on, capl
     await decorated(None, 7, 100)
     await decorated(account=7)
     await Lock("a/{account}", on=on)(pay)(None, 7)
-    assert [] == caplog.messages
-    await decorated(7, 100)
-    assert "pass `account` by keyword" in caplog.text
+    await Lock("a/{account}", on=on)(Lock("b", on=on)(pay))(None, 7)
+    for function in (decorated, Lock("c/{account}", on=on)(Lock("b", on=on)(decorated))):
+        with pytest.raises(BadRequest, match="pass `account` by keyword"):
+            await function(7, 100)
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,9 @@
 """A job runs once per period, whatever the order of the calls, the hosts' clocks and the outcome of earlier runs."""
 
 import asyncio
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
+from unittest.mock import call
 
 import pytest
 
@@ -34,7 +36,7 @@ class Hosts:
         self.now_ms += delay_ms
 
     def job(self, **options) -> OncePerPeriod:
-        return OncePerPeriod(**{"name": "report", "period": "1d", "on": self.backend} | options)
+        return OncePerPeriod(**{"name": "report", "period": "1d", "timezone": "UTC", "on": self.backend} | options)
 
     async def call(self, time: str = NOON, work=succeed, **options) -> str:
         self.now_ms = round(datetime.fromisoformat(time + "Z").timestamp() * 1000)
@@ -190,7 +192,7 @@ async def test_a_malformed_record_is_reported_and_can_be_reset(hosts: Hosts) -> 
     ]
 
 
-WRONG = {"name": ["", "report/{tenant}", 7], "period": [0, "1M", None], "timezone": ["Europe", None], "tolerance": ["1d", -1]}
+WRONG = {"name": ["", "report/{tenant}", 7], "period": [0, "1M", None], "timezone": ["Europe", 1], "tolerance": ["1d", -1]}
 WRONG |= {"at_most_once": ["no"], "ttl": [0], "timeout": [-1]}
 
 
@@ -215,3 +217,51 @@ async def test_an_early_call_waits_for_its_period_unless_a_tolerance_is_given(ho
     for time in "2031-01-31 23:59:50", "2031-02-01 00:00:10":
         await hosts.call(time, work, period="month", tolerance=tolerance)
     assert [month] == months
+
+
+@pytest.mark.parametrize("period", ["61min", "6h", "1d", "1w", "month"])
+def test_a_period_that_a_clock_change_can_affect_needs_a_time_zone(period: str) -> None:
+    OncePerPeriod("report", period="1h", on=InMemoryBackend())
+    with pytest.raises(BadRequest, match="timezone is required"):
+        OncePerPeriod("report", period=period, on=InMemoryBackend())
+
+
+async def invoice(customer: object = "ada", **options: object) -> str:
+    await asyncio.sleep(5)
+    return "ran"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_repeat"),
+    [
+        (call("grace"), call(customer="grace"), True),
+        (call(), call("ada"), True),
+        (call(a=1, b={8, 0}), call(b={0, 8}, a=1), True),
+        (call("grace"), call("alan"), False),
+        (call(), call("grace"), False),
+        (call("grace"), call(), False),
+        (call(7), call("7"), False),
+        (call(object()), call(object()), False),
+    ],
+)
+async def test_a_call_is_skipped_only_if_it_has_the_arguments_of_the_run(hosts: Hosts, first, second, is_repeat: bool) -> None:
+    job = hosts.job()(invoice)
+
+    assert "ran" == await job(*first.args, **first.kwargs)
+    with nullcontext() if is_repeat else pytest.raises(BadRequest, match="its own name"):
+        assert "done" == (await job(*second.args, **second.kwargs)).reason
+
+
+async def test_a_concurrent_call_is_skipped_only_if_it_has_the_arguments_of_the_run() -> None:
+    job = OncePerPeriod("invoice", period="5000w", timezone="UTC", on=InMemoryBackend())(invoice)
+    results = await asyncio.gather(job("grace"), job("grace"), job("alan"), job(), return_exceptions=True)
+
+    assert [str, Skipped, Busy, Busy] == list(map(type, results))
+
+
+async def test_a_run_that_was_recorded_without_its_arguments_still_uses_up_its_period(hosts: Hosts) -> None:
+    record = '[{"called_at": "1970-01-01T00:00:00+00:00", "who": "web-3 (pid 811)", "state": "succeeded"}]'
+    async with Lock("report", on=hosts.backend) as grant:
+        await hosts.backend._job_records().write("report", record, grant.hold)
+
+    assert "done" == (await hosts.job()(invoice)("grace")).reason

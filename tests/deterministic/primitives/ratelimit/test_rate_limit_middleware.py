@@ -21,7 +21,7 @@ def service(handled: list[str], **settings: object) -> Callable[..., httpx.Async
         handled.append(request.url.path)
         return PlainTextResponse("found")
 
-    app = Starlette(routes=[Route("/{path}", handle)], middleware=[Middleware(RateLimitMiddleware, **settings)])
+    app = Starlette(routes=[Route("/{path}", handle)], middleware=[Middleware(RateLimitMiddleware, **{"key": client_host} | settings)])
     return lambda host: httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(host, 4000)), base_url="http://service")
 
 
@@ -103,7 +103,9 @@ async def test_a_websocket_over_the_limit_is_denied_before_the_handshake(can_den
         sent.append(message)
 
     sent: list[dict[str, object]] = []
-    limit = Middleware(RateLimitMiddleware, limiter=RateLimiter("api", rate="1/min", clock=ManualClock()), draft_headers=True)
+    limit = Middleware(
+        RateLimitMiddleware, limiter=RateLimiter("api", rate="1/min", clock=ManualClock()), key=client_host, draft_headers=True
+    )
     app = Starlette(routes=[WebSocketRoute("/", accept)], middleware=[limit])
     extensions = {"websocket.http.response": {}} if can_deny else {}
     for _ in range(2):

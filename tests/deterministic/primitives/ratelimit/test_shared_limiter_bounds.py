@@ -32,6 +32,23 @@ async def allowed(limiter: DistributedRateLimiter, *keys: str) -> list[bool]:
     return [(await limiter.take(key)).allowed for key in keys]
 
 
+def test_processes_that_start_during_an_outage_do_not_multiply_a_strict_limit(cluster: SimulatedCluster) -> None:
+    limiters, names = {}, ("p1", "p2", "p3")
+    links = [pair for name in names for host in cluster.hosts for pair in ((name, host), (host, name))]
+    for name in names:
+        client, process = cluster.client(name)
+        limiters[process] = DistributedRateLimiter("login", rate="2/h", on=client, mode="strict")
+
+    def admitted_count() -> int:
+        return sum(sum(finish(cluster, process, allowed(limiter, "ada", "ada"))) for process, limiter in limiters.items())
+
+    cluster.cut(links)
+    assert 0 == admitted_count()
+    cluster.restore(links)
+    cluster.run_for(30 * SECOND)
+    assert 2 == admitted_count()
+
+
 async def test_more_uses_than_fit_on_one_lease_are_all_counted_and_all_expire() -> None:
     clock = ManualClock()
     memory = InMemoryBackend(clock=clock)

@@ -42,7 +42,7 @@ PERIOD = "5200w"
 
 
 def host(start: Start, cluster: LocalCluster, source: str, **options: object) -> Program:
-    options = {"period": PERIOD, "ttl": 300, "timeout": None} | options
+    options = {"period": PERIOD, "timezone": "UTC", "ttl": 300, "timeout": None} | options
     return start(repr({"endpoints": cluster.endpoints, "timeout": PATIENCE_S}), source, first=f"options = {options}")
 
 

@@ -53,12 +53,14 @@ async def database_of(backend):
 @pytest.mark.parametrize("timeout", [None, 0])
 async def test_an_uncontended_acquisition_and_release_take_two_round_trips(new_sql_world, timeout):
     backend = await connected(new_sql_world)
-    began = cost_of(new_sql_world)
+    counts = []
     for primitive in Lock("a", on=backend, timeout=timeout), Semaphore("a", permits=3, on=backend, timeout=timeout):
+        began = cost_of(new_sql_world)
         async with primitive:
             pass
+        counts.append((cost_of(new_sql_world) - began).requests)
 
-    assert 4 == (cost_of(new_sql_world) - began).requests
+    assert [2, 3] == counts  # A semaphore also reads the permits of its oldest holder.
 
 
 @on("postgresql-psycopg", only=SERVERS)

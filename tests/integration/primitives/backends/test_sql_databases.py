@@ -71,7 +71,7 @@ async def test_a_user_without_privileges_gets_the_statements_that_make_locks_wor
         await use(backend)
 
     await follow_advice(new_sql_world, refused.value)
-    job = OncePerPeriod("job", period="month", on=backend)
+    job = OncePerPeriod("job", period="month", timezone="UTC", on=backend)
     assert await job(use)(backend)
     assert await job.reset()
 
@@ -268,7 +268,7 @@ async def test_changes_are_durable_and_exclusive_whatever_the_database_defaults_
     backends = [await new_sql_world.backend() for _ in range(4)]
     await asyncio.gather(*map(work, backends))
     assert sorted(set(tokens)) == tokens
-    assert await OncePerPeriod("job", period="month", on=backends[0])(use)(backends[0])
+    assert await OncePerPeriod("job", period="month", timezone="UTC", on=backends[0])(use)(backends[0])
 
 
 @on("postgresql-asyncpg")

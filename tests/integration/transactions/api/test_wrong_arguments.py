@@ -28,7 +28,7 @@ class Logged(NamedTuple):
 
 GID, URL = "0" * 32, "sqlite+aiosqlite:///shop.db"
 NAME, KEY, BOUND = ("a", None, 7, "", ["a"], "a" * 300), ("a", None, 7, ""), ("", None, 7)
-FLAG, FUNCTION, SESSION = (False, Logged("false")), (print, "print", 7), ("the session", None, "orders")
+FLAG, FUNCTION, SESSION = (False, "false"), (print, "print", 7), ("the session", None, "orders")
 BROKER = ("broker.invalid", 7, b"a", None, "")
 SEND = {"topic": NAME, "body": (1, {1}), "key": ("", 7, None), "id": ("", 7, "a" * 101, Logged(0))}
 VOTE = {"header": ("the header", 7, GID.encode()), "service": ("stock", None, 7)}
@@ -84,17 +84,17 @@ RUNNING: dict[str, dict[str, tuple]] = {
     "TopicMessage.nack": {"delay": (None, nan, inf, "1", True), "reason": ("", None, OSError())},
     "Keys.get": {"key": KEY},
     "Keys.delete": {"key": KEY},
-    "Keys.put": {"key": KEY, "value": ("", 7, Logged(None)), "lease": (0, -1, 1.5, "1"), "keep_lease": FLAG},
+    "Keys.put": {"key": KEY, "value": ("", 7, None), "lease": (0, -1, 1.5, "1"), "keep_lease": FLAG},
     "Keys.range": {"start": BOUND, "end": BOUND, "prefix": (None, 7), "limit": (0, -1, nan, "1"), "descending": FLAG},
-    "Keys.delete_range": {"start": ("", 7), "end": ("", 7), "prefix": ("", 7, Logged(None))},
-    "Keys.compare_and_swap": {"key": KEY, "expected": (None, nan, Logged(True)), "value": ("", 7)},
+    "Keys.delete_range": {"start": ("", 7), "end": ("", 7), "prefix": ("", 7, None)},
+    "Keys.compare_and_swap": {"key": KEY, "expected": (None, nan, True), "value": ("", 7)},
     "Database.is_first_delivery": {"session": SESSION, "consumer": NAME, "message_id": (*NAME, b"a")},
     "Outbox.send": {
         "session": SESSION,
         "topic": NAME,
         "body": (1, nan, {1}),
         "key": (None, 7, "", ["a"]),
-        "headers": (None, "a=b", Logged({"a": 1})),
+        "headers": (None, "a=b", {"a": 1}),
         "delay": (0, nan, -1, "1", None),
     },
 }
@@ -221,7 +221,7 @@ def test_each_wrong_value_is_refused_or_logged(api: Any, tmp_path: Path, monkeyp
                 if "service" in given:
                     objects |= {"Header": block.gid, "JoinedTransaction": coordinator.join(block.gid)}
                 check(label, given, expected, Session=block, Transaction=block, **objects)
-        check("Outbox.export", {}, "refused" if api is sync else "logged", **objects)
+        check("Outbox.export", {}, "refused", **objects)
 
     assert [] == surprises, "\n".join(surprises)
 

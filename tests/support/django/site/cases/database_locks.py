@@ -20,7 +20,7 @@ from tests.support.sync.threads import LONG_S
 lock = Lock("declared", on=backend, ttl=LONG_S, timeout=0)
 
 
-@OncePerPeriod("report", period="100w", on=backend)
+@OncePerPeriod("report", period="100w", timezone="UTC", on=backend)
 def report():
     return "ran"
 

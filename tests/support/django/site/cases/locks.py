@@ -117,7 +117,7 @@ class InAtomicBlocks(TransactionTestCase):
         with transaction.atomic():
             with self.assertRaisesRegex(BadRequest, "atomic block"), jobs.get():
                 write()
-            self.assertRaisesRegex(BadRequest, "atomic block", OncePerPeriod("a", period="1d", on=client)(write))
+            self.assertRaisesRegex(BadRequest, "atomic block", OncePerPeriod("a", period="1d", timezone="UTC", on=client)(write))
         with jobs.get() as job:
             assert ([], b"job") == (entries(), job.value)
 

@@ -5,7 +5,7 @@ from django.db.transaction import non_atomic_requests
 from django.http import HttpResponse
 from django.urls import path
 
-from quorate.django import client, coordinator, outbox, rate_limit
+from quorate.django import client, client_host, coordinator, outbox, rate_limit
 from quorate.sync import DistributedRateLimiter
 from shop.actions import reserve
 from shop.models import Entry
@@ -39,7 +39,7 @@ def beginning(request):
     return HttpResponse()
 
 
-@rate_limit(DistributedRateLimiter("views", rate="2/h", on=client, mode="strict"))
+@rate_limit(DistributedRateLimiter("views", rate="2/h", on=client, mode="strict"), key=client_host)
 def limited(request):
     return HttpResponse()
 
