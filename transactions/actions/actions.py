@@ -356,7 +356,7 @@ class SagaStep[**P, T](CompensableAction[P, T]):
                 failure = failure_of(error, earlier_count, is_clean=can_continue and writes.is_clean(error))
                 if can_continue and failure in (Failure.NO_EFFECT, Failure.DECLINED, Failure.REJECTED):
                     scope.end(has_failed=True)
-                    await self._on_refused(branches, branch, failure)
+                    await self._on_refused(branches, branch, failure, writes)
                     raise
                 is_retried = failure is Failure.UNKNOWN and not is_interruption(error) and self._retries.allows_retry(error, attempt)
                 if not is_retried or not await self._back_off(scope, attempt, error):
@@ -381,11 +381,11 @@ class SagaStep[**P, T](CompensableAction[P, T]):
             add_note(error, f"{self.name} was not retried, because the transaction has failed: {scopes.failure}")
         return not is_doomed()
 
-    async def _on_refused(self, branches: Branches, branch: BranchId, failure: Failure) -> None:
-        """Drops a refused call. If it may have left an effect behind, a commit keeps that effect and a rollback compensates it."""
+    async def _on_refused(self, branches: Branches, branch: BranchId, failure: Failure, writes: StepWrites) -> None:
+        """Drops a refused call. It is compensated at once if a commit would confirm it, or keep an effect that it is known to have left."""
         if failure is Failure.NO_EFFECT:
             branches.registrar.mark_no_effect(branch.branch)
-        elif self._confirm is not None:  # A commit would confirm the call, so it is compensated at once.
+        elif self._confirm is not None or writes.lasting_write() or (failure is Failure.DECLINED and self._cancel is not None):
             try:
                 await branches.life.scopes.undo_discarded()
                 await branches.withdraw(branch.branch)

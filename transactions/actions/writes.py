@@ -5,7 +5,7 @@ Invariants:
 - Such a write runs only if the application has allowed it, or if it belongs to a running saga step. The step's compensation
   undoes the write. A step without a compensation cannot be rolled back at all, so a later failure is reported as a mixed outcome.
 - A refused write never reaches the database, and it fails the global transaction even if the application catches the error.
-- A step whose write may remain is compensated in a rollback, even if the step raises `Refused`. A refused step is never confirmed.
+- A step whose write may remain is compensated before its `Refused` reaches the caller. A refused step is never confirmed.
 - A refusal speaks only for the action that raised it, and not for a step that has called that action.
 """
 
@@ -18,7 +18,7 @@ from typing import Any, cast, overload
 
 from quorate.errors import BadRequest, Refused
 from quorate.logs import application_logger
-from quorate.transactions.client.current import current, decided_owner_in_thread, owning_transaction
+from quorate.transactions.client.current import decided_owner_in_thread, owning_transaction
 from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.write_rights import Rights, StepWrites, WriteOutsideAction, current_rights, excerpt_of, granted_rights
 
@@ -98,13 +98,12 @@ def running_step(step: StepWrites) -> Iterator[None]:
     try:
         yield
     except Refused as error:
-        if (write := step.lasting_write()) and (transaction := current.get()) is not None:
+        if write := step.lasting_write():
             reason = (
-                f"step {step.name} raised Refused ({error}) after it had written to a database ({write}), so a rollback must "
-                "compensate it. Roll the write back first, or wrap it in `with allow_writes():` if it should remain"
+                f"step {step.name} raised Refused ({error}) after it had written to a database ({write}), so it must be "
+                "compensated. Roll the write back first, or wrap it in `with allow_writes():` if it should remain"
             )
             error.add_note(reason)  # The message stays unchanged, because applications show it to their users.
-            application_logger().warning("a refused step has left a write behind", gid=transaction.life.gid, reason=reason)
         raise
     finally:
         step.is_running = False

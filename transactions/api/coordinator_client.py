@@ -474,6 +474,7 @@ class Coordinator:
             version: A positive integer. To change the sequence of calls, declare a new version, and keep the old one until its runs end.
             timeout: The time after which a run that has not committed is rolled back, in seconds. It is at most 366 days.
             retention: How long an ended run keeps its id, result, steps and signals, in seconds. It is between a minute and 30 days.
+                The default is a day, after which a repeated start is refused for 35 days. With any other value, the id is free afterwards.
             concurrency: The maximum number of runs with this name that execute at once, in all processes. Waiting runs do not count.
 
         Returns:
@@ -500,10 +501,11 @@ class Coordinator:
         Args:
             concurrency: The maximum number of runs that execute at once, up to 1,000. Waiting runs do not count.
             shutdown_timeout: How long running steps may continue when the block ends, in seconds. Another process repeats a step that
-                takes longer.
+                takes longer. Closing the coordinator waits for a step that is still running in a thread.
 
         Raises:
             BadRequest: On entry, if an argument is invalid, no saga is declared, or this coordinator already runs sagas.
+            Forbidden: On entry, if the user may not read the group `_transactions`.
         """
         return self._sagas.running(concurrency, shutdown_timeout)
 

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -23,6 +24,7 @@ from quorate.transactions.outbox.inbox import Inbox
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.publisher import Publish, Publisher
 from quorate.transactions.outbox.relay import RelaySettings
+from quorate.transactions.outbox.sagas import relay_signals
 from quorate.transactions.resources import check_name
 from quorate.transactions.sagas.registry import SagaRegistry
 from quorate.transactions.sql.connections import replace_inherited_connections
@@ -212,6 +214,7 @@ class Database[S: AsyncSession = AsyncSession](RenamedMembers):
         assert sagas is not None, "`Coordinator.database` passes its sagas"
         self._outbox = Outbox(self._resource.connections, publisher, RelaySettings(attempts, lease, backoff), lambda: sagas.log)
         sagas.companions[self.name] = self._outbox._relaying_sagas  # noqa: SLF001
+        sagas.outboxes[self.name] = partial(relay_signals, self._outbox._store)  # noqa: SLF001
         self._participants.services.append(self._outbox)
         if publisher is not None:
             self._participants.relays.append(self.name)

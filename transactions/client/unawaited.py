@@ -5,6 +5,7 @@ Invariant: work is committed only if each of its calls has started, or belongs t
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from itertools import takewhile
 from typing import Any, NamedTuple
 from weakref import ref
 
@@ -26,9 +27,12 @@ class UnawaitedCalls:
         self._unstarted: dict[_Key, _Unstarted] = {}
         self._dropped: list[_Key] = []
         """The coroutines that nothing refers to any more, so that they can never start."""
+        self._overtaken: list[_Key] = []
+        """The calls that were made before the one that has started last, and had not started then."""
 
     def expect[T](self, operation: str, call: Callable[[], Awaitable[T]]) -> Coroutine[Any, Any, T]:
         async def start() -> T:
+            self._overtaken = list(takewhile(key.__ne__, self._unstarted))
             del self._unstarted[key]
             return await call()
 
@@ -43,6 +47,10 @@ class UnawaitedCalls:
         if self._dropped:
             self._check(self._dropped)
             self._dropped.clear()
+
+    def check_in_order(self) -> None:
+        """Raises BadRequest if a call can never start, or if a later call has started before it."""
+        self._check((*self._dropped, *self._overtaken))
 
     async def check_all_started(self) -> None:
         """Raises BadRequest if a call has not started."""

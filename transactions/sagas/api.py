@@ -3,9 +3,10 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Concatenate, NoReturn, overload
+from typing import Any, Concatenate, NoReturn, cast, overload
 
 from quorate import tracing
+from quorate.enclosing import must_be_awaited
 from quorate.inputs.arguments import check_number, require
 from quorate.transactions.actions.actions import CompensableAction
 from quorate.transactions.actions.functions import Function, as_function
@@ -40,7 +41,7 @@ def _delay_s(argument: str, value: float) -> float:
 class SagaContext:
     """The first argument of a durable saga's function. Its operations, like the calls of actions, are recorded in the run's journal.
 
-    An invalid argument makes the run stuck.
+    An invalid argument or a missing `await` makes the run stuck.
     """
 
     def __init__(self, execution: Execution) -> None:
@@ -59,6 +60,7 @@ class SagaContext:
         """The id of the run's transaction."""
         return self._execution.run.gid
 
+    @must_be_awaited
     async def sleep(self, seconds: float) -> None:
         """Suspends the run. It holds no task, thread or connection, and time passes even while nothing is running.
 
@@ -67,6 +69,7 @@ class SagaContext:
         """
         await self._execution.operate(lambda: self._execution.suspend(StepKind.SLEEP, "", _delay_s("seconds", seconds)))
 
+    @must_be_awaited
     async def wait(self, name: str, *, timeout: float = DEFAULT_DURATION_S) -> Any:
         """Suspends the run until it has received a signal, which may have arrived earlier. This closes the name; see `receive`.
 
@@ -83,6 +86,7 @@ class SagaContext:
         execution = self._execution
         return await execution.operate(lambda: execution.suspend(StepKind.WAIT, check_tag(name, "name"), _delay_s("timeout", timeout)))
 
+    @must_be_awaited
     async def receive(self, *names: str, timeout: float = DEFAULT_DURATION_S) -> tuple[str, Any]:
         """Suspends the run until it has an unread signal with one of the names, and takes the oldest. The names stay open.
 
@@ -105,6 +109,7 @@ class SagaContext:
         received: tuple[str, Any] = await self._execution.operate(operation)
         return received
 
+    @must_be_awaited
     async def attempt[**P, T](self, action: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Calls an action, and lets the function handle a failure that would otherwise roll the run back or make it stuck.
 
@@ -123,7 +128,8 @@ class SagaContext:
             StepFailed: If the action has used up its attempts, has violated a constraint, or was refused but cannot be compensated.
         """
         with self._handling(action, CompensableAction):
-            return await action(*args, **kwargs)
+            # The call of `attempt` has taken this call's place in the order of the function's calls.
+            return await cast(CompensableAction[P, T], action)._await_call(args, kwargs)  # noqa: SLF001
 
     @contextmanager
     def _handling(self, action: object, kind: type) -> Iterator[None]:
@@ -143,6 +149,7 @@ class SagaContext:
     @overload
     async def record[T](self, name: str, function: Callable[[], T]) -> T: ...
 
+    @must_be_awaited
     async def record(self, name: str, function: Callable[[], object]) -> object:
         """Records a value that could differ in a replay, such as the time, a random number or the result of a query.
 
@@ -163,6 +170,7 @@ class SagaContext:
 
         return await self._execution.operate(operation)
 
+    @must_be_awaited
     async def commit(self) -> None:
         """Passes the point of no return, and waits for the confirm handlers. A function that returns commits implicitly.
 
@@ -330,6 +338,7 @@ class Saga[**P, T]:
             command.gid, command.trace = log.log.new_gid(), span.carried
             return SagaRun(self._registry, command.key, await self._registry.start(command))
 
+    @must_be_awaited
     async def restart(self, saga: SagaContext, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
         """Commits the calling run, and starts it again as this version, with an empty journal. Other systems call this continue-as-new.
 

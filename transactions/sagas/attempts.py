@@ -28,7 +28,7 @@ from quorate.transactions.resources import BranchId
 from quorate.transactions.sagas.commands import EventKind
 from quorate.transactions.sagas.failures import pack_failure, pack_refusal
 from quorate.transactions.sagas.journal import Journal, describe
-from quorate.transactions.sagas.records import ISOLATED_COUNT, Step, StepState
+from quorate.transactions.sagas.records import ACCOUNTED, ISOLATED_COUNT, Step, StepState
 from quorate.transactions.sagas.values import decode, encode
 
 DATABASE_BACKOFF_S = Backoff(0.2, DURABLE_BACKOFF_S_MAX, jitter=0.9)
@@ -73,7 +73,7 @@ class Attempt(ABC):
     async def run(self) -> Step:
         """Returns the step once it has an outcome for the function. Raises Suspended otherwise."""
         journal, step = self._journal, self._step
-        if self._number > 1 and 0 < journal.run.lost_count <= ISOLATED_COUNT and self._forgive():
+        if self._number > 1 and 0 < journal.run.lost_count <= ISOLATED_COUNT and step.value != ACCOUNTED and self._forgive():
             self._number -= 1  # The lost runner was also executing other runs.
         if self._number > self._retries.attempts:
             step = self._give_up(step.error if step.error and not journal.run.lost_count else "its last attempt was interrupted")
@@ -189,6 +189,7 @@ class ExternalAttempt(ActionAttempt):
         try:
             with self._life.work_span("action", self._action.name, "saga"), with_branch_key(self._id), running_step(self._writes):
                 value = self._encode(await self._action.call_once(args, kwargs, self._on_overdue, is_apart=True))
+                self._life.calls.check_none_dropped()  # A replay would skip the step, and so miss its mistake.
         finally:
             if self._abandoning is not None:
                 await cancel_all(self._abandoning)

@@ -3,7 +3,7 @@
 Invariants:
 
 - The function sees only what the journal holds: decoded values, refusals, failures and timeouts. Everything else stops it.
-- Operations run one at a time, in the function's own task. No other work can join the run's transaction.
+- Operations run one at a time, in the order of their calls, in the function's own task. No other work can join the run's transaction.
 - A mistake in the program makes the run stuck. It never causes a compensation.
 """
 
@@ -104,6 +104,7 @@ class Execution(ActionHost):
             try:
                 result = await function(self, *decode(self.run.arguments))
                 await asyncio.sleep(0)  # An operation in a task that the function has just created must be noticed before the commit.
+                await self.life.calls.check_all_started()
             except (Refused, StepFailed) as refusal:
                 if isinstance(refusal, Refused) and not is_application_refusal(refusal):
                     raise
@@ -157,6 +158,7 @@ class Execution(ActionHost):
         self._is_in_operation = True
         try:
             self._check_intact()
+            self.life.calls.check_in_order()
             step = await operation()
             exception = exception_of(step)
             value = None if exception is not None else decode(step.value)

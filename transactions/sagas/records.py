@@ -48,6 +48,8 @@ RESTARTED = "it was restarted with a new journal"
 """The `reason` of a committed run whose key has passed to its successor."""
 RESTARTING = "restart"
 """The name of a commit that only prepares a restart."""
+ACCOUNTED = b"\xc0"
+"""The `value` of a pending step whose last attempt has failed or been forgiven, so that a lost runner has not interrupted it."""
 SEPARATOR = "\n"
 """Separates a signal's name from its ID, and the names that a step receives. Names and IDs are printable, so they do not contain it."""
 HISTORY_ERROR_LENGTH_MAX = 200

@@ -5,6 +5,7 @@ import pytest
 from quorate.testkit.node_simulator.settings import CONSENSUS
 from quorate.transactions.actions.failures import failure_of
 from quorate.transactions.client.late_steps import LateSteps
+from quorate.transactions.client.unawaited import UnawaitedCalls
 from quorate.transactions.coordinator.sagas import transitions
 from quorate.transactions.coordinator.sagas.decisions import SagaDecisions
 from quorate.transactions.coordinator.sagas.scheduler import Scheduler
@@ -22,6 +23,7 @@ from tests.support.transactions.programs.sagas.syntax import (
     Fault,
     FaultKind,
     Kind,
+    Mistake,
     Operation,
     Program,
     Request,
@@ -97,6 +99,12 @@ def test_a_handle_that_knows_only_the_id_follows_a_restart_that_it_has_missed() 
     require_no_violation([run(struck(scenario, FaultKind.KILL_CLUSTER, "after ADVANCE_RUN", 2))])
 
 
+@pytest.mark.full
+def test_a_runner_that_is_lost_before_its_attempt_does_not_excuse_an_earlier_one() -> None:
+    broken = Operation(1, Kind.LIMITED, endings=(Ending.FAILS,) * 3)
+    require_no_violation([run(struck(saga(broken), FaultKind.KILL, "after CLAIM_RUN", -1))])
+
+
 def stale_runners_are_not_fenced(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SagaDecisions, "_is_fenced", lambda *arguments: False)
 
@@ -114,6 +122,7 @@ def every_refusal_is_believed(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_cancellation_does_not_wait_for_the_runner(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LateSteps, "with_result", lambda late_steps, gid, branch: branch)  # The runner's own copy would hide the loss.
     cancelled = transitions.cancelled
     patch.setattr(transitions, "cancelled", lambda run, reason, now_ms: transitions.woken(cancelled(run, reason, now_ms), now_ms))
 
@@ -160,6 +169,10 @@ def the_id_of_a_signal_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Run, "signal", lambda *arguments: None)
 
 
+def a_missing_await_is_not_noticed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(UnawaitedCalls, "_check", lambda *arguments: None)
+
+
 RECEIVE = Operation(1, Kind.RECEIVE, 3, is_caught=True, names=("paid",))
 SENT_TWICE = (Request(Verb.SEND, 1, 0, value="paid event-1"), Request(Verb.SEND, 1, 1, value="paid event-1"))
 BROKEN = Operation(1, Kind.LIMITED, endings=(Ending.FAILS,) * 2, is_caught=True, is_attempted=True)
@@ -177,6 +190,7 @@ ABLATIONS = {
     compensations_run_concurrently: (Rule.ORDER, saga(*SWEPT_BODIES["rollback"])),
     a_failed_attempt_is_not_compensated: (Rule.COMPENSATION, saga(BROKEN)),
     the_id_of_a_signal_is_forgotten: (Rule.SIGNAL, saga(RECEIVE, RECEIVE._replace(id=2), requests=SENT_TWICE)),
+    a_missing_await_is_not_noticed: (Rule.MISTAKE, saga(STEP._replace(mistake=Mistake.UNAWAITED), Operation(2, Kind.STEP))),
 }
 """The violation that each ablation causes, a scenario that shows it, and the arguments of `struck` if it needs a fault."""
 

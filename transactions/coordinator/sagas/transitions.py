@@ -15,6 +15,7 @@ from quorate.transactions.encoding import Refusal
 from quorate.transactions.records import ACTIVE, BRANCH_BYTES_MAX, COMMITTED, LABEL_LENGTH_MAX, ROLLED_BACK, TIMEOUT_MS_MAX
 from quorate.transactions.sagas.commands import ATTEMPT_ENDS, Event, EventKind
 from quorate.transactions.sagas.records import (
+    ACCOUNTED,
     ATTEMPTED,
     DURATION_MS_MAX,
     JOURNAL_BYTES_MAX,
@@ -92,6 +93,8 @@ def advanced(run: Run, events: list[Event], now_ms: int, *, has_workflows: bool,
                 run = _stuck(run, event.text, now_ms, is_declined=has_workflows and is_harmless)
             else:
                 run = _after_event(run, event, now_ms, has_workflows=has_workflows, is_strict=is_strict)
+        if is_strict and event.kind in (EventKind.FAILED, EventKind.FORGIVE) and run.pending is not None and run.pending.kind in ATTEMPTED:
+            run = _with_last_step(run, value=ACCOUNTED)
     return become(run, ROLLING_BACK, now_ms) if run.state == CANCELLING else run
 
 
@@ -99,7 +102,7 @@ def _after_event(run: Run, event: Event, now_ms: int, *, has_workflows: bool, is
     match EventKind(event.kind):
         case EventKind.ACTION | EventKind.RECORD | EventKind.COMPENSATE:
             if run.pending is not None and event.step_index == len(run.steps) - 1:
-                return _with_last_step(run, attempt_count=run.pending.attempt_count + 1)
+                return _with_last_step(run, attempt_count=run.pending.attempt_count + 1, value=b"")
             return _with_step(run, event, Step(event.kind, event.text, now_ms, event.data, attempt_count=1), is_strict=is_strict)
         case EventKind.SLEEP | EventKind.WAIT | EventKind.RECEIVE:
             for name in filter(run.has_waited_for, event.text.split(SEPARATOR)):

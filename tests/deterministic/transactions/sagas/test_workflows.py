@@ -325,7 +325,7 @@ async def test_a_function_catches_a_refusal_with_its_class_and_details(shop, is_
     shop.step = step
 
     assert ("declined with 51", {"code": 51}, (1, {2})) == await in_either(shop, is_durable, function)
-    assert [action, *(later if is_durable or action == "hold" else ())] == shop.calls
+    assert [action, *later] == shop.calls
 
 
 @with_runner

@@ -460,9 +460,9 @@ def test_a_step_is_compensated_if_a_write_may_remain(coordinator: Coordinator, s
 @pytest.mark.parametrize(
     ("handlers", "outcome", "handled"),
     [
-        pytest.param("cancel", Outcome.COMMITTED, [], marks=pytest.mark.full),
-        ("cancel confirm", Outcome.COMMITTED, ["cancel"]),
-        pytest.param("", Outcome.COMMITTED, [], marks=pytest.mark.full),
+        ("cancel", Outcome.COMMITTED, ["cancel"]),
+        pytest.param("cancel confirm", Outcome.COMMITTED, ["cancel"], marks=pytest.mark.full),
+        pytest.param("", Outcome.MIXED, [], marks=pytest.mark.full),
         pytest.param("confirm", Outcome.MIXED, [], marks=pytest.mark.full),
         pytest.param("cancel confirm failing", Outcome.ROLLED_BACK, ["cancel", "cancel"], marks=pytest.mark.full),
     ],

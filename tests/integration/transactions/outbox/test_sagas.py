@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -16,9 +17,12 @@ from quorate.transactions.outbox import relay
 from quorate.transactions.outbox.administration import OutboxAdministration
 from quorate.transactions.outbox.message import SAGA_TOPICS, decode_headers
 from quorate.transactions.outbox.notifications import listen
+from quorate.transactions.outbox.store import OutboxStore
 from quorate.transactions.outbox.tables import OUTBOX
+from quorate.transactions.sagas.commands import WakeRuns
 from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sql.connections import Connections
+from tests.support.seeds import first_in_gate
 from tests.support.waiting import PATIENCE_S, until
 
 on_sqlite = pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True)
@@ -311,3 +315,72 @@ async def test_a_start_with_other_arguments_becomes_a_dead_letter(running: Appli
 
     assert [True] == ["started with other arguments" in error for error in await running.drained()]
     assert ["book", 2, 7] == await running.result("a")
+
+
+async def time_out_without_a_worker(application: Application, *, operation: str = "wait", id: str | None = None, age_ms: int) -> None:
+    """Fires the timer of a wait an hour early, and then leaves a signal of this age in the outbox."""
+    coordinator = application.coordinator
+
+    @coordinator.saga("checkout", version=1)
+    async def checkout(saga):
+        with suppress(TimeoutError):
+            await getattr(saga, operation)("paid", timeout=3600)
+            return "paid"
+        return "unpaid"
+
+    async def is_waiting():
+        return (await run.status()).state == "waiting"
+
+    await coordinator.__aenter__()
+    async with coordinator.run_sagas():
+        run = application.run = await checkout.start("a")
+        await until(is_waiting)
+    stored = await coordinator._sagas.log.get(run._key)
+    await coordinator._sagas.log.write(WakeRuns([(stored.gid, stored.epoch, False)]))
+    async with application.begin() as connection:
+        await application.outbox.signal_run(connection, run, "paid", id=id)
+        await connection.execute(update(OUTBOX).values(created_at=OUTBOX.c.created_at - age_ms))
+
+
+IN_TIME_MS, LATE_MS = 0, -2 * 3_600_000
+
+
+@on_each_kind
+@pytest.mark.parametrize(
+    "case", first_in_gate(product(["wait", "receive"], [None, "event"], [IN_TIME_MS, LATE_MS], [False, True])), ids=str
+)
+async def test_only_a_signal_that_was_written_in_time_beats_the_timer(shop: Connections, tmp_path: Path, case: tuple) -> None:
+    operation, id, age_ms, is_relay_first = case
+    application = Application(shop, tmp_path)
+    coordinator = application.coordinator
+    try:
+        await time_out_without_a_worker(application, operation=operation, id=id, age_ms=age_ms)
+        if is_relay_first:
+            async with application.outbox._relaying_sagas():
+                await application.drained()
+        coordinator._sagas.companions.clear()  # No relay competes with the worker.
+        async with coordinator.run_sagas():
+            assert ("paid" if age_ms == IN_TIME_MS else "unpaid") == await application.run.result(timeout=PATIENCE_S)
+        if age_ms == IN_TIME_MS:
+            async with application.outbox._relaying_sagas():
+                assert [] == await application.drained()
+    finally:
+        await coordinator.__aexit__(None, None, None)
+
+
+@on_sqlite
+async def test_a_timeout_waits_while_an_outbox_cannot_be_read(shop: Connections, tmp_path: Path, monkeypatch) -> None:
+    async def fail_once(*_, **__):
+        monkeypatch.setattr(OutboxStore, "signals", signals)
+        raise Unavailable("the database is down")
+
+    application, signals = Application(shop, tmp_path), OutboxStore.signals
+    monkeypatch.setattr(OutboxStore, "signals", fail_once)
+    monkeypatch.setattr("quorate.transactions.sagas.execution.UNREACHABLE_DELAY_S", 0.01)
+    try:
+        await time_out_without_a_worker(application, age_ms=60_000)
+        application.coordinator._sagas.companions.clear()
+        async with application.coordinator.run_sagas():
+            assert "paid" == await application.run.result(timeout=PATIENCE_S)
+    finally:
+        await application.coordinator.__aexit__(None, None, None)

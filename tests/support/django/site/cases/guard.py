@@ -149,7 +149,7 @@ class Guard(ActionCase):
                 hold()
             book("b")
 
-        assert (Outcome.COMMITTED, ["log", "book b"]) == (tx.outcome, entries())
+        assert (Outcome.COMMITTED, ["log", "release", "book b"]) == (tx.outcome, entries())
 
     def test_a_step_that_is_refused_without_a_lasting_write_has_no_effect(self):
         def attempt():
