@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,7 @@ from tests.support.transactions.programs.sagas.syntax import (
     EXTERNAL,
     Ending,
     Kind,
+    Mistake,
     Operation,
     OutOfSeats,
     Program,
@@ -74,6 +76,9 @@ class Member(ServiceProcess):
                     await self._block(saga, operation.cleanup, values)
                 continue
             self.record(saga.id, operation.id, What.REACHED, len(values))
+            if operation.mistake:
+                await self._make_mistake(saga, operation, values[-1])
+                continue
             try:
                 values.append(await self._operate(saga, operation, values[-1]))
             except (StepFailed, TimeoutError) as error:
@@ -83,6 +88,17 @@ class Member(ServiceProcess):
             self.record(saga.id, operation.id, What.SAW, values[-1])
             if values[-1] in ERRORS and not operation.is_caught:
                 raise Refused("the function gives up")
+
+    async def _make_mistake(self, saga, operation: Operation, argument: str | None) -> None:
+        if operation.mistake is Mistake.UNAWAITED:
+            is_wrapped = operation.kind is Kind.RECEIVE
+            (saga.receive(*operation.names) if is_wrapped else self._operate(saga, operation, argument)).close()  # Python would warn.
+            return
+        with suppress(BaseException if operation.mistake is Mistake.SWALLOWED else ()):
+            if operation.kind is Kind.RECORD:
+                await saga.record("value", "a result instead of a function")
+            else:
+                await self._operate(saga, operation._replace(seconds="3"), object())
 
     def _operate(self, saga, operation: Operation, argument: str | None) -> Awaitable:
         match operation.kind:

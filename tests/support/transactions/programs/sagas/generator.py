@@ -1,7 +1,8 @@
-"""Generates a scenario from a seed. Its sagas use the API correctly, so only a failure after the commit can make a run stuck.
+"""Generates a scenario from a seed. Only a mistake, or a failure after the commit, can make one of its runs stuck.
 
 - Operations: database actions, external steps, `attempt`, `record`, `sleep`, `wait`, `receive`, `commit`, `restart` and `finally` blocks.
   Calls can be slow, fail, exit, time out or refuse.
+- Mistakes: a missing `await`, an argument of a wrong type, a swallowed error, and a repeated start with other arguments.
 - Outside events: signals, cancellations, repeated and interrupted starts, deadlines, and an operator who retries or resolves stuck runs.
 - Faults: A runner is killed, paused, shut down or disconnected from its database. The leader or the whole cluster is killed.
 """
@@ -20,6 +21,7 @@ from tests.support.transactions.programs.sagas.syntax import (
     Fault,
     FaultKind,
     Kind,
+    Mistake,
     Operation,
     Program,
     Request,
@@ -31,6 +33,7 @@ from tests.support.transactions.programs.sagas.syntax import (
 
 PROGRAM_COUNT = 6
 """Concurrent runs share the start of the cluster and its heartbeats, which are most of the cost."""
+MISTAKE_SHARE = 0.15
 POINTS_PER_OPERATION = 7
 """A low estimate, so that most faults come before the last run has ended."""
 BEFORE_COMMIT = (
@@ -60,10 +63,27 @@ FAULT_DELAYS_S = {0: 8, 0.0003: 1, 0.0007: 2, 0.2: 1, 2: 1, 6: 1}
 def generate(seed: int) -> Scenario:
     rng = Random(f"sagas {seed}")
     programs = tuple(_Generator(rng).program(f"saga{index}") for index in range(PROGRAM_COUNT))
+    mistakes = Random(f"mistakes {seed}")
+    programs = tuple(_with_mistake(mistakes, each) if mistakes.random() < MISTAKE_SHARE else each for each in programs)
     point_count = POINTS_PER_OPERATION * sum(len(list(walk(each.body))) for each in programs)
     points = sorted(rng.sample(range(point_count), rng.randint(2, 7)))
     faults = tuple(Fault(pick(rng, FAULTS), point, pick(rng, FAULT_DELAYS_S), rng.random() < 0.3) for point in points)
     return Scenario(seed, CONSENSUS[seed % len(CONSENSUS)], programs, faults, rng.choice((1, 2, 2, 3)), rng.choice((2, 32, 32, 32)))
+
+
+def _with_mistake(rng: Random, program: Program) -> Program:
+    """Changes one operation, and drops a final `Kind.REFUSE`. That is no call, so nothing could keep the function from reaching it."""
+    chosen = rng.choice([each for each in walk(program.body) if each.kind is not Kind.REFUSE])
+    mistake = Mistake.UNAWAITED if chosen.kind is Kind.COMMIT else rng.choice((Mistake.UNAWAITED, *Mistake))
+
+    def changed(body: tuple[Operation, ...]) -> tuple[Operation, ...]:
+        return tuple(
+            each._replace(mistake=mistake) if each is chosen else each._replace(body=changed(each.body), cleanup=changed(each.cleanup))
+            for each in body
+            if each.kind is not Kind.REFUSE
+        )
+
+    return program._replace(body=changed(program.body))
 
 
 def pick(rng: Random, weights: dict):

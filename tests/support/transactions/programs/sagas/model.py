@@ -6,7 +6,7 @@ The values that the function has seen determine one *path* through its program. 
 from collections import defaultdict
 from collections.abc import Iterator
 from enum import Enum
-from itertools import combinations
+from itertools import chain, combinations
 from math import inf
 from typing import NamedTuple
 
@@ -50,6 +50,8 @@ class Rule(Enum):
     TIMER = "a timer or a wakeup is early or late"
     OVERTAKEN = "the step of a live runner is restarted, interrupted or compensated"
     ATTEMPTS = "a step exceeds its attempts"
+    MISTAKE = "a run continues after a mistake"
+    REPEAT = "a different start is taken for a repeat, or a repeat is refused"
     NO_PROGRESS = "a run stops without a reason"
     LEFTOVER = "something is left behind"
 
@@ -115,7 +117,7 @@ class RunModel:
         # A suspension also reaches the operations of `finally` blocks, but with fewer values.
         reached_s = min((each.time_s for each in self._events[operation.id, What.REACHED] if each.value == len(self._values)), default=inf)
         self._path.append(Visit(operation, self._values[-1], reached_s, self._commit_s < inf))
-        if not (seen := self._events[operation.id, What.SAW]):
+        if not (seen := self._events[operation.id, What.SAW]):  # The function never sees a value after a mistake.
             return Ending.INTERRUPTED
         self._values.append(seen[0].value)
         if operation.kind is Kind.COMMIT:
@@ -149,12 +151,27 @@ class RunModel:
         name = self._program.name
         if self._outcome is None:
             return [Violation(Rule.NO_PROGRESS, "it does not end", name)]
-        found = [Violation(*each, name) for each in (*self._check_outcome(), *self._check_progress(), *self._check_order())]
-        for visit in self._path:
+        checks = self._check_mistakes(), self._check_outcome(), self._check_progress(), self._check_order()
+        found = [Violation(*each, name) for each in chain(*checks)]
+        for visit in (each for each in self._path if not each.operation.mistake):
             found += [Violation(*each, f"{name}, {visit.operation.kind} {visit.operation.id}") for each in self._check_visit(visit)]
         return found
 
     # The whole run
+
+    @property
+    def _has_reached_mistake(self) -> bool:
+        return any(each.operation.mistake for each in self._path)
+
+    def _check_mistakes(self) -> Findings:
+        accepted = self._values_of(0, What.STARTED)
+        if len(accepted | self._values_of(0, What.BEGAN)) > 1 or accepted & self._values_of(0, What.START_REFUSED):
+            yield Rule.REPEAT, "the responses contradict the run's argument"
+        if self._has_reached_mistake:
+            earlier = {0, *(each.operation.id for each in self._path[:-1])}
+            has_effect = any(events and what is What.CALLED and id not in earlier for (id, what), events in self._events.items())
+            if has_effect or self._outcome is Outcome.COMMITTED:
+                yield Rule.MISTAKE, self._path[-1].operation.mistake
 
     def _check_outcome(self) -> Findings:
         events, outcome = self._events, self._outcome
@@ -185,12 +202,13 @@ class RunModel:
         refuses = self._ending is Ending.REFUSES
         failing = [each for each in self._path if self._may_fail(each) and not each.operation.is_attempted]
         may_be_stuck = self._commit_s < inf and (refuses or any(each.is_after_commit for each in failing))
-        if self._events[0, What.STUCK] and not may_be_stuck:
+        if self._events[0, What.STUCK] and not (may_be_stuck or self._has_reached_mistake):
             yield Rule.NO_PROGRESS, "it is stuck"
         undone = (each.operation.id for each in self._path if not each.operation.is_attempted)
         undone_s = min([ended_s, *(self._first_s(id, What.COMPENSATING) for id in undone)])
         is_overdue = undone_s >= _earliest_s(self._first_s(0, What.STARTING), timeout_s)
         has_failed = self._ending is Ending.INTERRUPTED and any(each in failing for each in self._path[-1:])
+        has_failed |= self._has_reached_mistake and bool(self._events[0, What.STUCK])  # The operator has cancelled the run.
         if not (self._has_committed or refuses or is_overdue or has_failed or self._events[0, What.CANCELLED]):
             yield Rule.NO_PROGRESS, "it is rolled back"
         deadline_s = history.latest_s(self._first_s(0, What.STARTED) + timeout_s * (1 + DRIFT))

@@ -59,6 +59,15 @@ class Ending(StrEnum):
     INTERRUPTED = auto()
 
 
+class Mistake(StrEnum):
+    """A mistake in the call of an operation. The run must become stuck before this operation or a later one has any effect."""
+
+    UNAWAITED = auto()
+    WRONG_TYPE = auto()
+    SWALLOWED = auto()
+    """The call has an argument of a wrong type, and the function catches every exception and continues."""
+
+
 class Operation(NamedTuple):
     """Each call receives the value of the previous operation. An uncaught error leaves the function as `Refused`."""
 
@@ -74,11 +83,12 @@ class Operation(NamedTuple):
     """True if the action is called through `saga.attempt`."""
     names: tuple[str, ...] = ()
     """The names of the signals that a `Kind.RECEIVE` takes."""
+    mistake: Mistake | None = None
 
     def lines(self) -> list[str]:
         if self.kind is Kind.TRY:
             return ["try:", *_indented(self.body), "finally:", *_indented(self.cleanup)]
-        flags = ["attempted"] * self.is_attempted + ["caught"] * self.is_caught
+        flags = ["attempted"] * self.is_attempted + ["caught"] * self.is_caught + [self.mistake] * bool(self.mistake)
         return [", ".join([f"{self.kind} {self.id}", f"{self.seconds} s", *self.names, *self.endings, *flags])]
 
 

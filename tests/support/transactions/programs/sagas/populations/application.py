@@ -12,6 +12,7 @@ from tests.support.transactions.programs.sagas.history import DAMAGED, FAILED, R
 from tests.support.transactions.programs.sagas.populations.syntax import (
     CALLS,
     FOR_EVER_S,
+    MISTAKES,
     RECEIVED_COUNT,
     TRANSIENT,
     Flaw,
@@ -96,6 +97,8 @@ class Member(ServiceProcess):
         self.record(run, position, What.REACHED)
         if run.flaw_at(position) is Flaw.KILLS_IN_FUNCTION:
             await self._world.crash(self, run, position)
+        if run.flaw_at(position) in MISTAKES:
+            return await self._make_mistake(saga, plan, run, index)
         try:
             value = await self._operate(saga, plan, run, round_index, index)
         except StepFailed:
@@ -106,6 +109,23 @@ class Member(ServiceProcess):
             value = TIMED_OUT
         self.record(run, position, What.SAW, value)
         return value
+
+    async def _make_mistake(self, saga, plan: Saga, run: Run, index: int) -> None:
+        is_unawaited, action = run.flaw is Flaw.UNAWAITED, self._actions.get((plan.name, index))
+        seconds, arguments = (1, (run.id, index + 1, b"")) if is_unawaited else ("1", (run.id, index + 1, object()))
+        call = {
+            Kind.CALL: lambda: action(*arguments),
+            Kind.ATTEMPT: lambda: saga.attempt(action, *arguments),
+            Kind.SLEEP: lambda: saga.sleep(seconds),
+            Kind.WAIT: lambda: saga.wait("approved", timeout=seconds),
+            Kind.RECEIVE: lambda: saga.receive("paid", timeout=seconds),
+            Kind.COMMIT: saga.commit,
+        }[plan.steps[index].kind]()
+        if is_unawaited:
+            call.close()  # Python would warn.
+        else:
+            with suppress(BaseException):
+                await call
 
     async def _operate(self, saga, plan: Saga, run: Run, round_index: int, index: int) -> str | None:
         step, position = plan.steps[index], plan.position(round_index, index)
@@ -155,7 +175,7 @@ class Member(ServiceProcess):
         """Returns another value each time, so that the model can tell which call a result comes from."""
         call_index, flaw = next(self._world.call_indexes[run.id, position]), run.flaw_at(position)
         value, ending = f"call {position}.{call_index}" if is_intact else DAMAGED, Ending.INTERRUPTED
-        if flaw in TRANSIENT and call_index >= run.flaw_count:
+        if flaw in (Flaw.STARTED_AGAIN, Flaw.FLOODED) or (flaw in TRANSIENT and call_index >= run.flaw_count):
             flaw = Flaw.NONE
         self.record(run, position, What.CALLED, value, flaw)
         try:

@@ -1,7 +1,7 @@
 """Generates a population from a seed. Each seed has only some of the stresses, so that none of them always hides another (swarm testing).
 
-Invariant: every run that is not poisonous can end without an operator. In particular, the first worker ends up with a release that has
-every version and can decode every value.
+Invariant: every run that is neither poisonous nor mistaken can end without an operator. In particular, the first worker ends up with a
+release that has every version and can decode every value.
 
 A population has up to four sagas and a few dozen runs. Up to three workers with one to four slots declare the sagas in any order, and a
 supervisor restarts those that die. Most populations use a single node, which is cheaper. The stresses are:
@@ -12,6 +12,9 @@ supervisor restarts those that die. Most populations use a single node, which is
 - Blocking: A step blocks its worker until that worker is presumed dead, and then returns.
 - Releases: Workers lack a version, cannot decode a newer result or have a defect, and are upgraded while runs are under way.
 - Faults: A worker is killed, paused or shut down, or the leader is killed.
+
+Some populations without a quota also have mistakes: a missing `await`, a swallowed error about a wrong type, a repeated start with other
+arguments, or a burst of signals.
 """
 
 from collections.abc import Iterator
@@ -22,7 +25,9 @@ from quorate.testkit.node_simulator.settings import CONSENSUS
 from tests.support.transactions.programs.sagas.generator import pick
 from tests.support.transactions.programs.sagas.populations.syntax import (
     CALLS,
+    FLOODED_ARGUMENT_BYTES,
     FOR_EVER_S,
+    MISTAKES,
     SIGNALS,
     VALUE_BYTES_MAX,
     Fault,
@@ -66,7 +71,20 @@ FAULTS = {FaultKind.KILL: 2, FaultKind.PAUSE: 1, FaultKind.SHUT_DOWN: 3, FaultKi
 
 
 def generate(seed: int) -> Population:
-    return _Generator(Random(f"population {seed}")).population(seed)
+    population, rng = _Generator(Random(f"population {seed}")).population(seed), Random(f"mistakes {seed}")
+    return population if population.quota_bytes or rng.random() < 0.5 else _with_mistakes(rng, population)
+
+
+def _with_mistakes(rng: Random, population: Population) -> Population:
+    runs = list(population.runs)
+    healthy = [index for index, run in enumerate(runs) if run.flaw is Flaw.NONE]
+    for index in rng.sample(healthy, min(len(healthy), rng.randint(1, 3))):
+        flaw, steps = rng.choice((*MISTAKES, Flaw.STARTED_AGAIN, Flaw.FLOODED)), population.saga(runs[index].saga).steps
+        places = [place for place, step in enumerate(steps) if step.kind is not Kind.COMMIT or flaw is not Flaw.WRONG_TYPE]
+        runs[index] = runs[index]._replace(flaw=flaw, flaw_index=rng.choice(places), is_small=False)
+    flooded = {run.saga for run in runs if run.flaw is Flaw.FLOODED}
+    sagas = (each._replace(argument_bytes=FLOODED_ARGUMENT_BYTES) if each.name in flooded else each for each in population.sagas)
+    return population._replace(sagas=tuple(sagas), runs=tuple(runs))
 
 
 class _Generator:

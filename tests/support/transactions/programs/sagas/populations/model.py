@@ -17,7 +17,17 @@ from tests.support.transactions.programs.sagas.history import FAILED, REFUSED, S
 from tests.support.transactions.programs.sagas.model import DRIFT
 from tests.support.transactions.programs.sagas.populations.application import signal_names
 from tests.support.transactions.programs.sagas.populations.history import RESUMING_S, Change, History
-from tests.support.transactions.programs.sagas.populations.syntax import CALLS, POISONOUS, SIGNALS, Flaw, Kind, Population, Run, Step
+from tests.support.transactions.programs.sagas.populations.syntax import (
+    CALLS,
+    MISTAKES,
+    POISONOUS,
+    SIGNALS,
+    Flaw,
+    Kind,
+    Population,
+    Run,
+    Step,
+)
 from tests.support.transactions.programs.sagas.syntax import Ending, FaultKind
 
 LOST_COUNT_MAX = 10
@@ -32,6 +42,7 @@ class Rule(Enum):
     NO_PROGRESS = "a run does not end without an operator"
     BLAME = "a run fails although its own steps do not"
     POISON = "a poisonous run is not stopped"
+    MISTAKE = "a mistake is not refused"
     RESULT = "a run has a wrong result"
     EFFECT = "a run has wrong effects"
     WASTE = "finished work is thrown away"
@@ -111,6 +122,11 @@ class RunModel:
         yield from self._check_slot()
         if len(self._events[self.run.flaw_index + 1, What.KILLED]) > LOST_COUNT_MAX:
             yield Rule.POISON, "it kills too many workers"
+        called = [position for (position, what), events in self._events.items() if what is What.CALLED and events]
+        if self.run.flaw in MISTAKES and max(called, default=0) > self.run.flaw_index:
+            yield Rule.MISTAKE, "a later step is called"
+        if self._events[0, What.STARTED]:
+            yield Rule.MISTAKE, "a start with other arguments is taken for a repeat"
         if self._outcome is None:
             if self.stays and self.stays[-1].state is RunState.STUCK and not self._events[0, What.STUCK]:
                 return  # The operator has not come, because another run does not end.
@@ -138,7 +154,7 @@ class RunModel:
         """Yields the endings that the run's own steps, its deadline and the injected faults allow."""
         run, saga = self.run, self.saga
         is_undecided, kind = not saga.is_after_commit(run.flaw_index), saga.steps[run.flaw_index].kind
-        if run.flaw in POISONOUS:
+        if run.flaw in (*POISONOUS, *MISTAKES):
             yield Fate.STUCK
         elif run.flaw in (Flaw.REFUSES, Flaw.UNANSWERED) and is_undecided:
             yield Fate.ROLLED_BACK

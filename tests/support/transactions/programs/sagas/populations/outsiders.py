@@ -14,7 +14,7 @@ from quorate.transactions.errors import Closed, Mixed, Outcome, RolledBack, Unkn
 from quorate.transactions.sagas.commands import Intervention
 from tests.support.transactions.programs.sagas.history import What
 from tests.support.transactions.programs.sagas.populations.application import Member, signal_names
-from tests.support.transactions.programs.sagas.populations.syntax import SIGNALS, Flaw, Kind, Run
+from tests.support.transactions.programs.sagas.populations.syntax import NOISE_BYTES, SIGNALS, Flaw, Kind, Run
 
 if TYPE_CHECKING:
     from tests.support.transactions.programs.sagas.populations.world import World
@@ -50,6 +50,14 @@ class Customer:
             await asyncio.wait([starting := workers[0].process.spawn(self._start_once(workers[0]))], timeout=WORKER_START_S)
             starting.cancel()
         await insist(partial(self._start, world.outsider))
+        if run.flaw is Flaw.STARTED_AGAIN:
+            with suppress(Closed, *RETRYABLE):
+                await world.outsider.sagas[run.saga, run.version].start(run.id, 0, ["other"], b"")
+                self._record(What.STARTED, "other")
+        if run.flaw is Flaw.FLOODED:
+            with suppress(Closed, UnknownRun, *RETRYABLE):
+                for number in count():
+                    await self._handle.signal("noise", bytes(NOISE_BYTES), id=str(number))
         indexes = [index for index, step in enumerate(self._saga.steps) if step.kind in SIGNALS]
         async with asyncio.TaskGroup() as group:
             senders = [group.create_task(self._send_signals(index)) for index in indexes]

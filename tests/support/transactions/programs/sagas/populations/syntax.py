@@ -8,6 +8,8 @@ from tests.support.transactions.programs.sagas.syntax import FaultKind
 FOR_EVER_S = 86_400
 """A timeout that no population reaches."""
 VALUE_BYTES_MAX = 20 << 10
+FLOODED_JOURNAL_BYTES, FLOODED_ARGUMENT_BYTES, NOISE_BYTES = 20 << 10, 12 << 10, 2 << 10
+"""In a population with a flooded run, the arguments of a run and its unread signals together exceed the size of a journal."""
 RECEIVED_COUNT = 2
 """The number of signals that a `Kind.RECEIVE` step takes."""
 
@@ -81,9 +83,18 @@ class Flaw(StrEnum):
     """Every call kills its worker."""
     KILLS_IN_FUNCTION = auto()
     """The saga's function kills its worker before it reaches the step."""
+    UNAWAITED = auto()
+    """The function calls the step without `await`."""
+    WRONG_TYPE = auto()
+    """The function passes an argument of a wrong type, and swallows the error."""
+    STARTED_AGAIN = auto()
+    """The customer repeats the start with other arguments."""
+    FLOODED = auto()
+    """The run gets signals that it never reads, until it has no room for more."""
 
 
 TRANSIENT, POISONOUS = (Flaw.FAILS, Flaw.EXITS, Flaw.HANGS, Flaw.CRASHES), (Flaw.KILLS, Flaw.KILLS_IN_FUNCTION)
+MISTAKES = (Flaw.UNAWAITED, Flaw.WRONG_TYPE)
 
 
 class Run(NamedTuple):

@@ -24,14 +24,26 @@ from tests.support.transactions.programs.sagas.history import Disturbance, Event
 from tests.support.transactions.programs.sagas.populations.application import RETENTION_S, Member, Receipt
 from tests.support.transactions.programs.sagas.populations.history import Change, History, Life
 from tests.support.transactions.programs.sagas.populations.outsiders import Customer, insist
-from tests.support.transactions.programs.sagas.populations.syntax import VALUE_BYTES_MAX, Fault, Population, Release, Run, Worker
+from tests.support.transactions.programs.sagas.populations.syntax import (
+    FLOODED_JOURNAL_BYTES,
+    VALUE_BYTES_MAX,
+    Fault,
+    Flaw,
+    Population,
+    Release,
+    Run,
+    Worker,
+)
 from tests.support.transactions.programs.sagas.syntax import SHUTDOWN_TIMEOUT_S, FaultKind
 from tests.support.transactions.programs.sagas.world import TIMING
 from tests.support.transactions.programs.simulated.processes import simulation
 
 TICK_INTERVAL_MS = 5_000
-PATIENCE_S = 150.0
-"""How long a population may make no progress. Space can be free only after a retention, a tick of the log's clock and a backoff."""
+PATIENCE_S = 300.0
+"""How long a population may make no progress. Space can be free only after a retention, a tick of the log's clock and a backoff.
+
+A poisonous run of a saga with a concurrency limit takes the longest, because each of its ten losses has a grace period.
+"""
 STUCK_S = 12.0
 """How long the stuck runs are left alone before the operator ends them, so that the workers can try them."""
 CHECK_INTERVAL_S, SUPERVISOR_DELAY_S = 0.5, 0.5
@@ -53,7 +65,9 @@ def execute(population: Population) -> History:
 
 def _scaled_limits(population: Population) -> dict[str, object]:
     """Returns the sizes and times with which tens of runs behave as thousands do. The settings allow nothing as small."""
+    is_flooded = any(each.flaw is Flaw.FLOODED for each in population.runs)
     return {
+        "transactions.coordinator.sagas.transitions.JOURNAL_BYTES_MAX": FLOODED_JOURNAL_BYTES if is_flooded else records.JOURNAL_BYTES_MAX,
         "cluster.node.wiring.own_limit": lambda *_: QuotaLimit(population.quota_bytes, "the population"),
         "transactions.coordinator.sagas.space.OVERDRAFT_BYTES": population.overdraft_bytes,
         "transactions.coordinator.sagas.space.BRANCH_BYTES_MAX": VALUE_BYTES_MAX,
