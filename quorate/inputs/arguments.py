@@ -38,12 +38,10 @@ def check_flags(**flags: object) -> None:
         require(isinstance(value, bool), argument, "True or False", value)
 
 
-def check_number(
-    value: object, argument: str, expected: str = "a number", *, minimum: float = -inf, above: float | None = None, maximum: float = inf
-) -> None:
+def check_number(value: object, argument: str, *, minimum: float = -inf, above: float | None = None, maximum: float = inf) -> None:
     """Requires a number within the given bounds. A bool is refused, and so is NaN, which is the only number that differs from itself."""
     if not isinstance(value, int | float | Decimal | Real) or isinstance(value, bool) or value != value:
-        raise BadRequest(f"{argument} must be {expected}, got {value!r:.80}")
+        raise BadRequest(f"{argument} must be a number, got {value!r:.80}")
     if above is not None and value <= above:
         raise BadRequest(f"{argument} must be greater than {above:,}, got {value!r:.80}")
     if value < minimum:

@@ -22,7 +22,7 @@ from typing import Any
 from quorate.cluster.wire.request_limits import check_size
 from quorate.enclosing import expect_await
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, add_note, recreated
-from quorate.inputs.arguments import advise, require
+from quorate.inputs.arguments import require
 from quorate.inputs.signatures import signature_of
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
@@ -186,7 +186,8 @@ class CompensableAction[**P, T](Action[P, T], HostedAction):
 
     def _handler(self, kind: str, handler: Handler) -> Function[object]:
         function = super()._handler(kind, handler)
-        advise(kind not in self.handlers, f"{self.name} already has a {kind} handler, which will no longer run", function.name)
+        if kind in self.handlers:
+            raise BadRequest(f"{self.name} already has a {kind} handler, which {function.name} would replace; combine the two into one")
         if _takes_result(function.declared, self.function.declared, role=f"the {kind} handler of {self.name}"):
             self._result_takers.add(function)
         return function

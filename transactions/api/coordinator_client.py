@@ -18,7 +18,7 @@ from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest, QuorateError, Unavailable
-from quorate.inputs.arguments import advise, check_number, require
+from quorate.inputs.arguments import check_number, require
 from quorate.transactions.actions.actions import SagaStep
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
@@ -379,8 +379,7 @@ class Coordinator:
         """
         if phases not in (2, 3, None):
             raise BadRequest(f"phases must be 2 or 3, got {phases!r}")
-        check_number(timeout, "timeout")
-        advise(timeout > 0, "timeout should be positive; otherwise the transaction times out at once", timeout)
+        check_number(timeout, "timeout", above=0)
         key = "" if idempotency_key is None else check_tag(idempotency_key, "idempotency_key")
         if key:
             self._participants.require_service("an idempotency key")

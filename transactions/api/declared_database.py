@@ -10,9 +10,10 @@ from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate._renamed import RenamedMembers, renamed_arguments
+from quorate.awaiting import decision
 from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import check_number, require
+from quorate.inputs.arguments import check_integer, check_number, require
 from quorate.transactions.actions.actions import TccAction
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.xa import XaAction
@@ -195,13 +196,9 @@ class Database[S: AsyncSession = AsyncSession](RenamedMembers):
             BadRequest: If an argument is invalid, the database already has an outbox, a service without a name passes a publisher,
                 or the coordinator has already been entered.
         """
-        check_number(attempts, "attempts", "an integer")
-        if attempts < 1:
-            raise BadRequest(f"attempts must be at least 1, got {attempts}")
-        for argument, seconds in ("lease", lease), ("backoff", backoff):
-            check_number(seconds, argument)
-            if seconds <= 0:
-                raise BadRequest(f"{argument} must be positive, got {seconds}")
+        check_integer(attempts, "attempts", minimum=1)
+        check_number(lease, "lease", above=0)
+        check_number(backoff, "backoff", above=0)
         require(lease < inf, "lease", "finite", lease)
         self._check_declaring(f"the outbox of {self.name!r}")
         if self._outbox is not None:
@@ -220,6 +217,7 @@ class Database[S: AsyncSession = AsyncSession](RenamedMembers):
             self._participants.relays.append(self.name)
         return self._outbox
 
+    @decision
     @must_be_awaited
     async def is_first_delivery(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
         """Records a message in the inbox, and returns whether the consumer is receiving it for the first time.

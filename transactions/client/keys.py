@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from random import Random
 
+from quorate.awaiting import decision
 from quorate.clock import TIMEOUT_S_MAX
 from quorate.cluster.client import Client, Lease
 from quorate.cluster.kv_api import commands, decoding
@@ -404,6 +405,7 @@ class Keys:
                 work.write(self._current().life.scopes, item.key, None)
             return len(found.items)
 
+    @decision
     @must_be_awaited
     async def compare_and_swap(self, key: Text, *, expected: Text | int | None, value: Text | None) -> bool:
         """Sets or deletes a key if it is in the expected state.

@@ -78,10 +78,7 @@ def encode(body: object) -> tuple[bytes, str]:
 
 def encode_headers(headers: Mapping[str, str]) -> str:
     """Returns the headers as a JSON object in ASCII."""
-    try:
-        return json.dumps(dict(headers))
-    except (TypeError, ValueError, RecursionError) as error:
-        raise BadRequest(f"headers must map strings to strings: {error}") from None
+    return json.dumps(dict(headers))
 
 
 def decode_headers(stored: str) -> Mapping[str, str] | None:

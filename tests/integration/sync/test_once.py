@@ -79,6 +79,14 @@ def test_the_exit_code_of_a_job_is_its_outcome(code: object, state: str) -> None
     assert state == daily.last_run().state
 
 
+def test_a_call_with_other_arguments_is_not_taken_for_a_repeat() -> None:
+    job = OncePerPeriod("report", period="5000w", timezone="UTC", on=InMemoryBackend())(divmod)
+
+    assert ((3, 1), "done") == (job(7, 2), job(7, 2).reason)
+    with pytest.raises(BadRequest, match="its own name"):
+        job(7, 3)
+
+
 def test_a_lock_that_would_always_skip_the_job_is_refused() -> None:
     job = OncePerPeriod("report", period="1d", timezone="UTC", on=(backend := InMemoryBackend()))(divmod)
     with pytest.raises(BadRequest, match="takes the lock report itself"):

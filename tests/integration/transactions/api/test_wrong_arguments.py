@@ -67,7 +67,7 @@ DECLARING: dict[str, dict[str, tuple]] = {
 """For each argument, a valid value and then the wrong ones."""
 RUNNING: dict[str, dict[str, tuple]] = {
     "Coordinator.begin": {
-        "timeout": (1, nan, "1", None, Logged(-1), True),
+        "timeout": (1, nan, "1", None, 0, -1, True),
         "phases": (2, 1, "3"),
         "label": (None, "", 7),
         "on_event": (None, 7, asyncio.sleep),
@@ -278,6 +278,19 @@ def test_each_wrong_value_for_a_durable_saga_is_refused(api: Any, tmp_path: Path
     with entered(coordinator):
         surprises = [case for index, case in enumerate(cases) if is_accepted(index, *case[:2]) != (case[2] == "accepted")]
     assert [] == surprises
+
+
+def test_a_second_handler_of_a_kind_is_refused() -> None:
+    step = transactions.Coordinator(service="shop").action(print)
+    step.cancel(print)
+    with pytest.raises(BadRequest, match="already has a cancel handler"):
+        step.cancel(repr)
+
+
+def test_an_unawaited_test_for_a_duplicate_cannot_be_used_as_a_condition() -> None:
+    shop = transactions.Coordinator(service="shop").database("shop", URL, mode="local")
+    with pytest.raises(TypeError, match="must be awaited"):
+        bool(shop.is_first_delivery(shop.engine.connect(), "billing", "1"))
 
 
 @pytest.mark.parametrize("outcome", Outcome)

@@ -76,10 +76,10 @@ async def test_data_that_cannot_be_sent_is_refused_with_the_reason(shop: Connect
             (lambda: outbox.send(session, "orders", bytes(SIZE_MAX + 1)), "store the data elsewhere and send a reference to it"),
             (lambda: outbox.send(session, "orders", {("shirt", "L"): 2}), "JSON-serializable value"),
             (lambda: outbox.send(session, "orders", reduce(lambda inner, _: [inner], range(200_000), [])), "JSON-serializable value"),
-            (lambda: outbox.send(session, "orders", 1, headers={"trace": b"1"}), "headers must map strings to strings"),
+            (lambda: outbox.send(session, "orders", 1, headers={"trace": b"1"}), "headers must be a mapping from strings to strings"),
             (lambda: outbox.send(session, "", 1), "topic must be 1 to 255 characters"),
             (lambda: outbox.send(session, "orders", 1, key="x" * 256), "key must be 1 to 255 characters"),
-            (lambda: outbox.send(session, "orders", 1, delay=-1), "delay must be between 0 and"),
+            (lambda: outbox.send(session, "orders", 1, delay=-1), "delay must be at least 0"),
             (lambda: outbox.send(elsewhere, "orders", 1), "create it from shop.engine"),
         ):
             with pytest.raises(BadRequest, match=output):
