@@ -7,7 +7,7 @@ from .api.coordinator_client import Coordinator as Coordinator
 from .api.declared_database import Database as Database
 from .client.current import detached as detached
 from .client.events import TransactionEvent as TransactionEvent
-from .client.http import TransactionMiddleware as TransactionMiddleware
+from .client.asgi import TransactionMiddleware as TransactionMiddleware
 from .client.joining import JoinedTransaction as JoinedTransaction
 from .client.keys import Keys as Keys
 from .client.status import BranchStatus as BranchStatus, TransactionStatus as TransactionStatus

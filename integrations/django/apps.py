@@ -2,6 +2,7 @@
 
 from django.apps import AppConfig
 from django.core import checks
+from django.core.signals import got_request_exception
 from django.db import connections
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
@@ -16,6 +17,11 @@ from quorate.django.threads import managing_connections
 from quorate.sync.bridge.calls import worker_contexts
 from quorate.sync.bridge.threads import worker_finalizers
 from quorate.transactions.api.write_guard import guard_engines
+from quorate.transactions.client.current import on_request_failed
+
+
+def _on_request_exception(**_: object) -> None:
+    on_request_failed("its view has raised an exception")
 
 
 class QuorateConfig(AppConfig):
@@ -29,6 +35,7 @@ class QuorateConfig(AppConfig):
         for connection in connections.all(initialized_only=True):
             install_guard(connection)
         guard_engines()
+        got_request_exception.connect(_on_request_exception)
         remember_real_databases()
         connection_created.connect(watch_test_cases)
         connection_created.connect(release_test_database)

@@ -16,13 +16,17 @@ from quorate.primitives.ratelimit.http import host_key, rejection
 from quorate.primitives.ratelimit.shared import Key
 from quorate.sync.limiters import DistributedRateLimiter, RateLimiter
 from quorate.sync.transactions.serving import RequestTransaction
+from quorate.transactions.client.current import on_request_failed
 from quorate.transactions.header import HEADER
 
 
 class TransactionMiddleware:
     """Joins the transaction in a request's `Quorate-Transaction` header, and adds this service's vote to the response.
 
-    The vote is no if an action has failed or the status is 5xx. List "quorate.django.TransactionMiddleware" last in `MIDDLEWARE`, so that
+    The vote is no if an action has failed, if the status is 5xx, or if a view that has written raises an exception or returns 4xx. Such a
+    view also rolls back the transaction of an outer middleware.
+
+    List "quorate.django.TransactionMiddleware" last in `MIDDLEWARE`, so that
     the writes of other middleware, such as saving the session, happen outside the transaction.
     """
 
@@ -32,15 +36,25 @@ class TransactionMiddleware:
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         header = request.headers.get(HEADER)
         if header is None:
-            return self._get_response(request)
+            return self._respond(request)
         try:
             transaction = RequestTransaction(coordinator, header, request.headers.items())
         except BadRequest as error:
             return HttpResponseBadRequest(error.message, content_type="text/plain; charset=utf-8")
         with transaction:
-            response = self._get_response(request)
+            response = self._respond(request)
             response.headers[HEADER] = str(transaction.finish(response.status_code))
         return response
+
+    def _respond(self, request: HttpRequest) -> HttpResponseBase:
+        response = self._get_response(request)
+        if response.status_code >= 400:  # Django REST framework handles exceptions inside the view.
+            on_request_failed(f"the response has status {response.status_code}")
+        return response
+
+    def process_exception(self, request: HttpRequest, exception: Exception) -> None:
+        """:meta private:"""
+        on_request_failed(f"its view has raised {type(exception).__name__}")
 
 
 def client_host(request: HttpRequest) -> str:

@@ -271,6 +271,16 @@ class Branches:
             await gather_all(votes)
 
     @property
+    def has_written(self) -> bool:
+        """True if a commit would change anything."""
+        return (
+            any(each.work.has_written for each in self.open.values())
+            or any(each.pending() for each in list(self.life.scopes.sessions))
+            or any(each.mode != Mode.XA for each in self.registrar.branches.values())
+            or bool(self.registrar.remote_writes or self._deferred)
+        )
+
+    @property
     def locks(self) -> TransactionLocks | None:
         """The keeper of the locks that are released inside the transaction, or None once the transaction has ended."""
         if self._locks is None and not self._has_released_locks:

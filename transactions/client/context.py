@@ -45,7 +45,6 @@ class TransactionContext(RenamedMembers):
     interrupt = forwarded_method(ScopeTree.cancel_actions, "_life.scopes")
     check_open = forwarded_method(LifeCycle.check_open, "_life")
     fail = forwarded_method(LifeCycle.fail, "_life")
-    inner_response = forwarded_method(LifeCycle.inner_response, "_life")
     mark_last_step = forwarded_method(LifeCycle.mark_last_step, "_life")
     announce = forwarded_method(Registrar.announce, "_registrar")
     mark_no_effect = forwarded_method(Registrar.mark_no_effect, "_registrar")

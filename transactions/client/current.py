@@ -11,11 +11,11 @@ from typing import cast
 
 from quorate.enclosing import current_transaction
 from quorate.loops import running_loop
-from quorate.transactions.client.host import ActionHost
+from quorate.transactions.client.host import ActionHost, TransactionHost
 from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.responses import is_ending
 from quorate.transactions.client.scopes import Stage
-from quorate.transactions.errors import NoTransaction
+from quorate.transactions.errors import NoTransaction, RolledBack
 from quorate.transactions.log import CoordinatorLog
 
 DECISION_WAIT_S = 30.0
@@ -70,6 +70,16 @@ def decided_owner_in_thread(host: ActionHost) -> ActionHost | None:
         timeout_s = max(0, host.life.until - loop.time()) + DECISION_WAIT_S
         asyncio.run_coroutine_threadsafe(host.life.wait_for_decision(), loop).result(timeout_s)
     return owning_transaction()
+
+
+def on_request_failed(reason: str) -> None:
+    """Keeps the current transaction from committing the work of a request that has failed.
+
+    A framework turns a handler's exception into a response, so a block around the handler ends normally, with half of the work done. If
+    nothing has been written, the response is left to stand.
+    """
+    if isinstance(host := open_transaction(), TransactionHost) and host.join().has_written:
+        host.life.fail(RolledBack(f"its request has failed: {reason}"))
 
 
 def forget_ended_transaction() -> None:

@@ -25,7 +25,7 @@ from quorate.transactions.encoding import Forgotten
 from quorate.transactions.errors import RolledBack, error_text
 from quorate.transactions.header import TransactionHeader, no_vote
 from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
-from quorate.transactions.records import Mode, State
+from quorate.transactions.records import State
 
 DECISION_BACKOFF_S = Backoff(0.01, 1.0)
 """The delays between the queries of a task that has outlived its request and waits for the caller's decision."""
@@ -119,9 +119,12 @@ class JoinedTransaction(TransactionContext):
         elif running_loop() is not None:  # Without an event loop, no cleanup is possible.
             self.log.spawn(self.abandon())
 
-    def _has_written(self) -> bool:
-        in_sessions = any(each.work.has_written for each in self._branches.open.values())
-        return in_sessions or bool(self._registrar.remote_writes) or any(each.mode != Mode.XA for each in self._registrar.branches.values())
+    def on_responded(self) -> None:
+        """Notes that the caller has the whole response, so that the remaining work of the request can wait for the decision.
+
+        :meta private:
+        """
+        self._life.is_responding &= self._outer is not None  # A caller in the same task continues only when the request has ended.
 
     async def abandon(self) -> None:
         """Rolls back the branches that are not being prepared, and logs any changes that could not be undone.
@@ -172,7 +175,7 @@ class JoinedTransaction(TransactionContext):
             else:
                 voted = [*self._registrar.branches, *self._registrar.votes]
                 self._vote = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
-                if voted and not self._has_written():
+                if voted and not self._branches.has_written:
                     self._vote += "; readonly=1"
                 self._life.voted_at = self.log.loop.time()
                 self._life.advance(Status.VOTED)

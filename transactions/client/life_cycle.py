@@ -9,7 +9,6 @@ from enum import IntEnum, auto
 
 from quorate import isolation, tracing
 from quorate.errors import BadRequest
-from quorate.transactions.client.responses import PendingResponse
 from quorate.transactions.client.scopes import ScopeTree, Stage
 from quorate.transactions.client.unawaited import UnawaitedCalls
 from quorate.transactions.errors import Outcome
@@ -79,8 +78,6 @@ class LifeCycle:
     """True if the block was left from another context, as a discarded generator is. Its holder then keeps it as the current transaction."""
     call_ids: tuple[str, ...] = ()
     """The ids of the revocable calls through which this process has joined the transaction. See calls.py."""
-    inner_blocks: PendingResponse | None = None
-    """The sessions and nested blocks that other tasks hold, and that must end with this transaction's block."""
     ordinal = 0
     """The transaction's number from `ORDINALS`, or 0 if this process has not begun it and therefore never calls `after_commit`."""
 
@@ -152,16 +149,6 @@ class LifeCycle:
 
     def mark_last_step(self, action: str) -> None:
         self.last_step = action
-
-    def inner_response(self) -> PendingResponse | None:
-        """Returns `inner_blocks` if the calling task must register its blocks there.
-
-        If an `@app.middleware("http")` function begins the transaction, it leaves the block while the endpoint's task is still responding.
-        """
-        if self.scopes.is_joined or self.scopes.holder is asyncio.current_task() or self.is_closed:
-            return None
-        self.inner_blocks = self.inner_blocks or PendingResponse()
-        return self.inner_blocks
 
     def acknowledge_on_commit(self, acknowledge: Callable[[], Awaitable[None]]) -> None:
         if self.scopes.failed_scope is None:

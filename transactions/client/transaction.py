@@ -23,7 +23,7 @@ from quorate.transactions.client.life_cycle import LifeCycle, Status
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.protocol import CommitProtocol
 from quorate.transactions.client.registrar import Registrar
-from quorate.transactions.client.responses import TransactionBlock, is_ending
+from quorate.transactions.client.responses import TransactionBlock, check_ends_in_time, is_ending
 from quorate.transactions.client.scopes import Child, Scope
 from quorate.transactions.errors import Outcome, RolledBack, error_text
 from quorate.transactions.log import CoordinatorLog
@@ -89,6 +89,7 @@ class Transaction(TransactionContext):
         return f"<Transaction {self.gid} {self._life.outcome.value}>"
 
     async def __aenter__(self) -> "Transaction":
+        check_ends_in_time()
         life, self._outer = self._life, current.get()
         outer = self._outer and await decided_owner(life.log)
         if life.status is not Status.NEW:
@@ -99,8 +100,7 @@ class Transaction(TransactionContext):
         await (self._begin() if outer is None else self._nest_in(outer.join().registrar))
         self._timer = asyncio.timeout_at(life.until)
         await self._timer.__aenter__()
-        inner = outer.life.inner_response() if outer else None
-        self._block = TransactionBlock(self._end_before_response, inner, is_outermost=outer is None)
+        self._block = TransactionBlock(self._end_before_response, is_outermost=outer is None)
         # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
         return cast(Transaction, (outer and outer.participants.transactions.block_of(outer.life)) or self)
 
@@ -157,9 +157,7 @@ class Transaction(TransactionContext):
                 if error is not None and self._life.status is not Status.NESTED and self._note not in getattr(error, "__notes__", ()):
                     add_note(error, self._note)
                 return
-            if error is None:
-                self._block.warn_if_late()
-            elif self._life.scopes.holder is not asyncio.current_task() or current.get() is not self._host:
+            if error is not None and (self._life.scopes.holder is not asyncio.current_task() or current.get() is not self._host):
                 self._life.is_stale = True
             await self._leave(kind, error, trace)
         finally:
@@ -280,12 +278,7 @@ class Transaction(TransactionContext):
 
     async def _conclude(self, reason: str) -> None:
         """Commits the transaction, or rolls it back if there is a reason."""
-        if (inner := self._life.inner_blocks) is not None:
-            is_ending.set(True)  # This method runs in its own task, so the setting lasts until the transaction has ended.
-            try:
-                await inner.end_blocks(RolledBack(reason) if reason else self._life.scopes.failure)
-            except Exception as error:
-                self._life.fail(error)
+        is_ending.set(True)  # This method runs in its own task, so the setting lasts until the transaction has ended.
         try:
             await (self._protocol.roll_back(reason) if reason else self._protocol.commit())
         finally:

@@ -8,6 +8,8 @@ Invariants:
 """
 
 import asyncio
+import sys
+import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
@@ -171,6 +173,22 @@ class Transaction(_TransactionBlock[transaction.Transaction]):
             tx.send("orders", {"id": 7})
         ```
     """
+
+    def __enter__(self) -> Self:
+        if (flask := sys.modules.get("flask")) is not None and flask.has_request_context():
+            flask.after_this_request(partial(self._check_ended_with_view, threading.get_ident()))
+        return super().__enter__()
+
+    def _check_ended_with_view[R](self, thread: int, response: R) -> R:
+        """Refuses a block that Flask's teardown functions would end. They are not told of `abort` or of a handled exception."""
+        if thread == threading.get_ident() and self._block in shared_channel().blocks and (host := open_transaction()) is not None:
+            refusal = BadRequest(
+                f"the `begin` block of transaction {self.gid} is still open after the view has ended, so it cannot tell whether the view "
+                "has failed, and it is rolled back; begin the transaction in the view, or in a decorator of the view"
+            )
+            host.life.fail(refusal)
+            raise refusal
+        return response
 
 
 class JoinedTransaction(_TransactionBlock[joining.JoinedTransaction]):

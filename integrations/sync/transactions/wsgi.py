@@ -13,7 +13,7 @@ from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from quorate.errors import BadRequest
 from quorate.sync.bridge.wrappers import check_plain
 from quorate.sync.transactions.serving import CanJoin, RequestTransaction
-from quorate.transactions.client.current import current, open_transaction
+from quorate.transactions.client.current import current, on_request_failed, open_transaction
 from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.http import check_can_join
 from quorate.transactions.errors import RolledBack
@@ -28,7 +28,8 @@ class TransactionMiddleware:
     """WSGI middleware that joins the caller's transaction, and delays each response until the request's work is prepared or committed.
 
     A request with a `Quorate-Transaction` header joins that transaction, and its response carries the service's vote. The vote is no if an
-    operation has failed or the status is 5xx. A streaming body is produced after the vote, so it cannot add work to the transaction.
+    operation has failed, if the status is 5xx, or if it is 4xx after a write.
+    A streaming body is produced after the vote, so it cannot add work to the transaction.
 
     In every request, a `begin` or `session` block that is still open when the response starts is rolled back, and `BadRequest` is raised to
     the server instead of the response.
@@ -132,6 +133,8 @@ class _Response:
         if exc_info is None and self._stage is not _Stage.WORKING:
             raise BadRequest("the WSGI application called start_response twice; PEP 3333 allows that only with `exc_info`")
         self._status, self._headers, self._exc_info = status, headers, exc_info
+        if int(status.split()[0]) >= 400:  # Flask ends the blocks of `before_request` only afterwards.
+            on_request_failed(f"the response has status {status}")
         if self._stage is _Stage.WORKING:
             self._stage = _Stage.DESCRIBED
         if self._vote is not None and self._transaction.joined is not None:

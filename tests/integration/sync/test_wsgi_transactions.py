@@ -20,7 +20,7 @@ from werkzeug.test import create_environ
 
 from quorate import transactions as aio
 from quorate.sync import BadRequest, ServiceClient, embedded
-from quorate.sync.transactions import Closed, Coordinator, NotJoined, RolledBack, TransactionMiddleware
+from quorate.sync.transactions import Closed, Coordinator, NotJoined, RolledBack, TransactionMiddleware, detached
 from quorate.transactions.client.current import current
 from quorate.transactions.header import HEADER
 from tests.support.databases import postgresql
@@ -188,8 +188,12 @@ def test_requests_keeps_its_adapters_and_authentication(shop):
 
     @app.post("/<int:number>")
     def order(number: int):
-        shop.order(number if request.authorization else -number)
-        return ("", 200) if request.authorization else ("", 401, {"WWW-Authenticate": 'Digest realm="shop", nonce="1"'})
+        with shop.database.session() as session:  # A branch that is not voted on would fail the commit.
+            session.execute(text("SELECT 1"))
+        if not request.authorization:
+            return "", 401, {"WWW-Authenticate": 'Digest realm="shop", nonce="1"'}
+        shop.order(number)
+        return ""
 
     with serving(app) as address:
         http = shop.caller.requests(requests_session())
@@ -199,7 +203,7 @@ def test_requests_keeps_its_adapters_and_authentication(shop):
         with shop.caller.begin():
             assert 200 == http.send(prepared).status_code
 
-    assert ([-1, 1], False) == (shop.orders(), HEADER in prepared.headers)
+    assert ([1], False) == (shop.orders(), HEADER in prepared.headers)
 
 
 @pytest.fixture
@@ -227,13 +231,13 @@ def url_with_teardown(shop: Shop) -> Iterator[str]:
         yield url
 
 
-def test_a_commit_in_teardown_precedes_the_response_and_the_vote(shop, url_with_teardown):
+def test_a_block_that_would_end_in_a_teardown_function_is_refused(shop, url_with_teardown):
     http = requests_session()
 
-    assert [200, 500] == [http.post(f"{url_with_teardown}/1").status_code for _ in range(2)]
-    with shop.caller.begin():
-        assert 200 == http.post(f"{url_with_teardown}/2").status_code
-    assert [1, 2] == shop.orders()
+    assert 500 == http.post(f"{url_with_teardown}/1").status_code
+    with pytest.raises(RolledBack), shop.caller.begin():
+        http.post(f"{url_with_teardown}/2")
+    assert [] == shop.orders()
 
 
 def test_a_block_that_is_left_open_is_rolled_back_and_fails_the_request(shop, url_with_teardown):
@@ -297,7 +301,9 @@ def test_a_streaming_body_runs_after_the_vote_and_cannot_add_work(shop):
         def body() -> Iterator[str]:
             with pytest.raises(Closed):
                 shop.order(2)
-            with shop.service.begin():
+            with pytest.raises(Closed), shop.service.begin():
+                pass
+            with detached(), shop.service.begin():
                 yield request.path
                 shop.order(3)
 
@@ -398,7 +404,7 @@ def test_the_server_gets_a_list_or_a_file_wrapper_unchanged(shop, is_joined, bod
 @pytest.mark.parametrize("is_joined", [False, True])
 def test_a_disconnect_closes_the_body_and_rolls_back_its_transaction(shop, is_joined):
     def body() -> Iterator[bytes]:
-        with shop.service.begin():
+        with detached(), shop.service.begin():
             shop.order(1)
             yield b"half"
 

@@ -159,13 +159,24 @@ class WebShop:
                 if message["type"] == "http.response.start" and HEADER.lower().encode() not in dict(scope["headers"]):
                     self.ids_at_response = await self.ids()
                 await send(message)
+                if message["type"] == "http.response.body" and not message.get("more_body"):
+                    is_complete.set_result(None)
+
+            def on_ended(task: asyncio.Task) -> None:
+                self.request_count -= 1
+                serving.discard(task)
+                task.exception()  # Starlette raises an error again after it has sent status 500.
 
             self.request_count += 1
-            try:
-                await asyncio.create_task(app(scope, receive, observe), context=Context())  # A server knows nothing of the caller.
-            finally:
-                self.request_count -= 1
+            is_complete = asyncio.get_running_loop().create_future()
+            task = asyncio.create_task(app(scope, receive, observe), context=Context())  # A server knows nothing of the caller,
+            serving.add(task)
+            task.add_done_callback(on_ended)
+            await asyncio.wait([task, is_complete], return_when=asyncio.FIRST_COMPLETED)  # which does not wait for background tasks.
+            if task.done():
+                await task
 
+        serving = set()
         return observed
 
     @asynccontextmanager

@@ -1,24 +1,23 @@
 """Sessions and transactions that FastAPI's dependencies or an ASGI middleware hold: the response follows the outcome."""
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Annotated
 
+import httpx
 import pytest
 from fastapi import Depends, FastAPI
 from fastapi.responses import PlainTextResponse, StreamingResponse
-from sqlalchemy import event, text
+from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.util import await_only
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.middleware.base import BaseHTTPMiddleware
 from starlette.routing import Route
 
-from quorate.transactions import TransactionMiddleware
-from quorate.transactions.client import responses
+from quorate import BadRequest
+from quorate.transactions import Closed, TransactionMiddleware
 from tests.support.databases import Server, postgresql
 from tests.support.transactions.web_shop import TIMEOUT_S, Order, WebShop, check_scenarios
 from tests.support.waiting import PATIENCE_S
@@ -63,21 +62,32 @@ async def test_a_joined_service_votes_while_a_dependency_holds_its_session_and_v
 
 
 @pytest.mark.parametrize("mode", ["xa"])
-async def test_a_transaction_that_commits_after_the_response_is_reported(shop: WebShop, caplog: pytest.LogCaptureFixture) -> None:
-    responses._warn_once.cache_clear()
-    for has_join in True, False:
-        await shop.reset()
-        with caplog.at_level(logging.WARNING, "quorate"):
-            async with shop.in_process(shop.application(has_join=has_join)):
-                await shop.client.post("/order")
+async def test_without_the_middleware_only_a_dependency_that_would_end_after_the_response_is_refused(shop: WebShop) -> None:
+    app = FastAPI()
 
-        assert has_join != ("app.add_middleware(TransactionMiddleware, coordinator=coordinator)" in caplog.text)
+    async def open_session() -> AsyncIterator[AsyncSession]:
+        async with shop.tx.begin(timeout=TIMEOUT_S), shop.database.session() as session:
+            yield session
+
+    @app.post("/late")
+    async def late(session: Annotated[AsyncSession, Depends(open_session)]) -> None:
+        await session.execute(INSERT)
+
+    @app.post("/in-time")
+    async def in_time(session: Annotated[AsyncSession, Depends(open_session, scope="function")]) -> None:
+        await session.execute(INSERT_ANOTHER)
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as client:
+        with pytest.raises(BadRequest, match=r"app.add_middleware\(TransactionMiddleware, coordinator=coordinator\)"):
+            await client.post("/late")
+        await client.post("/in-time")
+
+    assert [2] == await shop.ids()
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("mode", ["at"])
-@pytest.mark.parametrize("is_outermost", [False, True])
-async def test_a_starlette_middleware_may_hold_the_transaction(shop: WebShop, is_outermost: bool) -> None:
+async def test_a_starlette_middleware_may_hold_the_transaction(shop: WebShop) -> None:
     def transactional(app):
         async def call(scope, recv, send) -> None:
             async with shop.tx.begin(timeout=TIMEOUT_S), shop.database.session() as scope["db"]:
@@ -92,43 +102,43 @@ async def test_a_starlette_middleware_may_hold_the_transaction(shop: WebShop, is
 
     passing_on = Middleware(BaseHTTPMiddleware, dispatch=lambda request, call_next: call_next(request))
     middleware = [Middleware(TransactionMiddleware, coordinator=shop.tx), passing_on, Middleware(transactional)]
-    async with shop.in_process(Starlette(routes=[Route("/", order)], middleware=middleware[::-1] if is_outermost else middleware)):
+    async with shop.in_process(Starlette(routes=[Route("/", order)], middleware=middleware)):
         assert (500, []) == ((await shop.client.get("/?code=1")).status_code, await shop.ids())
         assert (200, [0, 1]) == ((await shop.client.get("/?code=2")).status_code, await shop.ids())
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("mode", ["at"])
-async def test_a_statement_in_flight_when_the_response_starts_rolls_the_transaction_back(shop: WebShop) -> None:
-    app, in_flight = FastAPI(), asyncio.Event()
+@pytest.mark.parametrize("mode", ["at", "xa"])
+async def test_a_relayed_body_cannot_add_a_statement_to_a_transaction_that_is_still_open(shop: WebShop) -> None:
+    app, has_tried = FastAPI(), asyncio.Event()
 
     async def open_session() -> AsyncIterator[AsyncSession]:
-        async with shop.tx.begin(timeout=TIMEOUT_S), shop.database.session() as session:
+        async with shop.database.session() as session:
             yield session
-
-    def stall(*_: object) -> None:
-        in_flight.set()
-        await_only(asyncio.Event().wait())
 
     @app.get("/")
     async def stream(session: Annotated[AsyncSession, Depends(open_session)]) -> StreamingResponse:
         async def chunks() -> AsyncIterator[str]:
-            event.listen(session.bind.sync_connection, "after_cursor_execute", stall, once=True)
-            await session.execute(INSERT_ANOTHER)
-            yield "inserted"
+            with pytest.raises(Closed):
+                await session.execute(INSERT_ANOTHER)
+            has_tried.set()
+            yield "refused"
 
         await session.execute(INSERT)
         return StreamingResponse(chunks())
 
     @app.middleware("http")
-    async def delay(request, call_next):
-        response = await call_next(request)
-        await in_flight.wait()
+    async def transactional(request, call_next):
+        async with shop.tx.begin(timeout=TIMEOUT_S):
+            response = await call_next(request)
+            await has_tried.wait()
+            async with shop.database.session() as session:
+                session.add(Order(id=3, code=3))
         return response
 
     app.add_middleware(TransactionMiddleware, coordinator=shop.tx)
     async with shop.in_process(app):
-        assert (500, []) == ((await shop.client.get("/")).status_code, await shop.ids())
+        assert (200, [1, 3]) == ((await shop.client.get("/")).status_code, await shop.ids())
 
 
 @pytest.mark.full
@@ -173,7 +183,7 @@ async def test_the_response_does_not_cut_short_a_block_that_ends_by_itself(shop:
     assert [1, 2] == await shop.ids()
 
 
-@pytest.mark.parametrize(("mode", "has_join"), [pytest.param("xa", True, marks=pytest.mark.full), ("at", False)])
+@pytest.mark.parametrize(("mode", "has_join"), [pytest.param("xa", True, marks=pytest.mark.full), ("at", True), ("at", False)])
 async def test_an_http_middleware_may_begin_the_transaction_whose_session_a_dependency_holds(shop: WebShop, has_join: bool) -> None:
     app = FastAPI()
 
@@ -195,4 +205,4 @@ async def test_an_http_middleware_may_begin_the_transaction_whose_session_a_depe
         app.add_middleware(TransactionMiddleware, coordinator=shop.tx)
     async with shop.in_process(app), asyncio.timeout(PATIENCE_S):
         assert (500, []) == ((await shop.client.get("/1")).status_code, await shop.ids())
-        assert (200, [1, 2]) == ((await shop.client.get("/2")).status_code, await shop.ids())
+        assert ((200, [1, 2]) if has_join else (500, [])) == ((await shop.client.get("/2")).status_code, await shop.ids())

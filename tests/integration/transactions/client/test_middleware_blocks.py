@@ -12,7 +12,8 @@ import pytest
 from starlette.middleware.base import BaseHTTPMiddleware
 from starlette.responses import PlainTextResponse, StreamingResponse
 
-from quorate.transactions import Coordinator, Outcome, RolledBack, TransactionMiddleware
+from quorate import BadRequest
+from quorate.transactions import Coordinator, Outcome, RolledBack, TransactionMiddleware, detached
 
 
 @pytest.fixture
@@ -61,8 +62,8 @@ async def test_the_status_follows_the_outcome_of_the_transaction_of_any_middlewa
     guarded = partial(TransactionMiddleware, coordinator=tx)
     stacks = {
         "inside": lambda holding: guarded(holding(endpoint)),
-        "outside": lambda holding: holding(guarded(endpoint)),
-        "outside, with new headers": lambda holding: holding(with_new_headers(guarded(endpoint))),
+        "inside, with new headers": lambda holding: guarded(with_new_headers(holding(endpoint))),
+        "inside two": lambda holding: guarded(guarded(holding(endpoint))),
         "between tasks": lambda holding: guarded(in_a_task(holding(in_a_task(endpoint)))),
         "behind a relay": lambda holding: guarded(relayed(in_a_task(holding(endpoint)))),
         "before a relay": lambda holding: guarded(holding(relayed(endpoint))),
@@ -90,8 +91,14 @@ async def test_the_response_waits_for_a_middleware_that_looks_like_an_independen
 
         await asyncio.create_task(work())
 
-    async with browser(TransactionMiddleware(relayed(hidden), tx)) as client:
-        assert [200, 500] == [(await client.get(path)).status_code for path in ("/", "/fail")]
+    async def between_relays(scope, receive, send) -> None:
+        async with tx.begin():
+            await fail_if(scope["path"] == "/fail", tx)
+            await relayed(PlainTextResponse("done"))(scope, receive, send)
+
+    for middleware in hidden, between_relays:
+        async with browser(TransactionMiddleware(relayed(middleware), tx)) as client:
+            assert [200, 500] == [(await client.get(path)).status_code for path in ("/", "/fail")]
 
 
 async def test_a_stream_whose_transaction_fails_is_never_completed(tx: Coordinator) -> None:
@@ -111,9 +118,15 @@ async def test_a_stream_whose_transaction_fails_is_never_completed(tx: Coordinat
         assert is_failing != any(not each["more_body"] or (headers and each["body"]) for each in sent[1:]), (relay, headers)
 
 
-@pytest.mark.full
-async def test_a_response_does_not_end_the_transaction_of_a_caller_in_the_same_task(tx: Coordinator) -> None:
-    async with browser(TransactionMiddleware(PlainTextResponse("done"), tx)) as client, tx.begin() as own:
+@pytest.mark.parametrize("between", [lambda app: app, in_a_task, relayed])
+async def test_a_request_that_arrives_inside_a_transaction_is_refused_unless_it_joins(tx: Coordinator, between) -> None:
+    transport = httpx.ASGITransport(between(TransactionMiddleware(PlainTextResponse("done"), tx)))
+    async with httpx.AsyncClient(transport=transport, base_url="http://shop") as client, tx.begin() as own:
+        with pytest.raises(BadRequest, match="add TransactionMiddleware after it"):
+            await client.get("/")
+        with detached():
+            await client.get("/")
+        client.event_hooks = tx.httpx
         await client.get("/")
 
         assert Outcome.UNDECIDED == own.outcome

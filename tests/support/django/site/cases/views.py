@@ -1,6 +1,6 @@
 """The middleware and the rate limit decorator."""
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import Context
 
 from asgiref.sync import async_to_sync
@@ -66,6 +66,21 @@ class Joining(ActionCase):
 
     async def get_with_asgi(self, path: str, **options):
         return await self.async_client.get(path, **options)
+
+    def test_a_request_that_fails_after_a_write_votes_no(self):
+        for index, query in enumerate(["missing", "status=409"], 1):
+            with self.assertLogs("django.request"), self.assertRaisesMessage(RolledBack, "voted no"), coordinator.begin():
+                self.call(f"/joining?{query}")
+
+            self.expect(*["try remote", "cancel remote"] * index)
+
+    def test_a_block_around_a_view_that_fails_does_not_commit(self):
+        without_ours = self.modify_settings(MIDDLEWARE={"remove": "quorate.django.TransactionMiddleware"})
+        for index, (query, settings) in enumerate([("missing", nullcontext()), ("crash", without_ours)], 1):
+            with settings, self.assertLogs("django.request"), self.assertRaisesMessage(RolledBack, "has failed"), coordinator.begin():
+                self.client_class(raise_request_exception=False).get(f"/joining?{query}")
+
+            self.expect(*["try remote", "cancel remote"] * index)
 
     def test_a_server_error_votes_no(self):
         with self.assertLogs("django.request"), self.assertRaisesMessage(RolledBack, "voted no"), coordinator.begin():

@@ -2,7 +2,7 @@
 
 from asgiref.sync import sync_to_async
 from django.db.transaction import non_atomic_requests
-from django.http import HttpResponse
+from django.http import Http404, HttpResponse
 from django.urls import path
 
 from quorate.django import client, client_host, coordinator, outbox, rate_limit
@@ -15,6 +15,10 @@ from shop.models import Entry
 def joining(request):
     request.session["seen"] = True
     reserve("remote")
+    if "missing" in request.GET:
+        raise Http404
+    if "crash" in request.GET:
+        raise LookupError("the second half of the work is missing")
     if "write" in request.GET:
         Entry.objects.create(text="stray")
     return HttpResponse(status=int(request.GET.get("status", 200)))
