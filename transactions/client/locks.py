@@ -64,7 +64,7 @@ class TransactionLocks(LockKeeper):
 
     async def release(self, *, is_finished: bool) -> None:
         """Releases the locks. Unless all branches are known to be finished, this happens in the background, once they are."""
-        if is_finished or not self._retained:
+        if is_finished:
             await self._release()
         else:
             self._life.log.spawn(self._release_when_finished())
@@ -79,7 +79,7 @@ class TransactionLocks(LockKeeper):
         life, pause_s = self._life, FINISH_BACKOFF_S.first
         own_ids = {*self._registrar.branches, *self._registrar.votes}
         try:
-            while life.log.loop.time() < life.until + ENDING_WAIT_S and any(lock.hold.is_valid for lock in self._retained.all()):
+            while life.log.loop.time() < life.until + ENDING_WAIT_S and not self._are_all_lost():
                 await asyncio.sleep(pause_s)
                 pause_s = FINISH_BACKOFF_S.after(pause_s)
                 with suppress(QuorateError):
@@ -88,6 +88,10 @@ class TransactionLocks(LockKeeper):
                         return
         finally:
             await self._release()
+
+    def _are_all_lost(self) -> bool:
+        """Without a lock so far, this is False, because a task that has outlived the block might still release one."""
+        return bool(self._retained) and not any(lock.hold.is_valid for lock in self._retained.all())
 
 
 class RunLocks(LockKeeper):

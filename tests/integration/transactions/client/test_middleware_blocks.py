@@ -9,6 +9,8 @@ from pathlib import Path
 
 import httpx
 import pytest
+from starlette.applications import Starlette
+from starlette.middleware import Middleware
 from starlette.middleware.base import BaseHTTPMiddleware
 from starlette.responses import PlainTextResponse, StreamingResponse
 
@@ -59,13 +61,18 @@ async def test_the_status_follows_the_outcome_of_the_transaction_of_any_middlewa
     async def variadic(app, *arguments) -> None:
         await atomically(partial(app, dict(arguments[0]), *arguments[1:]))
 
+    def behind_a_relay(holding):
+        app = Starlette(middleware=[Middleware(each) for each in (guarded, relayed, in_a_task, holding)])
+        app.router.default = endpoint
+        return app
+
     guarded = partial(TransactionMiddleware, coordinator=tx)
     stacks = {
         "inside": lambda holding: guarded(holding(endpoint)),
         "inside, with new headers": lambda holding: guarded(with_new_headers(holding(endpoint))),
         "inside two": lambda holding: guarded(guarded(holding(endpoint))),
         "between tasks": lambda holding: guarded(in_a_task(holding(in_a_task(endpoint)))),
-        "behind a relay": lambda holding: guarded(relayed(in_a_task(holding(endpoint)))),
+        "behind a relay": behind_a_relay,
         "before a relay": lambda holding: guarded(holding(relayed(endpoint))),
     }
     for (place, stack), middleware in product(stacks.items(), [renamed, variadic]):
