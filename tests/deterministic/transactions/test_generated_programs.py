@@ -2,11 +2,14 @@
 
 import pytest
 
+from quorate.primitives.coordination.retained_locks import RetainedLocks
 from quorate.transactions import Refused, RolledBack
 from quorate.transactions.client.branches import Branches
+from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.late_steps import LateSteps
 from quorate.transactions.client.open_transactions import OpenTransactions
 from quorate.transactions.client.scopes import Scope, ScopeTree, Stage
+from quorate.transactions.client.unawaited import UnawaitedCalls
 from quorate.transactions.records import Branch
 from quorate.transactions.sql.open_transaction import OpenTransaction
 from tests.support.transactions.programs.generator import generate
@@ -14,6 +17,8 @@ from tests.support.transactions.programs.history import Rule
 from tests.support.transactions.programs.simulated.processes import open_consumers
 from tests.support.transactions.programs.simulated.runner import simulated_campaign
 from tests.support.transactions.programs.syntax import Api, Kind, Place, is_valid
+
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 
 GATE_SEEDS = (*range(100), 108, 141, 195)
 """The last three have the rare kinds of statement."""
@@ -91,7 +96,27 @@ def messages_are_dropped(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Branches, "send", lambda *arguments, **options: nothing())
 
 
+def calls_need_no_await(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(UnawaitedCalls, "_check", lambda *arguments: None)
+
+
+def a_lock_ends_with_its_block(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RetainedLocks, "add", lambda *arguments: None)
+
+
+def a_transaction_waits_for_its_own_lock(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RetainedLocks, "unused", lambda *arguments: None)
+
+
+def a_client_can_write(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ActionHost, "admit_write", nothing)
+
+
 ABLATIONS = {
+    calls_need_no_await: (Rule.LOST, Kind.UNAWAITED),
+    a_lock_ends_with_its_block: (Rule.UNLOCKED, Kind.LOCK),
+    a_transaction_waits_for_its_own_lock: (Rule.NO_PROGRESS, Kind.LOCK),
+    a_client_can_write: (Rule.SURVIVES_ROLLBACK, Kind.CLIENT_WRITE),
     a_failed_scope_keeps_its_effects: (Rule.SURVIVES_CHILD, Kind.SAVEPOINT),
     a_failed_scope_fails_the_transaction: (Rule.NO_PROGRESS, Kind.SAVEPOINT),
     a_caught_failure_is_forgotten: (Rule.SURVIVES_CHILD, Kind.CATCH),

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from sqlalchemy import TextClause, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from quorate import RateLimiter
+from quorate import Lock, RateLimiter
 from quorate.transactions import detached
 from tests.support.transactions.programs.journal import Event, Record, What
 from tests.support.transactions.programs.syntax import IDS_MAX, MODES
@@ -22,6 +22,7 @@ CONFIRM = text("UPDATE effect SET confirmed = confirmed + 1 WHERE id = :id")
 OWNED = text("SELECT id FROM effect WHERE owner = :id")
 DELETE = text("DELETE FROM effect WHERE id = :id")
 ALL_IDS = text("SELECT id FROM effect")
+LOCK_TTL_S = 30
 RETRIES = {"attempts": 2, "backoff": 0.005}
 
 
@@ -42,7 +43,8 @@ class Effect(Base):
 class Application:
     """The part that all APIs share. Each database is also an attribute."""
 
-    def __init__(self, coordinator, urls: Mapping[str, object], record: Record) -> None:
+    def __init__(self, coordinator, client, urls: Mapping[str, object], record: Record) -> None:
+        self.client = client
         self.coordinator = coordinator
         self.record = record
         self.keys = coordinator.keys()
@@ -67,7 +69,10 @@ class Application:
         return first
 
     def _compensated(self, id: int, seen: Iterable[int]) -> None:
-        self.record(Event(id, What.COMPENSATED, " ".join(str(each % IDS_MAX) for each in seen if each // IDS_MAX == id // IDS_MAX)))
+        self._record_rows(id, What.COMPENSATED, seen)
+
+    def _record_rows(self, id: int, what: What, seen: Iterable[int]) -> None:
+        self.record(Event(id, what, " ".join(str(each % IDS_MAX) for each in seen if each // IDS_MAX == id // IDS_MAX)))
 
     def slow_query(self, seconds: float) -> TextClause:
         return text(f"SELECT {'pg_sleep' if self.ledger.engine.name == 'postgresql' else 'sleep'}({seconds})")
@@ -115,6 +120,17 @@ class AsyncApplication(Application):
             self.record(Event(id, What.ABANDONED))
             raise
         self.record(Event(id, What.BOOKED))
+
+    def lock(self, name: int) -> Lock:
+        return Lock(f"lock-{name}", on=self.client, ttl=LOCK_TTL_S)
+
+    async def read_as_next_holder(self, id: int, name: int) -> None:
+        seen = []
+        async with self.lock(name):
+            for database in self.databases.values():
+                async with database.engine.connect() as connection:
+                    seen += await connection.scalars(ALL_IDS)
+        self._record_rows(id, What.NEXT_HOLDER, seen)
 
     async def exceed_rate_limit(self) -> None:
         limiter = RateLimiter("airline", rate="1/hour", burst=1)

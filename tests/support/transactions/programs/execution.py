@@ -132,6 +132,10 @@ class AsyncRun(Run):
         self._tasks.append(task := asyncio.create_task(function()))
         return task
 
+    def start_rival(self, id: int, name: int) -> None:
+        """Lets another process wait for a lock."""
+        self._tasks.append(self._host.spawn_in_service(self._host.service.read_as_next_holder(id, name)))
+
     async def gather(self, *functions: Callable) -> None:
         await asyncio.gather(*map(self.spawn, functions))
 

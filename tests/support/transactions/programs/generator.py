@@ -7,6 +7,8 @@ Each seed leaves out a random part of the vocabulary, which makes combinations o
 - Wrappers: `gather`, `TaskGroup`, tasks that nobody awaits, `detached()`, threads, nested `begin`, savepoints, retried steps, timeouts,
   caught errors.
 - Refusals: by a step itself, or by Quorate after the step's effect: from a rate limiter, or from a row lock in a detached transaction.
+- Mistakes, which a third of the programs get afterwards: a missing `await`, a client's write, a wrong type, and a lock around any
+  statements, which is therefore released before the commit. Half of the errors that they can cause are swallowed.
 - Endings: commit, error, cancellation, deadline, loss of the cluster, leaving the coordinator, crash.
 """
 
@@ -14,7 +16,19 @@ from dataclasses import replace
 from itertools import count
 from random import Random
 
-from tests.support.transactions.programs.syntax import BAD_SQL, CONCURRENT, IN_SESSION, PARTS, REFUSALS, Api, Kind, Node, Place
+from tests.support.transactions.programs.syntax import (
+    BAD_SQL,
+    CONCURRENT,
+    IN_SESSION,
+    PARTS,
+    REFUSALS,
+    UNAWAITED_KINDS,
+    Api,
+    Kind,
+    Node,
+    Place,
+    is_valid,
+)
 
 DEPTH_MAX = 5
 OUTAGE_S = 19.0
@@ -57,12 +71,17 @@ WRAPPERS = {
 }
 NEEDS_LOG = (Kind.KEY, Kind.TCC, Kind.STEP, Kind.CALL, Kind.MISTYPED_CALL)
 """The kinds that cannot be combined with a local session."""
+MISTAKES = {Kind.LOCK: 6, Kind.UNAWAITED: 3, Kind.CLIENT_WRITE: 2, Kind.MISTYPED_VALUE: 0.5}
 ENDINGS = {"commit": 57, "error": 21, "deadline": 8, Kind.CANCEL: 8, Kind.LEAVE: 2, Kind.CRASH: 2.5, Kind.OUTAGE: 1.5}
 
 
 def generate(seed: int, api: Api, *, time_scale: int = 1) -> Node:
     """Returns the program of a seed. `time_scale` stretches its delays for a runner whose requests take longer."""
-    return _Generator(seed, api, time_scale).program()
+    generator = _Generator(seed, api, time_scale)
+    program = generator.program()
+    for _ in range(Random(f"{seed}/mistakes").choice((0, 0, 0, 0, 1, 3))):
+        program = generator.with_mistake(program)
+    return program
 
 
 class _Generator:
@@ -97,6 +116,23 @@ class _Generator:
         if ending == "error" or (ending != "commit" and rng.random() < 0.25):
             body.append(self._node(Kind.RAISE))
         return replace(root, children=tuple(body))
+
+    def with_mistake(self, program: Node) -> Node:
+        rng = self._rng
+        while True:
+            parent = rng.choice([each for each in program.walk() if each.kind in (Kind.ATTEMPT, Kind.BRANCH, *WRAPPERS)])
+            start, end = sorted(rng.randint(0, len(parent.children)) for _ in range(2))
+            [kind] = rng.choices(list(MISTAKES), list(MISTAKES.values()))
+            node = self._node(kind, variant=rng.choice(UNAWAITED_KINDS) if kind is Kind.UNAWAITED else None)
+            if kind is Kind.LOCK:
+                added = [replace(node, children=parent.children[start : end + 1], target=node.id)]
+                added += [self._node(Kind.LOCK, target=node.id)] * (rng.random() < 0.3)  # The rival is ahead of this one.
+            else:
+                added = [self._node(Kind.CATCH, node) if rng.random() < 0.5 else node, *parent.children[start : end + 1]]
+            changed = _with_children(program, parent, (*parent.children[:start], *added, *parent.children[end + 1 :]))
+            needs_log = kind is Kind.MISTYPED_VALUE or node.variant in NEEDS_LOG
+            if is_valid(changed, Place(self._api)) and not (needs_log and self._databases == ["shop"]):
+                return changed
 
     def _node(self, kind: Kind, *children: Node, **fields) -> Node:
         return Node(next(self._ids), kind, children, **fields)
@@ -166,6 +202,10 @@ class _Generator:
             failure = self._node(rng.choices((*REFUSALS, Kind.RAISE), (6, 1, 1, 8))[0], target=step_id)
             body.append(failure if inner.allows(failure) else replace(failure, kind=Kind.RAISE))
         return replace(node, children=tuple(body))
+
+
+def _with_children(node: Node, parent: Node, children: tuple[Node, ...]) -> Node:
+    return replace(node, children=children if node is parent else tuple(_with_children(each, parent, children) for each in node.children))
 
 
 _BRANCHES = (Kind.SESSION, Kind.TCC, Kind.STEP, Kind.ATTEMPT)

@@ -26,6 +26,7 @@ class Rule(Enum):
     OVERTAKEN = "a step is interrupted or compensated while it runs"
     ORDER = "compensations are not in reverse order"
     UNFLUSHED = "a session block has not flushed"
+    UNLOCKED = "the next holder of a lock does not see the outcome of the work that was done under it"
     NO_PROGRESS = "a call fails without a reason"
     LEFTOVER = "something is left behind"
 

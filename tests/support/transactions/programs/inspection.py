@@ -52,7 +52,7 @@ class Inspector:
         kinds = {node.kind for program in programs.values() for node in program.walk()}
         leftovers = await until_empty(lambda: self._unfinished(kinds))
         visible, confirmed = await self._take_rows()
-        if Kind.KEY in kinds:
+        if kinds & {Kind.KEY, Kind.CLIENT_WRITE, Kind.UNAWAITED}:
             try:
                 visible += [
                     int(each.key) for each in (await self._client.delete_range("0", ":", previous=True, timeout=PATIENCE_S)).previous
@@ -77,6 +77,8 @@ class Inspector:
             return found
         async for each in self._log.unfinished():
             return [f"a transaction is unfinished: {each.gid} {[(branch.id, branch.state, branch.note) for branch in each.branches]}"]
+        if Kind.LOCK in kinds and (held := (await self._client.range(prefix="_quorate/lock/", keys_only=True)).items):
+            return [f"a lock is held: {held[0].key}"]
         if Kind.SEND in kinds and (held := (await self._topics.status()).held):
             return [f"messages are held: {held}"]
         return [f"an undo record remains: {each}" for each in await self._world.sql("stock", UNDO_RECORDS)]

@@ -28,6 +28,8 @@ class What(StrEnum):
     COMPENSATED = auto()
     """The detail lists the rows that the handler saw in the AT database."""
     CONFIRMED = auto()
+    NEXT_HOLDER = auto()
+    """Another process has acquired the lock. The detail lists the rows that it saw."""
     FAULT = auto()
 
 

@@ -10,11 +10,11 @@ from itertools import permutations, product
 from tests.support.transactions.programs.history import NEVER, History, Rule, Violation
 from tests.support.transactions.programs.journal import Evidence, What
 from tests.support.transactions.programs.progress import needless_failures
-from tests.support.transactions.programs.syntax import BAD_SQL, CONCURRENT, FAULTS, Kind, Node
+from tests.support.transactions.programs.syntax import BAD_SQL, CONCURRENT, FAULTS, STRAY_WRITES, Kind, Node
 
 EFFECTS = (
     *(Kind.INSERT, Kind.ADD, Kind.UPDATE, Kind.OUTBOX, Kind.INBOX, Kind.KEY, Kind.SEND, Kind.ACK),
-    *(Kind.ORDINARY_WRITE, Kind.ALLOWED_WRITE, Kind.TCC, Kind.STEP),
+    *(*STRAY_WRITES, Kind.ALLOWED_WRITE, Kind.UNAWAITED, Kind.TCC, Kind.STEP),
 )
 DECISIONS = {"committed": True, "rolled back": False, "rolling back": False}
 
@@ -31,6 +31,7 @@ def judge(program: Node, evidence: Evidence) -> list[Violation]:
         *_wrong_order(history),
         *_unflushed_sessions(history),
         *_lost_errors(history),
+        *_early_releases(history),
         *needless_failures(history),
         *(Violation(Rule.LEFTOVER, each.partition(":")[0], each) for each in evidence.leftovers),
     ]
@@ -102,7 +103,7 @@ def _counts(history: History, node: Node) -> tuple[int, int]:
 def _deciding_scopes(history: History, node: Node) -> list[Node]:
     """Returns the scopes whose failure removes the effect. The manual names three effects that a rollback does not undo."""
     scopes = history.scopes(node)
-    if node.kind is Kind.ALLOWED_WRITE or (node.kind is Kind.ORDINARY_WRITE and history.running_attempt(node)):
+    if node.kind is Kind.ALLOWED_WRITE or (node.kind in STRAY_WRITES and history.running_attempt(node)):
         return []
     if node.kind is Kind.OUTBOX and (phase := history.session(node)).kind is Kind.TCC:
         return [each for each in scopes[: scopes.index(phase)] if each.kind is Kind.SAVEPOINT] + [phase]
@@ -138,14 +139,35 @@ def _has_dropped(history: History, scope: Node, node: Node) -> bool:
 def _is_promised(history: History, node: Node, scopes: list[Node], has_committed: Mapping[Node, bool]) -> bool:
     if node.kind is Kind.ACK and history.fault_time(*FAULTS) < NEVER:
         return False  # Delivery is at least once.
+    if node.kind is Kind.UNAWAITED and any(history.time(each, What.BODY_ENDED) < history.time(node, What.STARTED) for each in scopes):
+        return False  # Nothing is left to fail.
     if node.kind is Kind.UPDATE and node.target not in history.evidence.visible:
         return False
     return history.has_returned(node) and all(has_committed.get(each, history.has_returned(each)) for each in scopes)
 
 
 def _lost_errors(history: History) -> Iterator[Violation]:
-    for node in filter(history.has_returned, history.of_kind(*BAD_SQL)):
-        yield Violation(Rule.LOST, f"error of {node.kind}", f"{node} has returned, although the database rejects it")
+    for node in filter(history.has_returned, history.of_kind(*BAD_SQL, Kind.MISTYPED_VALUE)):
+        yield Violation(Rule.LOST, f"error of {node.kind}", f"{node} has returned, although it is invalid")
+
+
+def _early_releases(history: History) -> Iterator[Violation]:
+    """Requires that the next holder of a lock sees exactly those rows that were written under it and remain."""
+    if history.fault_time(Kind.OUTAGE, Kind.CRASH) < NEVER:
+        return  # The lock expires. Only a fencing token protects the rows then.
+    for lock, row in product(history.of_kind(Kind.LOCK), history.of_kind(Kind.INSERT, Kind.ADD)):
+        if _is_under(history, row, lock) and history.times(lock, What.NEXT_HOLDER):
+            is_seen, remains = str(row.id) in history.detail(lock, What.NEXT_HOLDER).split(), row.id in history.evidence.visible
+            is_visible_at_once = history.session(row).kind is Kind.TCC
+            if is_seen != remains and not (is_seen and is_visible_at_once):
+                yield Violation(Rule.UNLOCKED, "dirty" if is_seen else "stale", f"the next holder after {lock} is wrong about {row}")
+
+
+def _is_under(history: History, row: Node, lock: Node) -> bool:
+    """Returns True if the row was written by the code that holds the lock, or by code that it has awaited."""
+    return (
+        lock in history.ancestors(row) and history.has_returned(row) and history.time(row, What.ENDED) < history.time(lock, What.BODY_ENDED)
+    )
 
 
 def _unflushed_sessions(history: History) -> Iterator[Violation]:

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 
 from tests.support.transactions.programs.history import NEVER, History, Rule, Violation
 from tests.support.transactions.programs.journal import What
-from tests.support.transactions.programs.syntax import BAD_SQL, CONCURRENT, IN_SESSION, REFUSALS, Kind, Node
+from tests.support.transactions.programs.syntax import BAD_SQL, CONCURRENT, IN_SESSION, REFUSALS, STRAY_WRITES, Kind, Node
 
 OWN_FAILURES = (Kind.RAISE, *REFUSALS, *BAD_SQL, Kind.TIMEOUT, Kind.CANCEL)
 """The statements with which the program itself raises an exception."""
 AWAITED_CHILDREN = (Kind.BEGIN, Kind.SESSION, Kind.TCC, Kind.STEP)
-INDEPENDENT_AFTER_COMMIT = (Kind.BEGIN, Kind.SEND, Kind.ORDINARY_WRITE, Kind.ALLOWED_WRITE, Kind.ACK)
+INDEPENDENT_AFTER_COMMIT = (Kind.BEGIN, Kind.SEND, *STRAY_WRITES, Kind.ALLOWED_WRITE, Kind.ACK)
 BUGS = ("AssertionError", "AttributeError", "IndexError", "KeyError", "NameError", "RuntimeError", "TypeError", "ValueError")
 """The exceptions that no failure justifies."""
 
@@ -51,7 +51,7 @@ def _is_in_open_block(history: History, node: Node) -> bool:
 
 def _is_forbidden(history: History, node: Node) -> bool:
     match node.kind:
-        case Kind.ORDINARY_WRITE:
+        case Kind.ORDINARY_WRITE | Kind.CLIENT_WRITE:
             block, attempt = history.transaction(node), history.running_attempt(node)
             is_in_step = attempt is not None and history.time(node, What.ENDED) < history.time(attempt, What.ENDED)
             return block is not None and not is_in_step and not history.precedes(block, node)
@@ -59,7 +59,7 @@ def _is_forbidden(history: History, node: Node) -> bool:
             return history.session(node).kind is Kind.TCC or history.session(node).database == "stock"
         case Kind.OUTBOX:
             return history.session(node).kind is Kind.SESSION and history.session(node).database == "stock"
-    return node.kind is Kind.MISTYPED_CALL
+    return node.kind in (Kind.MISTYPED_CALL, Kind.MISTYPED_VALUE, Kind.UNAWAITED)
 
 
 def _is_too_late(history: History, node: Node) -> bool:

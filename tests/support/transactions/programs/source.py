@@ -21,6 +21,7 @@ TEMPLATES = {
     Kind.ACK: "await run.received[{id}].ack()",
     Kind.ORDINARY_WRITE: "await app.insert_on_engine('{database}', {id})",
     Kind.ALLOWED_WRITE: "with transactions.allow_writes():\n    await app.insert_on_engine('{database}', {id})",
+    Kind.CLIENT_WRITE: "await app.client.put('{id}', '')",
     Kind.BEGIN: "async with {begin}:\n...",
     Kind.SESSION: "async with app.{database}.session() as {session}:\n...",
     Kind.SAVEPOINT: "async with {session}.begin_nested():\n...",
@@ -36,6 +37,7 @@ TEMPLATES = {
     Kind.DETACH: "with transactions.detached():\n...",
     Kind.TIMEOUT: "async with asyncio.timeout({seconds}):\n...",
     Kind.CATCH: "with suppress(Exception):\n...",
+    Kind.LOCK: "async with app.lock({target}):\n    run.start_rival({id}, {target})\n...",
     Kind.SLEEP: "await sleep({seconds})",
     Kind.SLOW_QUERY: "await {session}.execute(app.slow_query({seconds}))",
     Kind.RAISE: "raise Stop",
@@ -45,12 +47,20 @@ TEMPLATES = {
     Kind.BAD_INSERT: "await {session}.execute(INSERT, row(0))  # a duplicate key",
     Kind.BAD_STACK: "await {session}.execute(STACKED)  # the second of two statements fails",
     Kind.MISTYPED_CALL: "await app.book({id}, misspelled=0)",
+    Kind.MISTYPED_VALUE: "await app.keys.put('{id}', None)",
     Kind.CANCEL: "run.cancel(after_s={seconds})",
     Kind.OUTAGE: "await sleep(run.schedule_fault('outage', after_s={seconds}))",
     Kind.LEAVE: "await sleep(run.schedule_fault('leave', after_s={seconds}))",
     Kind.CRASH: "await sleep(run.schedule_fault('crash', after_s={seconds}))",
 }
 """The code of each kind in the asyncio API. Without `async` and `await`, it is the code for the synchronous API."""
+UNAWAITED = {
+    Kind.STEP: "app.book({id}, undo_s=0)",
+    Kind.KEY: "app.keys.put('{id}', '')",
+    Kind.SEND: "result = app.coordinator.send('events', {id})",
+    Kind.INSERT: "result = {session}.execute(INSERT, row({id}))",
+}
+"""The calls that lack their `await`. Python discards some of the coroutines at once, and a variable keeps the others."""
 
 
 def source(program: Node, api: Api, *, base: int | None = None) -> str:
@@ -74,7 +84,7 @@ def _lines(node: Node, parent: Node, session: Node, base: int | None) -> Iterato
     body = [line for child in node.children for line in _lines(child, node, inner, base)]
     begin = f"app.coordinator.begin({f'timeout={node.seconds}' if node.seconds else ''})"
     lines = (
-        TEMPLATES[node.kind]
+        (UNAWAITED[node.variant] if node.variant else TEMPLATES[node.kind])
         .format(
             session=f"session_{inner.id}",
             id=offset + node.id,
@@ -97,12 +107,12 @@ def _lines(node: Node, parent: Node, session: Node, base: int | None) -> Iterato
     elif BODY in lines:
         index, body = lines.index(BODY), body or ["pass"]
         lines[index : index + 1] = _indented(
-            [f"with run.body({offset + node.id}):", *_indented(body)] if is_observed and node.kind in SCOPES else body
+            [f"with run.body({offset + node.id}):", *_indented(body)] if is_observed and node.kind in (*SCOPES, Kind.LOCK) else body
         )
         if lines[0].startswith("async with"):
             lines[0] += f"  # {node}"
     if is_observed:
         lines = [f"with run.statement({offset + node.id}):", *_indented(lines)]
-    if is_observed and node.kind in (Kind.CATCH, Kind.DETACH):  # Python allows 20 nested blocks in one function.
+    if is_observed and node.kind in (Kind.CATCH, Kind.DETACH, Kind.LOCK):  # Python allows 20 nested blocks in one function.
         lines = [f"async def {_name(node)}():", *_indented(lines), f"await {_name(node)}()"]
     yield from [f"async def {_name(node)}():", *_indented(lines)] if node.kind in PARTS.values() else lines

@@ -34,6 +34,8 @@ class Kind(StrEnum):
     ACK = auto()
     ORDINARY_WRITE = auto()
     ALLOWED_WRITE = auto()
+    CLIENT_WRITE = auto()
+    UNAWAITED = auto()
     # Scopes
     BEGIN = auto()
     SESSION = auto()
@@ -51,6 +53,7 @@ class Kind(StrEnum):
     DETACH = auto()
     TIMEOUT = auto()
     CATCH = auto()
+    LOCK = auto()
     # Delays
     SLEEP = auto()
     SLOW_QUERY = auto()
@@ -62,6 +65,7 @@ class Kind(StrEnum):
     BAD_INSERT = auto()
     BAD_STACK = auto()
     MISTYPED_CALL = auto()
+    MISTYPED_VALUE = auto()
     CANCEL = auto()
     OUTAGE = auto()
     LEAVE = auto()
@@ -69,6 +73,10 @@ class Kind(StrEnum):
 
 
 SCOPES = (Kind.BEGIN, Kind.SESSION, Kind.SAVEPOINT, Kind.TCC, Kind.STEP, Kind.ATTEMPT, Kind.CALL)
+STRAY_WRITES = (Kind.ORDINARY_WRITE, Kind.CLIENT_WRITE)
+"""The writes that take effect at once."""
+UNAWAITED_KINDS = (Kind.STEP, Kind.KEY, Kind.SEND, Kind.INSERT)
+"""The statements that can lack their `await`."""
 BAD_SQL = (Kind.BAD_INSERT, Kind.BAD_STACK)
 IN_SESSION = frozenset({Kind.INSERT, Kind.ADD, Kind.UPDATE, Kind.OUTBOX, Kind.INBOX, Kind.SAVEPOINT, Kind.SLOW_QUERY, *BAD_SQL})
 CONCURRENT = frozenset({Kind.BRANCH, Kind.SPAWN, Kind.THREAD, Kind.CALL})
@@ -90,7 +98,9 @@ class Node:
     seconds: float = 0
     """A delay, a time limit, or the duration of an action's compensation."""
     target: int = 0
-    """The row that an UPDATE changes, or the step whose effect precedes a refusal by Quorate."""
+    """The row that an UPDATE changes, the step whose effect precedes a refusal by Quorate, or the name of a lock."""
+    variant: Kind | None = None
+    """The statement that lacks its `await`."""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.id}"
@@ -128,7 +138,7 @@ class Place(NamedTuple):
         if self.parent in PARTS or node.kind in PARTS.values():
             return PARTS.get(self.parent) is node.kind
         if self.parent is Kind.DETACH:
-            return node.kind in (Kind.BEGIN, Kind.SEND, Kind.ORDINARY_WRITE, Kind.SLEEP)
+            return node.kind in (Kind.BEGIN, Kind.SEND, *STRAY_WRITES, Kind.SLEEP)
         match node.kind:
             case Kind.SESSION:
                 order = ["", *MODES]
@@ -141,6 +151,8 @@ class Place(NamedTuple):
                 return self.parent is Kind.ATTEMPT
             case Kind.LOCKED_ROW:  # It would wait for an enclosing session of the simulated AT database, which has one writer.
                 return self.parent is Kind.ATTEMPT and self.held != "stock" and self.allows(Node(0, Kind.DETACH))
+            case Kind.UNAWAITED:
+                return self.api is Api.ASYNCIO and (bool(self.session) or node.variant is not Kind.INSERT)
             case Kind.TIMEOUT:
                 return self.api is Api.ASYNCIO
             case Kind.TCC | Kind.DETACH:

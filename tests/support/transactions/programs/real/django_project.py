@@ -36,7 +36,9 @@ class Shop:
 class DjangoApplication(SyncApplication):
     def __init__(self, endpoints: str, urls: Mapping[str, str], record: Record) -> None:
         _configure(endpoints, urls["shop"])
-        super().__init__(quorate.django.coordinator, {name: url for name, url in urls.items() if name != "shop"}, record)
+        super().__init__(
+            quorate.django.coordinator, quorate.django.client, {name: url for name, url in urls.items() if name != "shop"}, record
+        )
         self.shop = self.outboxes["shop"] = Shop()
 
     def _declare_tcc(self) -> Callable:

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from sqlalchemy.event import listen
 from sqlalchemy.pool import ConnectionPoolEntry, Pool
 
-from quorate import transactions
+from quorate import connect, sync, transactions
 from quorate.sync import transactions as sync_transactions
 from tests.support.relay import Relay, relay
 from tests.support.transactions.programs.application import Application, AsyncApplication
@@ -62,10 +62,12 @@ class RealHost:
 
     def _declare(self, endpoint: str, service: str) -> Application:
         if self._is_async:
-            return AsyncApplication(transactions.Coordinator(endpoint, service=service), self._setup.urls, self._record)
+            return AsyncApplication(transactions.Coordinator(endpoint, service=service), connect(endpoint), self._setup.urls, self._record)
         if self._setup.api is Api.DJANGO and service == "orders":
             return DjangoApplication(endpoint, self._setup.urls, self._record)
-        return SyncApplication(sync_transactions.Coordinator(endpoint, service=service), self._setup.urls, self._record)
+        return SyncApplication(
+            sync_transactions.Coordinator(endpoint, service=service), sync.connect(endpoint), self._setup.urls, self._record
+        )
 
     async def _enter(self, app: Application) -> None:
         await (app.coordinator.__aenter__() if self._is_async else asyncio.to_thread(app.coordinator.start))

@@ -9,8 +9,19 @@ from contextvars import Context, copy_context
 
 import httpx
 
-from quorate.sync import RateLimiter, transactions
-from tests.support.transactions.programs.application import ALL_IDS, CONFIRM, DELETE, INSERT, OWNED, RETRIES, UPDATE, Application, row
+from quorate.sync import Lock, RateLimiter, transactions
+from tests.support.transactions.programs.application import (
+    ALL_IDS,
+    CONFIRM,
+    DELETE,
+    INSERT,
+    LOCK_TTL_S,
+    OWNED,
+    RETRIES,
+    UPDATE,
+    Application,
+    row,
+)
 from tests.support.transactions.programs.execution import SERVICE_URL, Run
 from tests.support.transactions.programs.journal import Event, What
 from tests.support.transactions.programs.syntax import IDS_MAX, Api, Kind
@@ -58,6 +69,17 @@ class SyncApplication(Application):
         time.sleep(takes_s)
         self.record(Event(id, What.BOOKED))
 
+    def lock(self, name: int) -> Lock:
+        return Lock(f"lock-{name}", on=self.client, ttl=LOCK_TTL_S)
+
+    def read_as_next_holder(self, id: int, name: int) -> None:
+        seen = []
+        with self.lock(name):
+            for database in self.databases.values():
+                with database.engine.connect() as connection:
+                    seen += connection.scalars(ALL_IDS)
+        self._record_rows(id, What.NEXT_HOLDER, seen)
+
     def exceed_rate_limit(self) -> None:
         limiter = RateLimiter("airline", rate="1/hour", burst=1)
         limiter.require()
@@ -98,6 +120,9 @@ class SyncRun(Run):
     def spawn(self, function: Callable) -> Future:
         self._futures.append(future := self._threads.submit(copy_context().run, self._host.app.run_thread, function))
         return future
+
+    def start_rival(self, id: int, name: int) -> None:
+        Context().run(self.spawn, lambda: self._host.service.read_as_next_holder(id, name))
 
     def gather(self, *functions: Callable) -> None:
         """Raises the first error at once, while the other threads keep running."""

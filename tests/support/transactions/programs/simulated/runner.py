@@ -32,7 +32,7 @@ class Member(ServiceProcess):
     def __init__(self, world: "SimulatedWorld", service: str) -> None:
         super().__init__(world.cluster, service, world.servers)
         self._world = world
-        self.app = AsyncApplication(self.coordinator, self.engines, self._record)
+        self.app = AsyncApplication(self.coordinator, self.client, self.engines, self._record)
         self.run(self.app.coordinator.__aenter__())
 
     def _record(self, event: Event) -> None:
