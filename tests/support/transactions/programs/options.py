@@ -2,6 +2,7 @@
 
 import gc
 import logging
+import warnings
 from argparse import ArgumentParser
 from dataclasses import dataclass
 
@@ -16,6 +17,7 @@ class ProgramGenerator[Run](Generator[Run]):
 
     def prepare_worker(self) -> None:
         logging.disable(logging.NOTSET if self.logs else logging.CRITICAL)
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")  # The programs make this mistake on purpose.
         gc.set_threshold(50_000)
 
 

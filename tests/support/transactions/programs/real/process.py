@@ -11,6 +11,7 @@ import signal
 import threading
 import time
 import traceback
+import warnings
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
@@ -144,4 +145,5 @@ def serve(setup: Setup, pipe: Connection) -> None:
                 os._exit(1)  # An orderly exit would wait for the threads of programs that hang.
 
     logging.disable(logging.NOTSET if setup.prints_logs else logging.CRITICAL)
+    warnings.filterwarnings("ignore", "coroutine .* was never awaited")
     asyncio.run(answer())
