@@ -88,41 +88,17 @@ def _has_frozendict(value: Any) -> bool:
     return any(map(_has_frozendict, value)) if cls is list else cls is frozendict
 
 
-def pack_arguments(action: str, args: Sequence[object], kwargs: Mapping[str, object], *extra: object) -> bytes:
-    """Encodes `[args, kwargs, *extra]`. Raises BadRequest if the arguments cannot be restored, unless earlier releases accepted them.
-
-    Those releases stored any subclass of a built-in type as that type. Their handlers expect this, so such a call only logs a warning.
-    """
-    arguments = [list(args), dict(kwargs), *extra]
+def pack_arguments(action: str, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+    """Encodes `[args, kwargs]`. Raises BadRequest if the arguments cannot be restored with their types."""
+    arguments = [list(args), dict(kwargs)]
     check_fits(arguments, f"the arguments of {action}")
     try:
         typed = pack_value(arguments)
         if typed.startswith(TYPED) and len(typed) > BRANCH_BYTES_MAX:
             raise BadRequest(f"with their types they must be at most {BRANCH_BYTES_MAX} bytes, got {len(typed)}; pass an ID instead")
-        return typed
     except BadRequest as error:
-        with suppress(*UNENCODABLE, BadRequest):
-            packed: bytes = packb(arguments)
-            unpack_value(packed)
-            if not _has_repeated_keys(arguments):
-                _warn_once(action, error.message)
-                return packed
         raise BadRequest(f"the arguments of {action} are stored in the log, but {error.message}") from None
-
-
-def _has_repeated_keys(value: Any) -> bool:
-    """Returns True if the value contains a multi-value dict that would lose values as a plain dict."""
-    if isinstance(value, dict) and hasattr(value, "getlist") and any(len(value.getlist(key)) > 1 for key in value):
-        return True
-    contents = value.values() if isinstance(value, dict | frozendict) else value if isinstance(value, list | tuple) else ()
-    return any(map(_has_repeated_keys, contents))
-
-
-@lru_cache(CACHED_COUNT_MAX)
-def _warn_once(action: str, reason: str) -> None:
-    application_logger().warning(
-        "the handlers of an action will receive its arguments as plain dicts, lists, strings and numbers", action=action, reason=reason
-    )
+    return typed
 
 
 def unpack_value(data: bytes, *, is_exact: bool = False) -> Any:

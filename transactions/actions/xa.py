@@ -38,6 +38,8 @@ class XaAction[**P, T](Action[P, T]):
 
     def check[H: Handler](self, handler: H) -> H:
         """Declares the check handler, which returns whether the action can succeed. The handler runs before anything is locked."""
+        if self._check is not None:
+            raise BadRequest(f"{self.name} already has the check handler {self._check.name}; call both from one function")
         self._check = self._handler("check", handler)
         return handler
 

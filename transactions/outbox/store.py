@@ -29,6 +29,9 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, QuorateError
 from quorate.text import storable
+from quorate.transactions.client.current import owning_transaction
+from quorate.transactions.client.host import TransactionHost
+from quorate.transactions.client.write_rights import WriteOutsideAction, current_rights
 from quorate.transactions.outbox.message import SAGA_TOPICS, SIGNAL_TOPIC, START_TOPIC, OutboxMessage, decode_headers, encode_headers
 from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import (
@@ -334,6 +337,7 @@ class OutboxStore:
 
 def outbox_row(database: str, dialect: Dialect, message: OutboxMessage, delay_s: float) -> dict[str, Any]:
     """Returns the columns of a new message. `delay_ms` stands in for the two times, which the database's clock determines."""
+    _check_not_in_try_phase(database)
     headers = "null" if message.topic in SAGA_TOPICS else encode_headers(message.headers)  # See the invariants of sagas.py.
     if len(headers) > MYSQL_HEADERS_BYTES_MAX and is_mysql(dialect):
         raise BadRequest(f"database {database}: headers must be at most {MYSQL_HEADERS_BYTES_MAX:,} bytes as JSON, got {len(headers):,}")
@@ -365,3 +369,21 @@ def _returned_row(returned: ReturnedMessage, encoding: str) -> dict[str, object]
         "untried_count": 0 if returned.is_tried else 1,
         "error": returned.error and storable(returned.error.replace("\0", ""), ERROR_LENGTH_MAX, encoding=encoding),
     }
+
+
+def _check_not_in_try_phase(database: str) -> None:
+    """Refuses a message that would commit before its transaction does. A durable saga may need to send one in order to continue."""
+    transaction = owning_transaction()
+    if not isinstance(transaction, TransactionHost) or any(each in current_rights().allowed for each in (None, database)):
+        return
+    participants = transaction.participants
+    for action in filter(None, (scope.compensated_action for scope in transaction.life.scopes.enclosing())):
+        own = participants.actions[action].database
+        if not own or (database != own and database in participants.resources):  # Django passes an alias instead of a name.
+            continue
+        refusal = WriteOutsideAction(
+            f"the outbox cannot be used in the try phase of {action}, because the message would be published despite a rollback; send it "
+            "in the action's confirm handler or with `coordinator.send`, or wrap the call in `with allow_writes():` if that is intended"
+        )
+        transaction.life.fail(refusal)
+        raise refusal

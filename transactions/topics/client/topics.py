@@ -17,7 +17,7 @@ from quorate import tracing
 from quorate._renamed import RenamedMembers
 from quorate.cluster.client import Client, Subscription
 from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
-from quorate.enclosing import must_be_awaited
+from quorate.enclosing import admit_write, must_be_awaited
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.inputs.arguments import advise, check_number, check_text, require
 from quorate.logs import application_logger
@@ -81,10 +81,8 @@ def decode_body(body: bytes) -> object:
 
 def checked_id(id: str) -> str:
     """Returns the deduplication id that a sender has passed, which is empty if one must be generated."""
-    if id:
+    if id != "":
         check_text(id, "id", NAME_LENGTH_MAX)
-    else:
-        advise(id in ("", None), "id should be a string; this message is not deduplicated", id)
     return id
 
 
@@ -140,6 +138,9 @@ class TopicMessage(RenamedMembers):
 
         In a transaction that this process began after receiving the message, the acknowledgement takes effect only if that transaction
         commits. Until then, later messages with the same key wait.
+
+        Raises:
+            WriteOutsideAction: In an older or a joined transaction, whose rollback would lose the message.
         """
         transaction = self._consumer.topics.enclosing_transaction()
         if transaction is not None:
@@ -147,11 +148,10 @@ class TopicMessage(RenamedMembers):
             if transaction.ordinal > self._ordinal:
                 transaction.acknowledge_on_commit(self.ack)
                 return
-            advise(
-                transaction.is_closed,
-                "a rollback will not undo this ack(); begin the transaction after the message has been received",
-                self,
-            )
+            if not transaction.is_closed:
+                await admit_write(
+                    "ack() of a message that is newer than its transaction", "begin the transaction after receiving the message"
+                )
         self._span.end()
         await self._settle(self.sequence)
 

@@ -153,10 +153,9 @@ def test_a_multi_value_dict_is_refused_if_only_one_value_of_each_key_would_fit(v
             pack_arguments("book", [{"forms": [each]}], {})
 
 
-def test_arguments_that_fit_the_log_only_without_their_types_are_still_accepted() -> None:
-    pairs = [(1, 2)] * 10_000
-
-    assert [[[[1, 2]] * 10_000], {}] == unpack_value(pack_arguments("book", [pairs], {}))
+def test_arguments_that_fit_the_log_only_without_their_types_are_refused() -> None:
+    with pytest.raises(BadRequest, match="with their types they must be at most"):
+        pack_arguments("book", [[(1, 2)] * 10_000], {})
 
 
 def test_attributes_that_are_not_fields_are_restored_except_for_cached_properties() -> None:
@@ -183,9 +182,7 @@ def test_a_named_tuple_without_an_importable_class_keeps_its_fields() -> None:
         assert (row, row._asdict()) == (restored, restored._asdict())
 
 
-def test_a_subclass_that_cannot_be_restored_is_accepted_with_a_warning_only_as_in_earlier_releases(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_a_subclass_that_cannot_be_restored_is_refused() -> None:
     class Point(NamedTuple):
         x: int
 
@@ -194,12 +191,8 @@ def test_a_subclass_that_cannot_be_restored_is_accepted_with_a_warning_only_as_i
     with_state = Basket([1])
     with_state.owner = object()
     for value in Point(1), IntEnum("Local", ["ONE"]).ONE, with_state, defaultdict(lambda: 1):
-        caplog.clear()
-
-        assert [packb([[value], {}])] * 2 == [pack_arguments("book", [value], {}) for _ in range(2)]
-        assert [True] == ["book" in message and type(value).__name__ in message for message in caplog.messages]
         with pytest.raises(BadRequest, match=f"the arguments of book .*{type(value).__name__}"):
-            pack_arguments("book", [value, UUID(int=7)], {})
+            pack_arguments("book", [value], {})
         with pytest.raises(BadRequest):
             pack_value(value)
 

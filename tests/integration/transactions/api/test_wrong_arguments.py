@@ -30,7 +30,7 @@ GID, URL = "0" * 32, "sqlite+aiosqlite:///shop.db"
 NAME, KEY, BOUND = ("a", None, 7, "", ["a"], "a" * 300), ("a", None, 7, ""), ("", None, 7)
 FLAG, FUNCTION, SESSION = (False, "false"), (print, "print", 7), ("the session", None, "orders")
 BROKER = ("broker.invalid", 7, b"a", None, "")
-SEND = {"topic": NAME, "body": (1, {1}), "key": ("", 7, None), "id": ("", 7, "a" * 101, Logged(0))}
+SEND = {"topic": NAME, "body": (1, {1}), "key": ("", 7, None), "id": ("", 7, "a" * 101, 0, None)}
 VOTE = {"header": ("the header", 7, GID.encode()), "service": ("stock", None, 7)}
 DECLARING: dict[str, dict[str, tuple]] = {
     "Coordinator": {"endpoints": (None, 7001), "data": ("log", None), "make_id": FUNCTION, "service": (None, "", 7)},

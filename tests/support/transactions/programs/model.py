@@ -101,12 +101,10 @@ def _counts(history: History, node: Node) -> tuple[int, int]:
 
 
 def _deciding_scopes(history: History, node: Node) -> list[Node]:
-    """Returns the scopes whose failure removes the effect. The manual names three effects that a rollback does not undo."""
+    """Returns the scopes whose failure removes the effect. The manual names two effects that a rollback does not undo."""
     scopes = history.scopes(node)
     if node.kind is Kind.ALLOWED_WRITE or (node.kind in STRAY_WRITES and history.running_attempt(node)):
         return []
-    if node.kind is Kind.OUTBOX and (phase := history.session(node)).kind is Kind.TCC:
-        return [each for each in scopes[: scopes.index(phase)] if each.kind is Kind.SAVEPOINT] + [phase]
     return scopes
 
 
@@ -131,8 +129,6 @@ def _has_dropped(history: History, scope: Node, node: Node) -> bool:
         # A caller that stops waiting learns nothing. A task that outlives the request is no part of the service's vote.
         has_failed = history.detail(scope, What.BODY_ENDED) or "(definite)" in history.error(scope)
         return bool(has_failed) and history.time(node, What.ENDED) < history.time(scope, What.BODY_ENDED)
-    if scope.kind is Kind.TCC and node.kind is Kind.OUTBOX:
-        return bool(history.detail(scope, What.BODY_ENDED))
     return history.failure_time(scope) < NEVER
 
 

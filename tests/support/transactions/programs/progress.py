@@ -55,10 +55,8 @@ def _is_forbidden(history: History, node: Node) -> bool:
             block, attempt = history.transaction(node), history.running_attempt(node)
             is_in_step = attempt is not None and history.time(node, What.ENDED) < history.time(attempt, What.ENDED)
             return block is not None and not is_in_step and not history.precedes(block, node)
-        case Kind.INBOX:
+        case Kind.INBOX | Kind.OUTBOX:
             return history.session(node).kind is Kind.TCC or history.session(node).database == "stock"
-        case Kind.OUTBOX:
-            return history.session(node).kind is Kind.SESSION and history.session(node).database == "stock"
     return node.kind in (Kind.MISTYPED_CALL, Kind.MISTYPED_VALUE, Kind.UNAWAITED)
 
 

@@ -1,13 +1,13 @@
 """Acknowledgements inside transactions. Real nodes in virtual time."""
 
 import asyncio
-from contextlib import aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, nullcontext, suppress
 
 import pytest
 
-from quorate import logs
+from quorate import BadRequest
 from quorate.cluster.client import Client
-from quorate.transactions import Coordinator, Outcome, RolledBack
+from quorate.transactions import Coordinator, Outcome, RolledBack, WriteOutsideAction, detached
 from tests.support.transactions.simulated_consumer import simulate
 
 
@@ -73,16 +73,33 @@ def test_a_message_is_acknowledged_if_its_task_is_cancelled_during_a_commit_that
     assert "second" == simulate(work)
 
 
-def test_a_transaction_that_receives_messages_acknowledges_them_at_once_with_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logs, "_warned", warned := set())
-
+@pytest.mark.parametrize("place", ["an older transaction", "a joined request", "detached"])
+def test_an_acknowledgement_that_a_rollback_would_not_undo_is_refused(place: str) -> None:
     async def work(coordinator: Coordinator, _: Client) -> str:
-        async with coordinator, aclosing(coordinator.messages("t", group="g")) as messages:
+        async with coordinator, aclosing(coordinator.messages("t", group="g", lease=2)) as messages:
             for body in "first", "second":
                 await coordinator.send("t", body, key="k")
-            async with coordinator.begin():
-                await (await anext(messages)).ack()
-                return (await anext(messages)).body
+            with pytest.raises(KeyError if place == "detached" else WriteOutsideAction):
+                async with coordinator.begin() as transaction, AsyncExitStack() as stack:
+                    message = await anext(messages)
+                    if place == "a joined request":
+                        await stack.enter_async_context(coordinator.join(await transaction.invite()))
+                    elif place == "detached":
+                        stack.enter_context(detached())
+                    await message.ack()
+                    raise KeyError
+            return (await anext(messages)).body
 
-    assert "second" == simulate(work)
-    assert any("a rollback will not undo this ack()" in text for text in warned)
+    assert ("second" if place == "detached" else "first") == simulate(work)
+
+
+@pytest.mark.parametrize("id", [0, None, False, b""])
+def test_a_false_id_is_refused_instead_of_turning_deduplication_off(id: object) -> None:
+    async def work(coordinator: Coordinator, _: Client) -> None:
+        async with coordinator:
+            for block in nullcontext(), coordinator.begin():
+                with pytest.raises(BadRequest, match="id must be"):
+                    async with block:
+                        await coordinator.send("t", 1, id=id)
+
+    simulate(work)

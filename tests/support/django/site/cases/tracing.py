@@ -14,11 +14,11 @@ from tests.support.tracing import recording
 
 class Tracing(TransactionTestCase):
     def test_the_phases_of_an_action_and_their_messages_belong_to_the_trace(self):
-        phases = {"try": lambda: outbox.send("orders", 1), "confirm": lambda: spans.mark("own")}
+        phases = {"try": lambda: spans.mark("own"), "confirm": lambda: outbox.send("orders", 1)}
         with recording() as spans, mock.patch.dict(hooks, phases), coordinator.begin():
             reserve("a")
 
-        assert {f"transaction > action {reserve.name} > create orders", f"transaction > commit {reserve.name} > own"} == spans.paths()
+        assert {f"transaction > action {reserve.name} > own", f"transaction > commit {reserve.name} > create orders"} == spans.paths()
         assert f"{spans['create orders'].context.span_id:016x}" in outbox.pending()[-1].headers["traceparent"]
 
     def test_a_joined_request_has_the_baggage_of_its_caller(self):
