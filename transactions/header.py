@@ -5,11 +5,11 @@ Quorate-Transaction: <gid>; branches=1; voted=shop.3f9a  response: the service j
 Quorate-Transaction: <gid>; failed=1                     response: the service joined and votes no
 
 In either response, `refused` can list the branches that were registered but had no effect. `readonly=1` means that none of the
-prepared branches has written anything. In a request, `calls` lists ids that the caller can revoke; see client/calls.py. Older releases
-ignore these three parameters.
+prepared branches has written anything. In a request, `calls` lists ids that the caller can revoke; see client/calls.py. In both
+directions, `wrote` lists digests of the XA databases in which services have written. Older releases ignore these four parameters.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from quorate.errors import BadRequest
@@ -30,10 +30,11 @@ class TransactionHeader(NamedTuple):
     trace: str = ""
     """The caller's trace context, from `tracing.carried`. Older releases ignore this parameter."""
     calls: tuple[str, ...] = ()
+    wrote: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         calls = f"; calls={','.join(self.calls)}" if self.calls else ""
-        return f"{self.gid}; left={self.left:.3f}{calls}" + (self.trace and f"; trace={self.trace}")
+        return f"{self.gid}; left={self.left:.3f}{calls}{wrote_parameter(self.wrote)}" + (self.trace and f"; trace={self.trace}")
 
     @classmethod
     def parse(cls, header: str) -> "TransactionHeader":
@@ -44,7 +45,11 @@ class TransactionHeader(NamedTuple):
         except ValueError:
             raise BadRequest(f"`left` in the {HEADER} header must be a number of seconds, got {values['left']!r:.40}") from None
         check_number(left, f"`left` in the {HEADER} header")
-        return cls(gid, left, values.get("trace", ""), voted_branches(values, "calls"))
+        return cls(gid, left, values.get("trace", ""), voted_branches(values, "calls"), voted_branches(values, "wrote"))
+
+
+def wrote_parameter(digests: Collection[str]) -> str:
+    return f"; wrote={','.join(sorted(digests))}" if digests else ""
 
 
 def no_vote(gid: str) -> str:

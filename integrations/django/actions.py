@@ -23,12 +23,15 @@ from quorate.django.statements import insert_unless_present
 from quorate.errors import BadRequest, Refused, Uncertain, own_refusal
 from quorate.interruptions import is_interruption
 from quorate.sql_engines import first_line
+from quorate.sync.bridge.calls import call_in_thread
+from quorate.sync.django_internals import take_commit_hooks
 from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.transactions.actions.actions import TccAction
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.writes import WritePermission
 from quorate.transactions.client.current import open_transaction
+from quorate.transactions.client.host import TransactionHost
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase, admit
@@ -196,6 +199,10 @@ def _run_phase[T](function: Callable[..., T], phase: _Phase, /, *args: object, *
                 barrier.check_intact(own, name_of(function))
                 if is_admitted and phase.encode:
                     store_result(connection, phase.branch, stored := phase.encode(result))
+                if phase.operation is Operation.TRY and isinstance(owner := open_transaction(), TransactionHost):
+                    for hook in take_commit_hooks(connection):
+                        listener: Callable[[], Awaitable[object]] = partial(call_in_thread, hook)
+                        owner.life.scopes.append(owner.life.commit_listeners, listener, "a commit hook")
                 progress.append("committing")
         except Exception as error:
             if phase.encode and "committed" in progress and not isinstance(error.__cause__, Unacknowledged):

@@ -7,6 +7,7 @@ Relies on internals of Django: `_TestState`, `_from_testcase`, and a connection'
 """
 
 import sys
+from collections.abc import Callable
 from typing import Any
 
 
@@ -30,6 +31,14 @@ def is_in_test_case(connection: Any) -> bool:
 def has_commit_hook(connection: Any, hook: object) -> bool:
     """Returns True if a function that was passed to `on_commit` has been neither run nor discarded."""
     return any(function is hook for _, function, _ in connection.run_on_commit)
+
+
+def take_commit_hooks(connection: Any) -> list[Callable[[], object]]:
+    """Removes and returns the functions that the application has passed to `on_commit` in the innermost block. Quorate's own stay."""
+    inner = [each for each in connection.run_on_commit if each[0].issuperset(connection.savepoint_ids)]
+    taken = [each for each in inner if not str(getattr(each[1], "__module__", "")).startswith("quorate.")]
+    connection.run_on_commit = [each for each in connection.run_on_commit if each not in taken]
+    return [function for _, function, _ in taken]
 
 
 def forget_atomic_blocks(connection: Any) -> None:

@@ -302,10 +302,12 @@ class SagaStep[**P, T](CompensableAction[P, T]):
 
     async def run(self, branches: Branches, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
         """:meta private:"""
+        branches.life.running_step_count += 1
         try:
             result = await self._call(branches, branch, args, kwargs)
             await self._store_result(branches, branch, kwargs, result)
         finally:
+            branches.life.running_step_count -= 1
             registered = branches.registrar.branches.get(branch.branch)
             if registered is not None and branches.life.scopes.is_joined:  # The caller learns the decision when its block ends.
                 branches.registrar.participants.watch_steps(branches.life.log, branches.life.gid, [registered])
@@ -511,6 +513,5 @@ def _takes_result(handler: Handler, action: Handler, *, role: str) -> bool:
             raise BadRequest(f"{role} would receive the argument `{positional[position]}` as `{RESULT}`; declare `*, {RESULT}` last")
         return False  # The handler has its own name for that argument.
     if any(each.kind is each.VAR_POSITIONAL for each in own.values()):
-        application_logger().warning(f"`{RESULT}` receives one of the action's *args; for the result, declare `*, {RESULT}`", handler=role)
-        return False
+        raise BadRequest(f"{role} would receive one of the action's *args as `{RESULT}`; declare `*, {RESULT}` last, or rename it")
     return True

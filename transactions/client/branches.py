@@ -9,6 +9,7 @@ Invariants:
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from hashlib import blake2b
 
 from quorate.errors import BadRequest, own_refusal
 from quorate.interruptions import is_interruption
@@ -23,13 +24,17 @@ from quorate.transactions.client.scopes import Child, Effect, Scope, Stage
 from quorate.transactions.errors import Closed
 from quorate.transactions.owners import qualified
 from quorate.transactions.records import Branch, BranchState, Mode, pack
-from quorate.transactions.resources import BRANCH_LENGTH_MAX, TOPICS, BranchId, ResourceManager, Work
+from quorate.transactions.resources import BRANCH_LENGTH_MAX, TOPICS, BranchId, DatabaseResource, ResourceManager, Work
 from quorate.transactions.topics.client.branch import MessagesWork
 
 SUFFIX_BYTES = 6
 """The number of random bytes in the branch ids of a joined request. A branch with a repeated id would be mistaken for a retry."""
 STEM_LENGTH_MAX = BRANCH_LENGTH_MAX - len(".100.") - 2 * SUFFIX_BYTES
 """The number of characters of an action's name that fit into a branch id beside the call's number and the suffix."""
+SECOND_BRANCH = (
+    "but each request has its own XA branch, which cannot see the writes of another; do this work in one request, or declare the "
+    'database with mode="at"'
+)
 
 
 class Branches:
@@ -125,6 +130,8 @@ class Branches:
 
     async def _open_branch(self, resource: ResourceManager) -> OpenBranch:
         self.life.check_open()
+        if self.registrar.written_elsewhere and isinstance(resource, DatabaseResource):
+            await self._check_not_written_elsewhere(resource)
         if (open_branch := self.open.get(resource.name)) is not None:
             return open_branch
         self.check_compatible(resource)
@@ -144,6 +151,23 @@ class Branches:
                 open_branch = self.open[resource.name] = OpenBranch(resource, work, branch.branch, self.life.span)
                 self._register_early(resource)
             return open_branch
+
+    async def _check_not_written_elsewhere(self, database: DatabaseResource) -> None:
+        """Refuses a session that would miss the transaction's own writes. A prepared branch cannot be reopened."""
+        await self._participants.open(database, self.life.log.id)
+        if self._digest(database) in self.registrar.written_elsewhere:
+            refusal = BadRequest(f"transaction {self.life.gid} has written to database {database.name} in another request, {SECOND_BRANCH}")
+            self.life.fail(refusal)
+            raise refusal
+
+    def written(self) -> set[str]:
+        """Returns a digest for each XA database that the transaction is known to have written, here or in another process."""
+        own = (each.resource for each in list(self.open.values()) if each.work.has_written)
+        return self.registrar.written_elsewhere | {self._digest(each) for each in own if isinstance(each, DatabaseResource)}
+
+    def _digest(self, database: DatabaseResource) -> str:
+        # Services that share a database have their own tables in it.
+        return blake2b(f"{self._participants.service} {database.identity}".encode(), digest_size=6).hexdigest()
 
     async def register_action(self, action: BranchFinisher, arguments: bytes, *, resource: str = "") -> BranchId:
         """Registers an action call in the log before the action runs, so that the call is always confirmed or compensated."""

@@ -5,21 +5,19 @@ Otherwise, the call is revoked before the commit: the log records the call's id 
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping
 from functools import partial
 
 from quorate import tracing
 from quorate.errors import BadRequest, Unavailable
 from quorate.inputs.arguments import require
-from quorate.logs import warn_once
 from quorate.loops import running_loop
+from quorate.transactions.client.branches import SECOND_BRANCH, Branches
 from quorate.transactions.client.host import ActionHost
-from quorate.transactions.client.registrar import Registrar
 from quorate.transactions.client.scopes import Child, Effect
 from quorate.transactions.errors import Closed, NotJoined, RolledBack
 from quorate.transactions.header import TransactionHeader, parse_header, voted_branches, votes_of
 from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
-from quorate.transactions.resources import TOPICS
 
 LOOP_PATIENCE_S = 5.0
 """How long after a transaction's deadline a thread still waits for the transaction's event loop, which may have stopped."""
@@ -31,7 +29,7 @@ def request_header(transaction: ActionHost) -> str:
     if any(life.scopes.enclosing()):
         call_ids += (life.log.new_gid(),)
         life.scopes.record(Effect("a call to a service", partial(_revoke, life.log, call_ids[-1])))
-    return str(TransactionHeader(life.gid, life.left, tracing.carried(), call_ids))
+    return str(TransactionHeader(life.gid, life.left, tracing.carried(), call_ids, tuple(transaction.join().written())))
 
 
 async def _revoke(log: CoordinatorLog, call_id: str) -> None:
@@ -86,7 +84,7 @@ def record_vote(transaction: ActionHost, header: str | None, service: str, statu
         raise missing
     if "failed" in values:
         life.fail(RolledBack(f"{service} failed and voted no"))
-    _record_branches(registrar, service, voted_branches(values), has_written="readonly" not in values)
+    _record_branches(transaction.join(), service, values)
     registrar.refused.extend(voted_branches(values, "refused"))
     if "failed" in values and life.is_closed:  # The block can no longer report this failure, and the status might be 200.
         raise Closed(f"{service} voted no after the block of transaction {life.gid} had ended; await the request inside the block")
@@ -102,16 +100,12 @@ def require_yes_vote(transaction: ActionHost, header: str | None, service: str) 
     return branches
 
 
-def _record_branches(registrar: Registrar, service: str, ids: Sequence[str], *, has_written: bool) -> None:
-    resources = {(service, id.rpartition(".")[0]) for id in ids}
-    for _, name in resources & registrar.remote_writes:
-        if name != TOPICS and not name.rpartition(".")[2].isdecimal():  # Actions and AT sessions are numbered, and their changes show.
-            warn_once(
-                "each request has its own XA branch or key transaction, so this one cannot see what an earlier request of the transaction "
-                'wrote there; if it depends on those writes, combine the requests or use mode="at"',
-                got=f"{name} at {service}",
-            )
-    if ids and has_written:
-        registrar.remote_writes |= resources
+def _record_branches(branches: Branches, service: str, vote: Mapping[str, str]) -> None:
+    registrar, ids, written = branches.registrar, voted_branches(vote), voted_branches(vote, "wrote")
+    if written and not branches.written().isdisjoint(written):  # The requests were concurrent, so neither header named the other's writes.
+        branches.life.fail(BadRequest(f"two requests have written to one database of {service}, {SECOND_BRANCH}"))
+    registrar.written_elsewhere.update(written)
+    if ids and "readonly" not in vote:
+        registrar.remote_writes.add(service)
         registrar.life.scopes.record(Effect(f"a call to {service}"))
     registrar.votes.extend(ids)

@@ -18,12 +18,13 @@ from quorate.transactions.client.calls import invite, require_yes_vote
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current
 from quorate.transactions.client.life_cycle import LifeCycle, Status
+from quorate.transactions.client.listeners import call_listeners_when_finished
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.registrar import Registrar
 from quorate.transactions.commands import Decision
 from quorate.transactions.encoding import Forgotten
 from quorate.transactions.errors import RolledBack, error_text
-from quorate.transactions.header import TransactionHeader, no_vote
+from quorate.transactions.header import TransactionHeader, no_vote, wrote_parameter
 from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog
 from quorate.transactions.records import State
 
@@ -86,6 +87,8 @@ class JoinedTransaction(TransactionContext):
         self._left = invitation.left
         self._caller = invitation.trace
         self._life.call_ids = invitation.calls
+        self._inherited_writes = invitation.wrote
+        self._registrar.written_elsewhere.update(invitation.wrote)
         self._vote = ""
         self._life.scopes.is_joined = True
         self._life.become(Status.ACTIVE)
@@ -109,6 +112,8 @@ class JoinedTransaction(TransactionContext):
                 await self._leave_without_vote(kind, error)
         finally:
             self._registrar.participants.transactions.remove(self._life)
+            if kind is not GeneratorExit and (self._life.commit_listeners or self._life.rollback_listeners):
+                self.log.spawn(call_listeners_when_finished(self._life, self._registrar.branches))
             await self._branches.release_locks(is_finished=False)  # This never blocks.
 
     async def _leave_without_vote(self, kind: type[BaseException] | None, error: BaseException | None) -> None:
@@ -177,6 +182,7 @@ class JoinedTransaction(TransactionContext):
                 self._vote = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
                 if voted and not self._branches.has_written:
                     self._vote += "; readonly=1"
+                self._vote += wrote_parameter(self._branches.written().difference(self._inherited_writes))
                 self._life.voted_at = self.log.loop.time()
                 self._life.advance(Status.VOTED)
             if self._registrar.refused:

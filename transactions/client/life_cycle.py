@@ -74,6 +74,7 @@ class LifeCycle:
     ended_by: asyncio.Task[object] | None = None
     last_step = ""
     """The description of a saga step without a compensation that has run. No further work is accepted after it."""
+    running_step_count = 0
     is_stale = False
     """True if the block was left from another context, as a discarded generator is. Its holder then keeps it as the current transaction."""
     call_ids: tuple[str, ...] = ()
@@ -86,6 +87,8 @@ class LifeCycle:
         self.gid = gid
         self.scopes = ScopeTree()
         self.calls = UnawaitedCalls()
+        self.commit_listeners: list[Callable[[], Awaitable[object]]] = []
+        self.rollback_listeners: list[Callable[[], Awaitable[object]]] = []
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
         """The acknowledgements of messages that take effect if the transaction commits."""
 

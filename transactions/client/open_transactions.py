@@ -1,6 +1,7 @@
 """The transactions whose blocks are open in this process.
 
-Invariant: a `Coordinator` releases nothing that one of these transactions still needs, unless that transaction is past its deadline.
+Invariant: a `Coordinator` releases nothing that one of these transactions still needs, unless that transaction is past its deadline and
+none of its saga steps is running.
 """
 
 import asyncio
@@ -68,6 +69,10 @@ class OpenTransactions:
             application_logger().warning("the Coordinator is waiting for an open transaction", gid=tree.gid, left_s=round(left_s))
             await tree.wait_until(has_ended, left_s)
         if tree.stage is not Stage.OPEN or tree.working_tasks:
+            await tree.wait_until(has_ended, ENDING_WAIT_S)
+        if life.running_step_count:  # Another process would compensate the step while its thread is still running.
+            application_logger().warning("the Coordinator closes when the thread of an overdue step has ended", gid=tree.gid)
+            await tree.wait_until(lambda: not life.running_step_count)
             await tree.wait_until(has_ended, ENDING_WAIT_S)
         if not has_ended():
             application_logger().error("the Coordinator closes although a transaction is open past its deadline", gid=tree.gid)

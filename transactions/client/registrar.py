@@ -41,8 +41,10 @@ class Registrar:
         """The ids of the branches that were registered but had no effect."""
         self.votes: list[str] = []
         """The ids of the branches that voted yes in services that this process has called."""
-        self.remote_writes: set[tuple[str, str]] = set()
-        """The service and the resource of each of those branches that has written something."""
+        self.remote_writes: set[str] = set()
+        """The services among those that have written something."""
+        self.written_elsewhere: set[str] = set()
+        """The digests of the XA databases that the transaction has written through other connections. See `Branches.written`."""
         self.writing = asyncio.Lock()
         """Keeps the log entries in order. In particular, none overtakes the first."""
 

@@ -10,7 +10,6 @@ from typing import cast
 from quorate import isolation, tracing
 from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest, QuorateError, add_note
-from quorate.inputs.arguments import advise
 from quorate.loops import running_loop
 from quorate.tasks import run_to_completion
 from quorate.transactions.client.branches import Branches
@@ -20,6 +19,7 @@ from quorate.transactions.client.current import current, decided_owner
 from quorate.transactions.client.events import Observer
 from quorate.transactions.client.host import ActionHost
 from quorate.transactions.client.life_cycle import LifeCycle, Status
+from quorate.transactions.client.listeners import call_listeners
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.protocol import CommitProtocol
 from quorate.transactions.client.registrar import Registrar
@@ -125,23 +125,18 @@ class Transaction(TransactionContext):
         life.log.remember(life.gid, Outcome.UNDECIDED)
 
     async def _nest_in(self, outer: Registrar) -> None:
-        """Makes the block a child of the outer transaction. Each of its options is applied, refused or warned about."""
-        self.gid, label = outer.life.gid, self._registrar.label
+        """Makes the block a child of the outer transaction. An option that would change its meaning there is refused."""
+        self.gid = outer.life.gid
         outer.life.scopes.admit()
         if self._registrar.idempotency_key:
             raise BadRequest(f"a nested block joins transaction {self.gid}, so only the outermost `begin` can have an idempotency key")
-        advise(not label, "a nested `begin` has no label of its own; pass `label` to the outermost one", label)
-        advise(self._branches.observer is None, "a nested `begin` has no events; pass `on_event` to the outermost one", self.gid)
-        advise(
-            (self._given_phases, outer.phases) != (2, 3),
-            "a nested `begin` with phases=2 follows the outer phases=3, so its database actions are deferred and return None",
-            self.gid,
-        )
-        advise(
-            outer.phases == 2 or isinstance(self._timeout, _Default),
-            "the timeout of a nested `begin` does not limit the actions that the outer phases=3 defers",
-            self._timeout,
-        )
+        if self._branches.observer is not None:
+            raise BadRequest(f"a nested block joins transaction {self.gid} and has no events; pass `on_event` to the outermost `begin`")
+        if (self._given_phases, outer.phases) == (2, 3):
+            raise BadRequest(
+                f"a nested block with phases=2 cannot join transaction {self.gid}, whose phases=3 would defer its database actions and "
+                "discard their results; use phases=2 in the outermost `begin`, and phases=3 in a nested one"
+            )
         self._child = Child(outer.life.scopes)
         await self._child.__aenter__()
         self._life.become(Status.NESTED)
@@ -238,6 +233,8 @@ class Transaction(TransactionContext):
             self._registrar.participants.transactions.remove(self._life)
             while self._life.after_commit and self._life.outcome is Outcome.COMMITTED:
                 await self._life.after_commit.pop()()
+            if kind is not GeneratorExit and (self._life.commit_listeners or self._life.rollback_listeners):
+                await call_listeners(self._life)
 
     def _end_span(self, error: BaseException | None) -> None:
         self._life.span.set("quorate.transaction.outcome", self._life.outcome.value)

@@ -25,6 +25,7 @@ from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.evidence import Evidence
 from quorate.transactions.sql.open_transaction import OpenTransaction, SessionStage
 from quorate.transactions.sql.results import Results
+from quorate.transactions.sql.session_events import SessionEvents
 from quorate.transactions.sql.session_writes import holding
 from quorate.transactions.sql.tables import REMOVED_MAX, Mark, Row, Tables, check_branch, row
 
@@ -172,7 +173,9 @@ class SqlDatabase(DecidingResource, LocalResource):
 
     async def begin_for_application(self, branch: BranchId | None, timeout: float) -> OpenTransaction:
         """Begins an XA branch or a local transaction whose session the application uses."""
-        return await self.connections.begin(branch, isolation=self._isolation, timeout=timeout, for_application=True)
+        transaction = await self.connections.begin(branch, isolation=self._isolation, timeout=timeout, for_application=True)
+        transaction.events = SessionEvents(transaction.session)
+        return transaction
 
     def in_own_role(self, statement: str = "") -> str:
         """Returns the statement, prefixed with SQL that reverts any SET ROLE by the application. It is used at the end of a transaction."""
@@ -349,6 +352,8 @@ class SqlDatabase(DecidingResource, LocalResource):
         else:
             transaction.stage = SessionStage.ENDED
             await transaction.release()
+        if transaction.events is not None:
+            await transaction.events.on_ended(has_committed=True)
 
     async def _has_committed(self, branch: BranchId, operation: Operation) -> bool:
         """Returns True if a TCC operation committed. It is called after the response to the operation's COMMIT was lost.

@@ -29,8 +29,8 @@ from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.connection_user import ConnectionUser
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send
 from quorate.transactions.sql.savepoints import follow_statement
+from quorate.transactions.sql.session_events import SessionEvents, listeners_of
 from quorate.transactions.sql.session_writes import SessionWrites
-from quorate.transactions.sql.sqlalchemy_internals import before_commit_listeners
 from quorate.transactions.sql.statements import is_ordinary
 
 OPTION = "quorate_transaction"
@@ -70,6 +70,9 @@ class OpenTransaction:
     The owner ends the transaction by passing `send` to a method of the dialect, and then calls `release` or `discard`.
     """
 
+    events: SessionEvents | None = None
+    """Set if the session is the application's."""
+
     def __init__(
         self, dialect: Dialect, connection: AsyncConnection, make_session: MakeSession, branch: BranchId | None, timeout: float
     ) -> None:
@@ -95,6 +98,8 @@ class OpenTransaction:
         Even when a reason is set, `stage` stays `OPEN`, because the connection still needs a rollback.
         """
         self._is_flushed = False
+        self._has_reported_rollback = False
+        """True if the session has rolled back by itself, which runs its listeners."""
         self.writes = SessionWrites(self.session.sync_session)
         self._user = ConnectionUser()
         self.leftover = ""
@@ -156,6 +161,8 @@ class OpenTransaction:
         except BaseException:
             await discard(self.connection)
             raise
+        if self.events is not None and not self._has_reported_rollback:
+            await self.events.on_ended(has_committed=False)
 
     async def _roll_back(self, send: Send) -> None:
         # A failed COMMIT or PREPARE also ends the transaction, as does an error that `on_error` has seen. Neither commits anything.
@@ -224,7 +231,7 @@ class OpenTransaction:
         await self._user.wait(self._until)
         own = self.session.sync_session
         if self.stage is SessionStage.OPEN and not self._end_reason and (own.new or (own.identity_map and (own.dirty or own.deleted))):
-            if before_commit_listeners(own):
+            if listeners_of(own, "before_commit"):
                 warn_once(NOT_FLUSHED, got=repr(type(own)))
             else:
                 await self.session.run_sync(lambda session: session.flush())
@@ -241,6 +248,8 @@ class OpenTransaction:
             await self.session.run_sync(_flush, closes)
             self.check()
         self._is_flushed = True
+        if self.events is not None:
+            self.events.on_flushed()
 
     # SQLAlchemy connection events
 
@@ -253,6 +262,7 @@ class OpenTransaction:
     def on_rollback(self, connection: Connection) -> None:
         if self.stage is SessionStage.OPEN:
             self.stage = SessionStage.GIVEN_UP
+            self._has_reported_rollback = True
             if not connection.invalidated:
                 self._now(connection, self._roll_back)
 
@@ -319,13 +329,13 @@ def _may_have_work(session: AsyncSession) -> bool:
     own = session.sync_session
     if type(session) is not AsyncSession or type(own) is not Session:
         return True
-    return bool(own.identity_map or own.new or own.in_nested_transaction() or before_commit_listeners(own))
+    return bool(own.identity_map or own.new or own.in_nested_transaction() or listeners_of(own, "before_commit"))
 
 
 def _flush(session: Session, closes: bool) -> None:
     while (savepoint := session.get_nested_transaction()) is not None:  # Closing the session would roll it back.
         savepoint.commit()
-    for listener in before_commit_listeners(session):
+    for listener in listeners_of(session, "before_commit"):
         listener(session)
     session.flush()
     if closes:

@@ -7,7 +7,7 @@ replacing a result's cursor. After a change: `AttributeError` or `ImportError`. 
 tests/integration/transactions/sql/test_library_internals.py.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from sqlalchemy.engine import CursorResult, Dialect, Engine
@@ -54,5 +54,11 @@ def connection_listeners(engine: Engine) -> dict[str, list[Callable[..., object]
     }
 
 
-def before_commit_listeners(session: Session) -> list[Callable[[Session], object]]:
-    return list(session.dispatch.before_commit)
+def session_listeners(session: Session, name: str) -> Iterable[Callable[[Session], object]]:
+    listeners: Iterable[Callable[[Session], object]] = getattr(session.dispatch, name)
+    return listeners
+
+
+def wrap_session_listeners(session: Session, name: str, wrap: Callable[[Any], object]) -> None:
+    """Replaces the collection of one session's listeners, which SQLAlchemy calls for the event, by `wrap(collection)`."""
+    setattr(session.dispatch, name, wrap(getattr(session.dispatch, name).for_modify(session.dispatch)))

@@ -20,13 +20,13 @@ __all__ = ["shop"]
 
 @pytest.mark.parametrize("writes", [False, True])
 @simulated
-async def test_a_call_to_a_service_matters_to_later_calls_and_to_its_attempt_only_if_it_wrote(shop, writes):
+async def test_a_call_to_a_service_matters_to_its_attempt_only_if_it_wrote(shop, writes):
     with suppress(RolledBack):
         async with shop.coordinator, shop.begin() as tx:
             await shop.refused_after(lambda: shop.call(tx, lambda: shop.keys.put("a", "1") if writes else shop.keys.get("a")))
             await shop.call(tx, lambda: shop.keys.get("b"))
 
-    assert (not writes, writes) == (tx.outcome is Outcome.COMMITTED, has_warned("earlier request"))
+    assert writes != (tx.outcome is Outcome.COMMITTED)
 
 
 @pytest.mark.parametrize("is_awaited", [False, True])

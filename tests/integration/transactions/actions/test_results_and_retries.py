@@ -98,7 +98,7 @@ async def test_the_result_may_precede_parameters_that_are_passed_by_keyword(clus
     assert [BOOKING, "an argument"] == received
 
 
-def test_a_result_parameter_that_would_not_receive_the_result_is_reported_where_it_is_declared(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_result_parameter_that_would_not_receive_the_result_is_refused_where_it_is_declared() -> None:
     coordinator = Coordinator(service="shop")
 
     @coordinator.action
@@ -109,10 +109,8 @@ def test_a_result_parameter_that_would_not_receive_the_result_is_reported_where_
 
     with pytest.raises(BadRequest, match="the cancel handler of book would receive the argument `count` as `result`"):
         book.cancel(lambda seat, result=None, count=2: None)
-    book_all.cancel(lambda seat, result=None: None)
-
-    [filled] = caplog.messages
-    assert "*args" in filled
+    with pytest.raises(BadRequest, match=r"the cancel handler of book_all would receive one of the action's \*args"):
+        book_all.cancel(lambda seat, result=None: None)
 
 
 @pytest.mark.parametrize(

@@ -32,8 +32,8 @@ def test_the_listeners_of_an_engine_and_a_session_can_be_listed() -> None:
     event.listen(session, "before_commit", listener)
 
     assert names == [name for name, found in internals.connection_listeners(engine).items() if listener in found]
-    assert listener in internals.before_commit_listeners(session)
-    assert listener not in internals.before_commit_listeners(Session())
+    assert listener in internals.session_listeners(session, "before_commit")
+    assert listener not in internals.session_listeners(Session(), "before_commit")
 
 
 @pytest.mark.parametrize(("mode", "expected"), [("ANSI_QUOTES", True), ("NO_BACKSLASH_ESCAPES", False)])

@@ -72,25 +72,34 @@ class Transactions(ActionCase):
         with self.assertRaises(NoTransaction):
             reserve("a")
 
-    def test_an_action_can_send_messages_and_use_savepoints_and_commit_hooks(self):
+    def test_an_action_can_use_savepoints_and_its_commit_hooks_run_after_the_global_commit(self):
         def work():
-            outbox.send("orders", 1)
             transaction.on_commit(lambda: Entry.objects.create(text="hook"))
             with suppress(DatabaseError), transaction.atomic():
+                transaction.on_commit(lambda: Entry.objects.create(text="discarded hook"))
                 connection.cursor().execute("SELECT * FROM missing")
 
-        hooks["try"] = work
+        hooks.update({"try": work, "confirm": lambda: outbox.send("orders", 1)})
         with coordinator.begin():
             reserve("a")
 
-        assert (["try a", "hook", "confirm a"], 1) == (entries(), len(outbox.pending()))
+        assert (["try a", "confirm a", "hook"], 1) == (entries(), len(outbox.pending()))
 
-    def test_a_try_whose_commit_hook_fails_is_compensated(self):
+    def test_neither_a_commit_hook_nor_a_message_of_a_try_survives_a_rollback(self):
+        hooks["try"] = lambda: transaction.on_commit(lambda: Entry.objects.create(text="hook"))
+        with self.assertRaisesMessage(BadRequest, "confirm handler"), coordinator.begin():
+            reserve("a")
+            hooks["try"] = lambda: outbox.send("orders", 1)
+            reserve("b")
+
+        assert (["try a", "cancel a"], []) == (entries(), outbox.pending())
+
+    def test_a_failing_commit_hook_is_logged_and_does_not_hide_the_commit(self):
         hooks["try"] = lambda: transaction.on_commit(lambda: connection.cursor().execute("SELECT * FROM missing"))
-        with self.assertRaises(DatabaseError), coordinator.begin():
+        with self.assertLogs("quorate", "ERROR"), coordinator.begin():
             reserve("a")
 
-        assert ["try a", "cancel a"] == entries()
+        assert ["try a", "confirm a"] == entries()
 
     def test_a_try_that_django_rolls_back_silently_fails(self):
         hooks["try"] = lambda: transaction.set_rollback(True)

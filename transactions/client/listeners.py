@@ -1,0 +1,52 @@
+"""Calls the application's commit and rollback listeners once a transaction has its outcome.
+
+Invariant: a commit listener runs only after the global commit, and only if the scope in which it was added has not failed.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+
+from quorate.backoff import Backoff
+from quorate.errors import QuorateError
+from quorate.interruptions import is_interruption
+from quorate.logs import application_logger
+from quorate.transactions.client.current import detached
+from quorate.transactions.client.life_cycle import LifeCycle, Status
+from quorate.transactions.log import CALL_TIMEOUT_S
+
+BACKOFF_S = Backoff(0.01, 1.0)
+"""The delays between the queries of a service that waits for its branches to be finished."""
+
+
+async def call_listeners(life: LifeCycle) -> None:
+    """Calls the listeners of the decision. If the decision is in doubt, none are called."""
+    on_commit, on_rollback = life.commit_listeners, life.rollback_listeners
+    life.commit_listeners, life.rollback_listeners = [], []
+    with detached():
+        for listener in {Status.COMMITTED: on_commit, Status.ROLLED_BACK: on_rollback, Status.ABANDONED: on_rollback}.get(life.status, ()):
+            await call_listener(listener)
+
+
+async def call_listener(listener: Callable[[], Awaitable[object]]) -> None:
+    """Logs the listener's error instead of raising it, because a caller would take it for a failed commit and repeat the work."""
+    try:
+        await listener()
+    except Exception as error:
+        if is_interruption(error):
+            raise
+        application_logger().error("a commit or rollback listener has failed", exc_info=error)
+
+
+async def call_listeners_when_finished(life: LifeCycle, branch_ids: Collection[str]) -> None:
+    """Waits in a joined service until its branches have followed the decision, so that the listeners can read the result."""
+    pause_s = BACKOFF_S.first
+    while life.status is Status.VOTED:
+        with suppress(QuorateError):
+            record = await life.log.show(life.gid, timeout=CALL_TIMEOUT_S)
+            if record is None or not any(branch.id in branch_ids for branch in record.open_branches):
+                await life.wait_for_decision()
+                break
+        await asyncio.sleep(pause_s)
+        pause_s = BACKOFF_S.after(pause_s)
+    await call_listeners(life)
