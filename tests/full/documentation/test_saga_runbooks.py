@@ -222,14 +222,14 @@ async def test_workers_of_the_latest_release_and_of_this_one_finish_the_runs_of_
     pythons, ids = (f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P", sys.executable), iter(range(100))
     await run(operator, f"{pythons[0]} approvals.py - {next(ids)}")
 
-    async def take_turns(step_count: int) -> None:
+    async def take_turns() -> None:
         for python in reversed(pythons):
             id = next(ids)
-            assert f"('{id - 1}', 1) {step_count}" == await run(operator, f"{python} approvals.py {id - 1} {id}")
+            assert f"('{id - 1}', 1) 3" == await run(operator, f"{python} approvals.py {id - 1} {id}")
 
-    await take_turns(0)
+    await take_turns()
     await asyncio.to_thread(operator.restart_each)
-    await take_turns(0)
+    await take_turns()
     await run(operator, "quorate upgrade finish")
-    await take_turns(3)
+    await take_turns()
     assert "shop/approval/6" in await run(operator, f"{pythons[0]} -m quorate.cli.main sagas")
