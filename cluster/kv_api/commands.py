@@ -9,7 +9,7 @@ Ranges are half-open: [start, end). An empty `end` means no upper bound, so ("",
 
 from collections.abc import Callable, Iterable
 from enum import IntEnum
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, get_args
 
 from msgpack import Packer
 
@@ -18,7 +18,7 @@ from quorate.cluster.kv_api.codes import GET, PUT
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
 from quorate.errors import BadRequest
-from quorate.inputs.arguments import check_flags, require
+from quorate.inputs.arguments import check_choice, check_flags, require
 
 Operation = tuple[object, ...]
 """A command or query, consisting of an operation code and arguments. It is opaque except to `encode` and the state machine."""
@@ -245,11 +245,9 @@ def range(
     return Extended((codes.RANGE, *arguments)) if revision else (codes.RANGE, *arguments)
 
 
-def _sort_target(sort_by: object) -> int:
-    for target in SortTarget:
-        if sort_by == target.name.lower():
-            return int(target)
-    raise BadRequest(f"sort_by must be one of {', '.join(target.name.lower() for target in SortTarget)}, got {sort_by!r:.40}")
+def _sort_target(sort_by: SortKey) -> int:
+    check_choice(sort_by, "sort_by", get_args(SortKey))
+    return int(SortTarget[sort_by.upper()])
 
 
 def compare_and_swap(key: Text, expected: Text | int | None, value: Text | None, *, lease: int = 0) -> Operation:

@@ -13,7 +13,6 @@ from types import UnionType
 from typing import get_args
 
 from quorate.errors import BadRequest
-from quorate.logs import warn_once
 
 PLACEHOLDER = re.compile(r"\{[A-Za-z_][\w.]*\}")
 
@@ -86,9 +85,3 @@ def check_text(value: object, argument: str, length_max: int) -> None:
         raise BadRequest(f"{argument} must be a string, got {value!r:.80}")
     if not 0 < len(value) <= length_max:
         raise BadRequest(f"{argument} must be 1 to {length_max} characters long, got {len(value)}")
-
-
-def advise(is_sound: bool, advice: str, value: object) -> None:
-    """Logs a warning unless the value is sound. `advice` must not contain the value, because each text is logged once."""
-    if not is_sound:
-        warn_once(advice, got=f"{value!r:.80}")

@@ -19,7 +19,7 @@ from quorate.cluster.client import Client, Subscription
 from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
 from quorate.enclosing import admit_write, must_be_awaited
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
-from quorate.inputs.arguments import advise, check_number, check_text, require
+from quorate.inputs.arguments import check_integer, check_number, check_text, require
 from quorate.logs import application_logger
 from quorate.protocols.shared.sessions import Status
 from quorate.tasks import BackgroundTasks, cancel_all, wait_until_done
@@ -169,9 +169,7 @@ class TopicMessage(RenamedMembers):
         """
         require(isinstance(reason, str), "reason", "a string, such as str(error)", reason)
         if delay is not None:
-            check_number(delay, "delay")
-        if delay is not None and not delay <= DELAY_S_MAX:
-            raise BadRequest(f"delay must be at most {DELAY_S_MAX:.0f} seconds, got {delay!r}")
+            check_number(delay, "delay", maximum=DELAY_S_MAX)
         delay_ms = -1 if delay is None else int(max(0, delay) * 1000)
         reason = storable(reason, REASON_LENGTH_MAX)
         self._span.set("quorate.message.failure", reason)
@@ -454,10 +452,8 @@ class Topics:
         """Consumes a topic. `claim` is called with the topic and the group before each subscription, and can refuse it."""
         check_text(topic, "topic", NAME_LENGTH_MAX)
         check_text(group, "group", NAME_LENGTH_MAX)
-        require(isinstance(window, int), "window", "an integer", window)
-        advise(window > 0, "window should be at least 1; the consumer holds one message at a time", window)
-        check_number(lease, "lease")
-        advise(lease > 0, "lease should be positive; otherwise each message fails as soon as it is delivered", lease)
+        check_integer(window, "window", minimum=1)
+        check_number(lease, "lease", above=0)
         consumer = ConsumerLoop(self, topic, group, next(self._numbers), lease)
         messages = self._consume(consumer, window, claim)
         # After a `break` or an exception, asyncio closes the generator in another task, but this callback runs in the consumer's task.

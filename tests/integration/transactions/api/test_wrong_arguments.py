@@ -1,4 +1,4 @@
-"""A wrong value for any public argument of either API is refused where it is given, or logged if it used to be accepted."""
+"""A wrong value for any public argument of either API is refused where it is given."""
 
 import asyncio
 import inspect
@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from math import inf, nan
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 
-from quorate import BadRequest, logs, transactions
+from quorate import BadRequest, transactions
 from quorate.sync import transactions as sync
 from quorate.sync.bridge.calls import shared_channel
 from quorate.sync.transactions.transaction import transaction_block
@@ -18,13 +18,6 @@ from quorate.transactions import Outcome
 from quorate.transactions.actions.actions import SagaStep
 from tests.support.transactions.services import Stop
 from tests.support.waiting import wait_until
-
-
-class Logged(NamedTuple):
-    """A value that is accepted with a warning. All other wrong values raise BadRequest."""
-
-    value: object
-
 
 GID, URL = "0" * 32, "sqlite+aiosqlite:///shop.db"
 NAME, KEY, BOUND = ("a", None, 7, "", ["a"], "a" * 300), ("a", None, 7, ""), ("", None, 7)
@@ -74,7 +67,7 @@ RUNNING: dict[str, dict[str, tuple]] = {
         "idempotency_key": (None, "", 0),
     },
     "Coordinator.join": {"header": (GID, None, GID.encode(), "", f"{GID}; left=nan")},
-    "Coordinator.messages": {"topic": NAME, "group": NAME, "window": (1, nan, "1", Logged(0)), "lease": (60, nan, "1", None, Logged(-1))},
+    "Coordinator.messages": {"topic": NAME, "group": NAME, "window": (1, nan, "1", 0), "lease": (60, nan, "1", None, -1)},
     "Coordinator.outcome": {"gid": (GID, None, "7"), "timeout": (30, nan, -1, "1")},
     "Coordinator.status": {"gid": (GID, None, "7"), "timeout": (30, nan, -1, "1")},
     "Coordinator.send": SEND,
@@ -159,11 +152,7 @@ def calls(tables: dict[str, dict[str, tuple]]) -> Iterator[tuple[str, dict[str, 
         yield label, valid, "accepted"
         for name, (_, *wrong) in table.items():
             for value in wrong:
-                yield (
-                    (label, {**valid, name: value.value}, "logged")
-                    if isinstance(value, Logged)
-                    else (label, {**valid, name: value}, "refused")
-                )
+                yield label, {**valid, name: value}, "refused"
 
 
 def completed(result: Any) -> Any:
@@ -188,17 +177,16 @@ def entered(manager: Any) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("api", [transactions, sync], ids=["asyncio", "sync"])
-def test_each_wrong_value_is_refused_or_logged(api: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_wrong_value_is_refused(api: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     surprises = []
 
     def check(label: str, given: dict[str, Any], expected: str, **objects: object) -> None:
         owner, _, member = label.rpartition(".")
         given = {name: objects[name.title()] if value == f"the {name}" else value for name, value in given.items()}
-        monkeypatch.setattr(logs, "_warned", warned := set())
         try:
             completed(getattr(objects[owner] if owner else api, member)(**given))
-            reaction = "logged" if warned else "accepted"
+            reaction = "accepted"
         except Exception as error:
             reaction = "refused" if isinstance(error, BadRequest) else repr(error)
         if reaction != expected:
