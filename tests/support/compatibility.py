@@ -34,9 +34,9 @@ REEXPORTING_MODULES = ("quorate.django", "quorate.sync", "quorate.sync.transacti
 _members = cache(public_members)
 
 
-def listed_names() -> list[str]:
+def listed_names(*, without_pages: Iterable[str] = ()) -> list[str]:
     """Returns the qualified names that the API reference lists."""
-    pages = sorted((ROOT / "docs/reference/api").glob("*.md"))
+    pages = sorted(page for page in (ROOT / "docs/reference/api").glob("*.md") if page.stem not in without_pages)
     return [name for page in pages for name in re.findall(r"^- `(quorate[\w.]+)`$", page.read_text("utf-8"), re.MULTILINE)]
 
 
