@@ -6,7 +6,7 @@ Invariant: a lock is released when neither a grant nor a `RetainedLocks` needs i
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -74,9 +74,8 @@ class HeldLock:
             locks.wake_next(self.key)
 
     async def release_if_unused(self) -> None:
-        if self.is_in_use or self.retained_by:
-            return
-        await self._on_own_loop(self.hold.release)
+        if not self.is_in_use and not self.retained_by:
+            await self._on_own_loop(self.hold.release)
 
     async def give_up(self) -> None:
         """Releases an unused lock although it is retained."""
@@ -88,15 +87,12 @@ class HeldLock:
         found = await self._on_own_loop(partial(self.backend.contenders, self.wanted.kind, self.wanted.name)) or ()
         return len(found) > self.wanted.permits and not all(each.is_shared for each in found)
 
-    async def _on_own_loop[T](self, call: Callable[[], Awaitable[T]]) -> T | None:
+    async def _on_own_loop[T](self, call: Callable[[], Coroutine[object, object, T]]) -> T | None:
         """Makes a call on the lock's event loop, unless that has stopped. A thread of an asyncio transaction uses another loop."""
-
-        async def run() -> T:
-            return await call()
 
         if self.loop is asyncio.get_running_loop():
             return await call()
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(run(), self.loop)) if self.loop.is_running() else None
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(), self.loop)) if self.loop.is_running() else None
 
 
 class RetainedLocks:

@@ -11,6 +11,7 @@ from quorate.cluster.kv_api.results import KeyChanged
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
+from quorate.transactions import detached
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.client.current import current
 from quorate.transactions.client.keys import GroupKeys
@@ -83,7 +84,8 @@ def test_a_block_sees_its_own_writes_and_has_repeatable_reads(program: Program) 
         with pytest.raises(RolledBack) as error:
             async with program.tx.begin():
                 assert "old" == (await program.orders.get("own/0")).text
-                await plain.put("own/0", "changed by others")
+                with detached():
+                    await plain.put("own/0", "changed by others")
                 assert "old" == (await program.orders.get("own/0")).text, "as before"
                 await program.orders.put("own/0", "mine")
                 assert "mine" == (await program.orders.get("own/0")).text
@@ -130,7 +132,8 @@ def test_a_phantom_key_in_a_read_range_fails_the_commit(program: Program) -> Non
                 async with deal:
                     found = await program.orders.range(prefix="phantom/", limit=1)
                     await program.orders.put(f"phantom/{len(found.items)}", "")
-                    await program.client.group("g1").put(added, "")
+                    with detached():
+                        await program.client.group("g1").put(added, "")
             except RolledBack:
                 pass
             outcomes.append(deal.outcome)

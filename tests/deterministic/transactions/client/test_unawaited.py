@@ -32,10 +32,10 @@ CALLS = {
 async def test_a_transaction_with_a_call_that_never_ran_does_not_commit(shop, is_joined):
     async def work():
         await shop.keys.put("shipped", "yes")
-        shop.calls.append(call(shop, tx))
+        shop.calls.append(CALLS[name](shop, tx))
 
     async with shop.coordinator:
-        for name, call in CALLS.items():
+        for name in CALLS:
             with pytest.raises((RolledBack, Closed), match="voted no" if is_joined else f"{name} was called but never ran"):
                 async with shop.begin() as tx:
                     await (shop.call(tx, work) if is_joined else work())

@@ -59,7 +59,7 @@ async def test_a_statement_without_await_prevents_the_commit(ledger, way, has_se
         session.execute(text("UPDATE account SET balance = balance + 10 WHERE id = 2"))
 
     async with ledger.application(way, **{"sessionmaker": async_sessionmaker()} if has_sessionmaker else {}) as application:
-        with pytest.raises((BadRequest, RolledBack), match="AsyncSession.execute was called but never ran"):
+        with pytest.raises((BadRequest, RolledBack), match=r"AsyncSession\.execute was called but never ran"):
             await application.commit(work)
 
     assert 100 == await ledger.balance()

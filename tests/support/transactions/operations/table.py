@@ -239,7 +239,8 @@ ROWS = [
     Row(
         "Election.campaign, LeaderTerm.proclaim release",
         "is independent",
-        "for _ in range(2):\n    term = await q.Election(n, on=client).campaign()\n    await term.proclaim('here')\n    await term.release()",
+        "for _ in range(2):\n    term = await q.Election(n, on=client).campaign()\n"
+        "    await term.proclaim('here')\n    await term.release()",
     ),
     Row(
         "Registration.__aenter__, ServiceClient.instances",
@@ -249,7 +250,8 @@ ROWS = [
     Row(
         "DistributedRateLimiter.__aenter__ __call__ allow require take wait",
         "is independent",
-        "for mode in 'quota', 'strict':\n    limiter = q.DistributedRateLimiter(n + mode, rate='100/s', on=client, mode=mode, fallback=False)\n"
+        "for mode in 'quota', 'strict':\n"
+        "    limiter = q.DistributedRateLimiter(n + mode, rate='100/s', on=client, mode=mode, fallback=False)\n"
         "    await limiter.require()\n    await limiter.take()\n    await limiter.allow()\n    await limiter(nothing)()",
     ),
     Row("CircuitBreaker.__aenter__ __enter__ __call__", "is independent", "await q.CircuitBreaker()(nothing)()"),
@@ -269,7 +271,8 @@ NOT_CALLED = {
         "identity leadership ask call notify subscribe, Subscription, Publisher, Kafka, RabbitMQ, JetStream, RedisStreams"
     ),
     "It changes nothing outside the process.": (
-        "Credentials, Event, Grant.loss, LeaderTerm.loss, Subject, value, version, create_revision, mod_revision, lease_of, exists, absent, "
+        "Credentials, Event, Grant.loss, LeaderTerm.loss, OutboxMessage, Subject, "
+        "value, version, create_revision, mod_revision, lease_of, exists, absent, "
         "compare, get, range, put, delete, delete_range, nested, to_bytes, bounds, Balancer, BalancerPick, HashRing, Ketama, Maglev, "
         "Rendezvous, jump_hash, RateLimiter, DistributedRateLimiter.events, client_host, django.client_host, Guard, "
         "CircuitBreaker.call events switch, CircuitBreakerCall, retry, Retry, RetryBudget, Bulkhead, ConcurrencyLimiter, RequestBlock, "

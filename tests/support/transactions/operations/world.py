@@ -275,7 +275,9 @@ def observe_django(folder: Path, url: str, endpoints: str, cases: list[tuple[Row
 
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": folder / "django.db"}
     settings.configure(
-        INSTALLED_APPS=["quorate.django"], DATABASES={"default": database}, QUORATE={"ENDPOINTS": endpoints, "SERVICE": "shop"}
+        INSTALLED_APPS=["quorate.django"],
+        DATABASES={"default": database},
+        QUORATE={"ENDPOINTS": endpoints, "SERVICE": "shop", "DATABASES": {"default": {"NAME": "site"}}},
     )
     django.setup()
     call_command("migrate", verbosity=0)
