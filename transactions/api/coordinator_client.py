@@ -518,11 +518,12 @@ class Coordinator:
             topic: The name of the topic.
             body: The message body, made of strings, numbers, bytes, lists and dictionaries. It can take up to 256 KiB when encoded.
             key: The ordering key. Messages with the same key are consumed one at a time, in order.
-            id: The deduplication id. The message is dropped if the topic has received the same id within the last hour. By default a unique
-                id is generated.
+            id: The deduplication id. The message is dropped if the topic has received the same id, key and body within the last hour. By
+                default a unique id is generated.
 
         Raises:
-            BadRequest: If the body is too large or cannot be encoded, or the topics have reached their memory limit.
+            BadRequest: If the body is too large or cannot be encoded, a different message has the id, or the topics have reached their
+                memory limit.
             Closed: If the calling task was created in a transaction that has been rolled back. See `detached`.
             Uncertain: If the message may have been published. A retry is safe if both calls pass the same `id`.
         """

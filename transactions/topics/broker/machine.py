@@ -19,6 +19,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from dataclasses import replace
 from itertools import islice
 from typing import Protocol
+from zlib import crc32
 
 from msgpack import Packer, packb, unpackb
 
@@ -61,10 +62,13 @@ from quorate.transactions.topics.records import (
     NewMessage,
     TopicState,
     gid_of,
+    split_trace,
 )
 
 CLOCK_VERSION = 1
 """The version of the log that introduced its clock (coordinator/log_clock.py). That version added no operation."""
+CHECKSUM_VERSION = 2
+"""The version from which a message is a duplicate only if its key and body match as well as its id."""
 BYTES_MAX = 256 << 20
 """The memory limit for all topics on each node. It covers published messages, held messages and dead letters."""
 HELD_MAX = 100_000
@@ -78,7 +82,7 @@ can last.
 TOPICS_MAX, GROUPS_MAX = 1_000, 100
 """The maximum number of topics, and of consumer groups per topic."""
 ID_RETENTION_MS, IDS_MAX = 3_600_000, 200_000
-"""How long message ids are retained for deduplication, and the maximum number of retained ids. At that limit, the ids take about 40 MB."""
+"""How long message ids are retained for deduplication, and the maximum number of retained ids. At that limit, the ids take about 60 MB."""
 TRIMMED_MAX = 4
 """The maximum number of old messages that are evicted when one new message is published. This shrinks a topic gradually, without a long
 pause.
@@ -116,7 +120,7 @@ class TopicsMachine(ExtendedMachine):
     """The state machine that stores the topics, and the messages that are held back until their transactions are decided."""
 
     state_hash_version = 1
-    newest_version = CLOCK_VERSION
+    newest_version = CHECKSUM_VERSION
     earlier_versions: Mapping[int, int] = {4: CLOCK_VERSION, 5: CLOCK_VERSION, 6: CLOCK_VERSION}
     version: int | None = None
 
@@ -128,6 +132,8 @@ class TopicsMachine(ExtendedMachine):
         """The outcomes of the transactions whose messages were published or dropped."""
         self.ids: dict[tuple[str, str], int] = {}
         """The publication time of each recent message, by topic and message id. It is a steady time if the log has a clock."""
+        self.checksums: dict[tuple[str, str], int] = {}
+        """The checksum of each of those messages, unless it was published before `CHECKSUM_VERSION`."""
         self.bytes = 0
         self.listener: Listener | None = None
         """The listener, which is set only on the leader."""
@@ -320,11 +326,16 @@ class TopicsMachine(ExtendedMachine):
     def _publish(self, now_ms: int, messages: Iterable[NewMessage]) -> None:
         """Makes messages visible. They have already been validated, so this cannot fail."""
         at_ms, id_count = self.outcomes.clock.steady_ms or now_ms, len(self.ids)
-        for name, id, key, body in messages:
-            if self._is_duplicate(name, id):
+        for message in messages:
+            name, id, key, body = message
+            known, checksum = (name, id), self._checksum(message)
+            # Two undecided transactions can hold different messages with one id. It is too late to refuse the second.
+            if self._is_recent(known) and self.checksums.get(known, checksum) == checksum:
                 continue
-            self.ids.pop((name, id), None)  # An id that has expired moves to the end.
-            self.ids[name, id] = at_ms
+            self.ids.pop(known, None)  # An id that has expired moves to the end.
+            self.ids[known] = at_ms
+            if checksum is not None:
+                self.checksums[known] = checksum
             topic = self.topics.get(name)
             if topic is None:
                 topic = self.topics[name] = Topic(name)
@@ -337,8 +348,28 @@ class TopicsMachine(ExtendedMachine):
                 self.listener.on_published(topic)
         self._forget_ids(at_ms, 2 if self.version == 0 else max(2, len(self.ids) - id_count + 1))
 
-    def _is_duplicate(self, topic: str, id: str) -> bool:
-        published_ms = self.ids.get((topic, id))
+    def _checksum(self, message: NewMessage) -> int | None:
+        if self.version is not None and self.version < CHECKSUM_VERSION:
+            return None
+        return crc32(split_trace(message.body)[1], crc32(message.key.encode()))
+
+    def _check_repeats(self, messages: Iterable[NewMessage]) -> None:
+        """Refuses a message that has the id of a different one, for whose repeat it would be taken."""
+        firsts: dict[tuple[str, str], NewMessage] = {}
+        for message in messages:
+            known = message.topic, message.id
+            first = firsts.setdefault(known, message)
+            earlier = self.checksums.get(known) if self._is_recent(known) else None
+            if earlier is None and first is not message:
+                earlier = self._checksum(first)
+            if earlier is not None and earlier != self._checksum(message):
+                raise Refusal(
+                    f"topic {message.topic} has already received a different message with the id {message.id!r}; give each message its own "
+                    "id, and repeat a message with the same key and body"
+                )
+
+    def _is_recent(self, known: tuple[str, str]) -> bool:
+        published_ms = self.ids.get(known)
         return published_ms is not None and published_ms > self.outcomes.clock.steady_ms - ID_RETENTION_MS
 
     def _forget_ids(self, now_ms: int, count_max: int) -> None:
@@ -350,6 +381,7 @@ class TopicsMachine(ExtendedMachine):
             expired.append(known)
         for known in expired:
             del self.ids[known]
+            self.checksums.pop(known, None)
 
     # Consuming
 
@@ -470,6 +502,7 @@ class TopicsMachine(ExtendedMachine):
                 )
             messages.append(message)
             size += cost(message)
+        self._check_repeats(messages)
         if self.bytes + size > BYTES_MAX:
             raise Refusal(self._full({message.topic for message in messages}))
         if len(self.topics) + len(messages) > TOPICS_MAX:
@@ -533,11 +566,12 @@ class TopicsMachine(ExtendedMachine):
     # Snapshots
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
-        return snapshot.Snapshot(self.topics, self.held, self.outcomes, self.ids).freeze()
+        return snapshot.Snapshot(self.topics, self.held, self.outcomes, self.ids, self.checksums).freeze()
 
     def restore(self, chunks: Iterable[bytes]) -> Generator[None]:
         read, self.bytes = yield from snapshot.decode(chunks)
         self.topics, self.held, self.outcomes, self.ids = read.topics, read.held, read.outcomes, read.ids
+        self.checksums = read.checksums
 
 
 def _waiting(held: HeldMessages) -> HeldSummary:

@@ -13,8 +13,8 @@ from quorate.transactions.topics.records import FailedMessage, HeldMessages, Mes
 
 SLICE_ITEMS, SLICE_BYTES = 500, 65_536
 """The maximum number of rows in one slice of a snapshot, and the approximate maximum size of a slice in bytes."""
-SNAPSHOT_VERSION = 2
-"""The latest snapshot format. Format 1, which older releases read, is written until the log has a clock."""
+SNAPSHOT_VERSION = 3
+"""The latest snapshot format. For older releases, format 1 is written until the log has a clock, and 2 until an id has a checksum."""
 
 
 class Header(NamedTuple):
@@ -62,20 +62,23 @@ class Snapshot(NamedTuple):
     held: dict[str, HeldMessages]
     outcomes: Outcomes
     ids: dict[tuple[str, str], int]
+    checksums: dict[tuple[str, str], int]
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
         """Copies the state, and returns the function that encodes the copy."""
         topics = list(map(_freeze_topic, self.topics.values()))
         held, outcomes, ids = self.held.copy(), self.outcomes.copy(), self.ids.copy()
+        checksums = self.checksums.copy()
 
         def encode() -> Iterator[bytes]:
-            header = Header(SNAPSHOT_VERSION, len(topics), len(held), outcomes.forgotten_ms, len(outcomes), len(ids), outcomes.clock_row)
+            version = SNAPSHOT_VERSION if checksums else 2
+            header = Header(version, len(topics), len(held), outcomes.forgotten_ms, len(outcomes), len(ids), outcomes.clock_row)
             yield packb(header if header.clock_row else header._replace(version=1)[:-1])
             for encode_topic in topics:
                 yield from encode_topic()
             yield from _sliced(held.values())
             yield from outcomes.encode(SLICE_ITEMS)
-            yield from _sliced((*known, published_ms) for known, published_ms in ids.items())
+            yield from _sliced((*known, at_ms, checksums[known]) if known in checksums else (*known, at_ms) for known, at_ms in ids.items())
 
         return encode
 
@@ -106,7 +109,7 @@ def decode(chunks: Iterable[bytes]) -> Generator[None, None, tuple[Snapshot, int
     """Reads a snapshot incrementally. Returns a pair: the `Snapshot`, and the number of bytes of memory that its messages use."""
     stream = snapshot_values(chunks, "topics")
     header = Header(*next(stream))
-    if header.version not in (1, SNAPSHOT_VERSION):
+    if header.version not in range(1, SNAPSHOT_VERSION + 1):
         raise ValueError(f"cannot read a topics snapshot in format {header.version}; this release reads formats up to {SNAPSHOT_VERSION}")
     topics, held, size = {}, {}, 0
     for _ in range(header.topic_count):
@@ -132,8 +135,12 @@ def decode(chunks: Iterable[bytes]) -> Generator[None, None, tuple[Snapshot, int
     while len(outcomes) < header.outcome_count:
         outcomes.extend(next(stream))
         yield
-    ids = {(name, id): published_ms for name, id, published_ms in (yield from _rows(stream, header.id_count))}
-    return Snapshot(topics, held, outcomes, ids), size
+    ids, checksums = {}, {}
+    for name, id, published_ms, *checksum in (yield from _rows(stream, header.id_count)):
+        ids[known := (name, id)] = published_ms
+        if checksum:
+            checksums[known] = checksum[0]
+    return Snapshot(topics, held, outcomes, ids, checksums), size
 
 
 def _sliced(rows: Iterable[object]) -> Iterator[bytes]:

@@ -29,7 +29,7 @@ RULES = {
     "is an action": (KEPT, UNDONE, UNDONE, UNDONE, REFUSED, UNDONE, UNDONE),
     "acknowledges": (KEPT, UNDONE, UNDONE, UNDONE, KEPT, REFUSED, REFUSED),
     "writes at once": (REFUSED, REFUSED, REFUSED, KEPT, KEPT, REFUSED, REFUSED),
-    "commands a run": (REFUSED, REFUSED, REFUSED, REFUSED, KEPT, REFUSED, REFUSED),
+    "must not outlast a rollback": (REFUSED, REFUSED, REFUSED, REFUSED, KEPT, REFUSED, REFUSED),
     "locks": (HELD, HELD, HELD, RELEASED, RELEASED, REFUSED, HELD),
     "is independent": (WORKS,) * len(Context),
 }
@@ -159,10 +159,16 @@ ROWS = [
         DJANGO_COUNT,
         is_django=True,
     ),
-    Row("django.is_first_delivery", "writes at once", "is_first_in_django(n)", "not is_first_in_django(n)", is_django=True),
-    Row("Saga.start", "commands a run", "await waiting.start(n)", "await is_started(n)"),
-    Row("SagaRun.signal", "commands a run", "await run.signal('other')", "await is_signalled(run)", WAITING_RUN),
-    Row("SagaRun.cancel", "commands a run", "await run.cancel()", "(await run.status()).reason == 'it was cancelled'", WAITING_RUN),
+    Row("django.is_first_delivery", "must not outlast a rollback", "is_first_in_django(n)", "not is_first_in_django(n)", is_django=True),
+    Row("Saga.start", "must not outlast a rollback", "await waiting.start(n)", "await is_started(n)"),
+    Row("SagaRun.signal", "must not outlast a rollback", "await run.signal('other')", "await is_signalled(run)", WAITING_RUN),
+    Row(
+        "SagaRun.cancel",
+        "must not outlast a rollback",
+        "await run.cancel()",
+        "(await run.status()).reason == 'it was cancelled'",
+        WAITING_RUN,
+    ),
     # Locks
     Row("Lock.__aenter__, BaseLock.__aenter__", "locks", "async with q.Lock(n, on=client):\n    pass"),
     Row("Lock.__call__, BaseLock.__call__", "locks", "await q.Lock(n, on=client)(nothing)()"),
@@ -254,7 +260,7 @@ ROWS = [
         "    limiter = q.DistributedRateLimiter(n + mode, rate='100/s', on=client, mode=mode, fallback=False)\n"
         "    await limiter.require()\n    await limiter.take()\n    await limiter.allow()\n    await limiter(nothing)()",
     ),
-    Row("CircuitBreaker.__aenter__ __enter__ __call__", "is independent", "await q.CircuitBreaker()(nothing)()"),
+    Row("CircuitBreaker.__aenter__ __call__", "is independent", "await q.CircuitBreaker()(nothing)()"),
     Row("detached", "is independent", "with transactions.detached():\n    await client.put(n, 'new')"),
     Row("allow_writes", "is independent", "with transactions.allow_writes():\n    await client.put(n, 'new')"),
 ]

@@ -274,10 +274,11 @@ def observe_django(folder: Path, url: str, endpoints: str, cases: list[tuple[Row
     from quorate.sync import transactions
 
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": folder / "django.db"}
+    options = {"ENDPOINTS": endpoints, "SERVICE": "shop", "DATABASES": {"default": {"NAME": "site"}}}
     settings.configure(
         INSTALLED_APPS=["quorate.django"],
         DATABASES={"default": database},
-        QUORATE={"ENDPOINTS": endpoints, "SERVICE": "shop", "DATABASES": {"default": {"NAME": "site"}}},
+        QUORATE=options,
     )
     django.setup()
     call_command("migrate", verbosity=0)
