@@ -3,6 +3,7 @@
 import pytest
 from msgpack import packb, unpackb
 
+from quorate.steps import run_at_once
 from quorate.transactions.topics.broker.machine import CLOCK_VERSION, ID_RETENTION_MS
 from quorate.transactions.topics.operations import Decide, Hold, Publish, Send
 from quorate.transactions.topics.records import with_trace
@@ -17,7 +18,7 @@ def bodies(log):
 
 def restarted(log):
     other = Log()
-    other.machine.restore(log.machine.freeze()())
+    run_at_once(other.machine.restore(log.machine.freeze()()))
     return other
 
 
