@@ -51,6 +51,7 @@ if role == "finish":
     coordinator.finish_branches_in("at", at_url)
 else:
     databases = [coordinator.database("xa", xa_url, mode="xa"), coordinator.database("at", at_url, mode="at")]
+    WRITTEN = databases[1:] if role == "begin" else databases  # Only one request of a service can write to its XA database.
     reserve = coordinator.database("tcc", tcc_url, mode="local").action(adding(1))
     reserve.confirm(adding(10))
     reserve.cancel(adding(-1))
@@ -64,7 +65,7 @@ else:
 
 
 def work() -> None:
-    for database in databases:
+    for database in WRITTEN:
         with database.session() as session:
             session.execute(ADD, {"amount": 1, "id": ACCOUNT})
     reserve(ACCOUNT)
@@ -86,7 +87,7 @@ def main() -> None:
 
 
 async def async_work() -> None:
-    for database in databases:
+    for database in WRITTEN:
         async with database.session() as session:
             await session.execute(ADD, {"amount": 1, "id": ACCOUNT})
     await reserve(ACCOUNT)

@@ -84,7 +84,7 @@ def test_both_apis_share_a_transaction_and_finish_the_branches_of_the_other(
     caller.stdin.write(f"{vote}{ending}\n")
 
     if ending == "commit":
-        expected = [[101, 101], [101, 101], [111, 111]], ["book 0", "book 1", "confirm 0", "confirm 1"]
+        expected = [[101, 100], [101, 101], [111, 111]], ["book 0", "book 1", "confirm 0", "confirm 1"]
     else:
         expected = [[100, 100]] * 3, ["book 0", "book 1", "cancel 0", "cancel 1"]
     wait_until(lambda: services.state() == expected and services.stores[0].is_unlocked(), "every branch is finished")
