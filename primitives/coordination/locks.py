@@ -45,10 +45,6 @@ class Grant:
 
     _span = tracing.NO_SPAN
     _backend: Backend | None = None
-    _lock: HeldLock | None = None
-    """The lock, if the grant has acquired it and has not re-entered it."""
-    _keepers: Sequence[LockKeeper] = ()
-    """The work in which the lock was acquired."""
     _inner_block_count = 0
     """The number of open blocks that have re-entered the lock. The last of them performs a release that is due."""
     _is_release_due = False
@@ -65,6 +61,10 @@ class Grant:
         self.is_released = False
         """True once `release` has been called and no block that has re-entered the lock is open."""
         self._on_released: list[Callable[[], None]] = []
+        self._lock: HeldLock | None = None
+        """The lock, if the grant has acquired it and has not re-entered it."""
+        self._keepers: Sequence[LockKeeper] = ()
+        """The work in which the lock was acquired."""
 
     def __repr__(self) -> str:
         return f"<Grant {self.wanted} token={self.hold.token}{' lost' if not self.hold.is_valid else ''}>"

@@ -39,7 +39,7 @@ def test_the_parameters_of_a_compensation_are_checked(kind, function):
     def misplaced_result(result: Decimal, first: Decimal) -> None:
         pass
 
-    action = kind(NOWHERE).action(function)
+    action = kind(NOWHERE, service="shop").action(function)
     with pytest.raises(quorate.BadRequest, match="as `result`"):
         action.cancel(misplaced_result)
     action.cancel(function)

@@ -14,7 +14,7 @@ from opentelemetry.trace import SpanKind
 
 from quorate import Client, tracing
 from quorate.sync import transactions as sync
-from quorate.transactions import Coordinator, DuplicateTransaction, RolledBack
+from quorate.transactions import Coordinator, DuplicateTransaction, RolledBack, detached
 from quorate.transactions.header import HEADER
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.topics.client import topics
@@ -84,7 +84,8 @@ async def test_a_failure_on_entry_or_on_exit_ends_the_span(cluster: Client, span
         with pytest.raises(RolledBack):
             async with coordinator.begin():
                 await keys.get("a")
-                await cluster.put("a", "changed")
+                with detached():
+                    await cluster.put("a", "changed")
 
     name = keys._resource.name
     assert {"transaction", "transaction!", f"transaction! > prepare {name}!", f"transaction! > rollback {name}"} == spans.paths()

@@ -285,7 +285,8 @@ def test_a_transaction_in_progress_finishes_and_a_new_one_is_refused() -> None:
         async with tx:
             async with tx.begin():
                 await reserve("first")
-                await fill(client)
+                with detached():
+                    await fill(client)
                 await reserve("second")
             with pytest.raises((Overloaded, RolledBack), match="storage quota"):
                 async with tx.begin():
@@ -312,7 +313,8 @@ def test_large_arguments_of_a_transaction_in_progress_are_bounded_by_the_reserve
             with pytest.raises(Overloaded, match="storage quota"):
                 async with tx.begin():
                     await reserve(b"first")
-                    await fill(client)
+                    with detached():
+                        await fill(client)
                     for _ in range(10):
                         await reserve(bytes(20_000))
                         count = len(done)
