@@ -20,6 +20,7 @@ from quorate.cluster.replica.snapshotting import ReplicaSnapshots
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
+from quorate.transactions import detached
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.encoding import stamped
 from quorate.transactions.errors import RolledBack
