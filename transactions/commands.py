@@ -36,7 +36,7 @@ class Command(IntEnum):
     SEND_SIGNAL = 21
     REPORT_RESULT = 22
     START_RUN_ONCE = 23
-    RELAY_SIGNAL = 24
+    SIGNAL_RUN_ONCE = 24
 
 
 BATCH_PREFIX = bytes((0x92, Command.BATCH))

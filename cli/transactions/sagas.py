@@ -114,13 +114,13 @@ def signal(
     - `quorate sagas signal shop/checkout/order-7 approved`
     - `quorate sagas signal shop/checkout/order-7 paid '{"receipt": "r-1"}'`
     """
-    from quorate.transactions.sagas.values import is_equal, signal_command
+    from quorate.transactions.sagas.values import send_signal, signal_command
 
     try:
         parsed = json.loads(value)
     except ValueError, RecursionError:
         raise UsageError(f"the value must be JSON, got {value!r:.100}; a string needs double quotes, as in '\"text\"'") from None
-    _with_log(invocation, lambda log: log.signal(signal_command(run, name, parsed, id), is_equal), run)
+    _with_log(invocation, lambda log: send_signal(log, signal_command(run, name, parsed, id)), run)
     invocation.report({"run": run, "signal": name}, f"run {run} has received the signal {name!r}")
 
 

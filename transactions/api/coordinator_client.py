@@ -42,7 +42,7 @@ from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog, check_tag
 from quorate.transactions.owners import check_service, scoped_key
 from quorate.transactions.records import GROUP
 from quorate.transactions.resources import check_name
-from quorate.transactions.sagas.api import DEFAULT_DURATION_S, RETENTION_S, Saga, SagaContext
+from quorate.transactions.sagas.api import DEFAULT_DURATION_S, Saga, SagaContext
 from quorate.transactions.sagas.registry import SagaRegistry
 from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 from quorate.transactions.topics.client.branch import TopicsResource
@@ -459,7 +459,7 @@ class Coordinator:
         *,
         version: int,
         timeout: float = DEFAULT_DURATION_S,
-        retention: float = RETENTION_S,
+        retention: float | None = None,
         concurrency: int | None = None,
     ) -> Callable[[Callable[Concatenate[SagaContext, P], Awaitable[T]]], Saga[P, T]]:
         """Declares a durable saga: a function that continues in another process after a crash or a deployment. Use it as a decorator.
@@ -473,7 +473,7 @@ class Coordinator:
             version: A positive integer. To change the sequence of calls, declare a new version, and keep the old one until its runs end.
             timeout: The time after which a run that has not committed is rolled back, in seconds. It is at most 366 days.
             retention: How long an ended run keeps its id, result, steps and signals, in seconds. It is between a minute and 30 days.
-                The default is a day, after which a repeated start is refused for 35 days. With any other value, the id is free afterwards.
+                None means a day, after which a repeated start is refused for 35 days. With a number, the id is free afterwards.
             concurrency: The maximum number of runs with this name that execute at once, in all processes. Waiting runs do not count.
 
         Returns:

@@ -129,8 +129,8 @@ class Decisions:
         return self.version is None or self.version >= CLOCK_VERSION
 
     @property
-    def keeps_all_keys(self) -> bool:
-        """True once the log has reached the version in which idempotency keys expire only by their age."""
+    def is_strict(self) -> bool:
+        """True once the log has reached `STRICT_VERSION`."""
         return self.version is None or self.version >= STRICT_VERSION
 
     def begin_anew(self, index: int) -> None:
@@ -212,7 +212,7 @@ class Decisions:
                 self._record_decision(now_ms, transaction, commit=False, reason=CALLER_GONE)
             elif transaction.deadline_ms <= now_ms or (expiry.worker == OVERDUE and self.has_clock):
                 self._record_decision(now_ms, transaction, commit=False, reason="its deadline has passed")
-        self.idempotency_keys.evict(self.outcomes.clock.steady_ms, EVICTED_KEYS_MAX, is_strict=self.keeps_all_keys)
+        self.idempotency_keys.evict(self.outcomes.clock.steady_ms, EVICTED_KEYS_MAX, is_strict=self.is_strict)
         return Done()
 
     # Before the decision
@@ -395,7 +395,7 @@ class Decisions:
         gid, state, is_resolved = transaction.gid, transaction.state, transaction.is_resolved
         is_mixed = is_resolved and transaction.is_mixed  # Only an operator can end a mixed transaction.
         self.idempotency_keys.on_ended(
-            gid, self.outcomes.clock.steady_ms, is_committed=state == COMMITTED, is_mixed=is_mixed, is_strict=self.keeps_all_keys
+            gid, self.outcomes.clock.steady_ms, is_committed=state == COMMITTED, is_mixed=is_mixed, is_strict=self.is_strict
         )
         self.outcomes.add(gid, state, now_ms, flags=RESOLVED_FLAG * is_resolved | MIXED_FLAG * is_mixed)
 

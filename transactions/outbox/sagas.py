@@ -27,9 +27,9 @@ from quorate.transactions.outbox.message import SIGNAL_TOPIC, START_TOPIC, Messa
 from quorate.transactions.outbox.store import ClaimedMessage, OutboxStore
 from quorate.transactions.records import pack
 from quorate.transactions.sagas.api import Saga, SagaRun
-from quorate.transactions.sagas.commands import RelaySignal, SendSignal, SignalRun, StartRun
+from quorate.transactions.sagas.commands import SendSignal, SignalRun, StartRun
 from quorate.transactions.sagas.log import SagaLog
-from quorate.transactions.sagas.values import decode, fingerprint, is_equal
+from quorate.transactions.sagas.values import decode, fingerprint, send_signal
 
 CONTENT_TYPE = "application/vnd.quorate.command"
 SagaCommand = StartRun | SignalRun | SendSignal
@@ -63,6 +63,8 @@ def start_message(saga: Saga[..., Any], id: str, args: Sequence[object], kwargs:
     """Validates a start. It has no ordering key, so no signal can hold it back."""
     require(isinstance(saga, Saga), "saga", "a saga that was declared with quorate.transactions.Coordinator.saga", saga)
     command = saga._start_command(id, args, kwargs)  # noqa: SLF001
+    # A relay may lack the saga's function. The relay of every release replaces the gid, so that field can carry the fingerprint.
+    command.gid = saga._fingerprint_by_name(command.key, args, kwargs).hex()  # noqa: SLF001
     with tracing.span(f"start {saga.name}", {"quorate.saga.run": command.key}) as span:
         command.trace = span.carried
     return SagaMessage(new_id(start_suffix(command.key)), START_TOPIC, pack(command.row), CONTENT_TYPE)
@@ -111,14 +113,12 @@ async def deliver(opened: OpenedLog, claimed: ClaimedMessage) -> None:
         raise Unavailable("the coordinator of this process is not running") from None
     try:
         if isinstance(command, StartRun):
+            digests = fingerprint(command.key, command.arguments) + bytes.fromhex(command.gid)
             command.gid = log.log.new_gid()
-            await log.start(command, fingerprint(command))
-        elif log.is_strict:
-            written_ms = log.log.now_ms() - round((asyncio.get_running_loop().time() - claimed.written_at) * 1000)
-            id = command.id if isinstance(command, SendSignal) else ""
-            await log.signal(RelaySignal(command.run, command.name, command.value, id, written_ms), is_equal)
+            await log.start(command, digests)
         else:
-            await log.signal(command, is_equal)
+            written_ms = log.log.now_ms() - round((asyncio.get_running_loop().time() - claimed.written_at) * 1000)
+            await send_signal(log, command, written_ms)
     except Closed, UnknownRun:
         raise
     except QuorateError as error:

@@ -3,13 +3,17 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cached_property, partial
+from inspect import Signature
 from typing import Any, Concatenate, NoReturn, cast, overload
 
 from quorate import tracing
 from quorate.enclosing import must_be_awaited
 from quorate.inputs.arguments import check_number, require
+from quorate.inputs.signatures import signature_of
 from quorate.transactions.actions.actions import CompensableAction
 from quorate.transactions.actions.functions import Function, as_function
+from quorate.transactions.actions.values import pack_value
 from quorate.transactions.errors import Mixed, RolledBack
 from quorate.transactions.log import TEXT_LENGTH_MAX, check_tag
 from quorate.transactions.records import COMMITTED, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
@@ -20,11 +24,10 @@ from quorate.transactions.sagas.records import DEFAULT_RETENTION_MS, DURATION_MS
 from quorate.transactions.sagas.registry import SagaRegistry
 from quorate.transactions.sagas.runner import Declaration
 from quorate.transactions.sagas.status import SagaStatus, status_of
-from quorate.transactions.sagas.values import decode, encode, is_equal, signal_command
+from quorate.transactions.sagas.values import decode, encode, fingerprint, send_signal, signal_command
 
 DEFAULT_DURATION_S = TIMEOUT_MS_MAX / 1000
 """The default timeout of a run and of a wait, and the longest retention, which is 30 days."""
-RETENTION_S = DEFAULT_RETENTION_MS / 1000
 
 
 def _seconds(argument: str, value: float, minimum: float = 0, maximum: float = DURATION_MS_MAX / 1000) -> float:
@@ -204,17 +207,17 @@ class SagaRun[T]:
         Args:
             name: The name of the signal, 1 to 100 characters.
             value: The value, which can take up to 64 KiB when encoded.
-            id: A text of 1 to 100 characters that identifies this signal, such as the ID of a webhook's event. A signal whose name and
-                `id` the run has already accepted does nothing. Without an `id`, a run accepts each name only once.
+            id: A text of 1 to 100 characters that identifies this signal, such as the ID of a webhook's event. A signal whose name, `id`
+                and value the run has already accepted does nothing. Without an `id`, a run accepts each name only once.
 
         Raises:
-            Closed: If the run will never see the value, because its `wait` for the name has ended, the name already has another value, or
-                the run has ended or been rolled back.
+            Closed: If the run will never see the value, because its `wait` for the name has ended, the name and `id` already have another
+                value, or the run has ended or been rolled back.
             Overloaded: If the run or the cluster has no room for the signal yet.
             BadRequest: If the value cannot be stored, or the call is inside a transaction.
             Uncertain: If the signal may have been accepted.
         """
-        await (await self._registry.outside_transaction("signal")).signal(self._signal_command(name, value, id), is_equal)
+        await send_signal(await self._registry.outside_transaction("signal"), self._signal_command(name, value, id))
 
     def _signal_command(self, name: str, value: object, id: str | None) -> SignalRun | SendSignal:
         return signal_command(self._key, name, value, id)
@@ -238,6 +241,8 @@ class SagaRun[T]:
 
     async def result(self, *, timeout: float | None = None) -> T:
         """Waits until the run has ended, even while it is stuck, and through its restarts. Giving up does not affect the run.
+
+        A run does not end while a step that it has given up or rolled back is still running in a thread.
 
         Args:
             timeout: How long to wait, in seconds. By default, there is no limit.
@@ -289,14 +294,16 @@ class Saga[**P, T]:
         *,
         version: int,
         timeout: float,
-        retention: float,
+        retention: float | None,
         concurrency: int | None = None,
     ) -> None:
         self.name = check_name(name, "saga", 40)
         require(type(version) is int and 0 < version < 2**63, "version", "a positive integer", version)
         self.version = version
         self._timeout_ms = round(_seconds("timeout", timeout, TIMEOUT_MS_MIN / 1000) * 1000)
-        self._retention_ms = round(_seconds("retention", retention, RETENTION_MS_MIN / 1000, DEFAULT_DURATION_S) * 1000)
+        self._retention_ms = DEFAULT_RETENTION_MS
+        if retention is not None:
+            self._retention_ms = round(_seconds("retention", retention, RETENTION_MS_MIN / 1000, DEFAULT_DURATION_S) * 1000)
         is_valid = concurrency is None or (type(concurrency) is int and 0 < concurrency < 2**31)
         require(is_valid, "concurrency", "a positive integer or None", concurrency)
         self._function: Function[T] = as_function(function, role=f"the saga {name}")
@@ -315,7 +322,7 @@ class Saga[**P, T]:
     async def start(self, id: str, /, *args: P.args, **kwargs: P.kwargs) -> SagaRun[T]:
         """Starts a run, and returns once the cluster has stored it. Any process of the service that calls `run_sagas` can execute it.
 
-        If a run of any version was started with this id and equal arguments, the call is a repeat, and nothing is started.
+        If a run of any version was started with this id and equal arguments, by position or by name, the call starts nothing.
 
         Args:
             id: A text that identifies the run, such as "order-7". It has 1 to 100 characters.
@@ -336,7 +343,8 @@ class Saga[**P, T]:
         log = await self._registry.outside_transaction("start")
         with tracing.span(f"start {self.name}", {"quorate.saga.run": command.key}) as span:
             command.gid, command.trace = log.log.new_gid(), span.carried
-            return SagaRun(self._registry, command.key, await self._registry.start(command))
+            digests = fingerprint(command.key, command.arguments) + self._fingerprint_by_name(command.key, args, kwargs)
+            return SagaRun(self._registry, command.key, await (self._registry.runner or log).start(command, digests))
 
     @must_be_awaited
     async def restart(self, saga: SagaContext, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
@@ -360,6 +368,18 @@ class Saga[**P, T]:
         key, arguments = self._key(id), encode(f"the arguments of the saga {self.name}", [list(args), kwargs])
         self._function.check_binds(1 + len(args), kwargs)
         return StartRun("", key, self.version, arguments, self._timeout_ms, self._retention_ms, "", "")
+
+    @cached_property
+    def _signature(self) -> Signature:
+        return signature_of(partial(self._function.declared, None))
+
+    def _fingerprint_by_name(self, key: str, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+        """Identifies a start however its arguments are passed. Defaults are left out, because another version may have other ones."""
+        try:
+            arguments = self._signature.bind(*args, **kwargs).arguments
+        except TypeError, ValueError:  # A decorator adapts the arguments.
+            return b""
+        return fingerprint(key, pack_value(arguments))
 
     def get(self, id: str) -> SagaRun[T]:
         """Returns the handle of the run with this id, whatever its version. It does not contact the cluster.

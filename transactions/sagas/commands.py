@@ -10,8 +10,8 @@ from quorate.transactions.sagas.records import Run
 
 CONCURRENCY_MAX, SAGAS_MAX = 1_000, 1_000
 """The maximum number of runs that one runner executes at once, and of the versions of sagas that it offers. Each poll lists them all."""
-LINGERING = "~"
-"""In a poll, the prefix of a gid whose run the runner has given up while a step is still running in a thread."""
+LINGERING, LATE = "~", "+"
+"""In a poll, the prefixes of a gid whose step is still running in a thread, and of one whose late step may still need a compensation."""
 
 
 class EventKind(IntEnum):
@@ -57,7 +57,10 @@ class Event(NamedTuple):
 
 
 class Wakeup(NamedTuple):
-    """A deadline, or else a timer or the loss of a runner, which applies only while the run has this epoch."""
+    """A deadline, or else a timer or the loss of a runner, which applies only while the run has this epoch.
+
+    Epoch 0 reports that none of the steps that the run has given up is still running.
+    """
 
     gid: str
     epoch: int
@@ -160,6 +163,7 @@ class StartRunOnce(Request[Started | Denied], tag=Command.START_RUN_ONCE):
     """A `StartRun` that is denied if another start has its key, or if it repeats the start of a run whose retention has expired."""
 
     fingerprint: bytes
+    """The digests of the arguments by position and, if their names are known, by name. A repeat has at least one of them."""
     start: Sequence[object]
     """The fields of the `StartRun`."""
 
@@ -223,15 +227,17 @@ class SendSignal(Request[Done | Denied | Full | Unknown], tag=Command.SEND_SIGNA
     id: str
 
 
-class RelaySignal(Request[Done | Denied | Full | OtherValue | Unknown], tag=Command.RELAY_SIGNAL):
-    """A signal from an outbox. If it was written before its wait timed out, it replaces a timeout on which the run has not acted yet."""
+class SignalRunOnce(Request[Done | Denied | Full | OtherValue | Unknown], tag=Command.SIGNAL_RUN_ONCE):
+    """A signal that is denied if another value has its ID. From an outbox, it can replace a timeout on which the run has not acted yet."""
 
     run: str
     name: str
     value: bytes
     id: str
     """Empty if the signal has no ID."""
+    fingerprint: bytes
     written_ms: int
+    """The time at which the signal was written to an outbox, or 0."""
 
 
 class InterveneInRun(Request[Done | Denied | Unknown], tag=Command.INTERVENE_IN_RUN):
@@ -249,9 +255,9 @@ class ForgetRuns(Request[Forgot], tag=Command.FORGET_RUNS):
 
 WorkflowCommand = ClaimLimitedRun | SendSignal | ReportResult
 """The commands that need `WORKFLOW_VERSION`."""
-StrictCommand = StartRunOnce | RelaySignal
+StrictCommand = StartRunOnce | SignalRunOnce
 """The commands that need `STRICT_VERSION`."""
-SignalCommand = SignalRun | SendSignal | RelaySignal
+SignalCommand = SignalRun | SendSignal | SignalRunOnce
 RunCommand = StartRun | ClaimRun | AdvanceRun | WakeRuns | SignalRun | InterveneInRun | ForgetRuns | WorkflowCommand | StrictCommand
 
 

@@ -10,17 +10,7 @@ from quorate.transactions.encoding import Record, Request, Unknown
 from quorate.transactions.errors import Closed, UnknownRun
 from quorate.transactions.log import CALL_TIMEOUT_S, TEXT_LENGTH_MAX, CoordinatorLog, unfinished_upgrade
 from quorate.transactions.sagas import commands
-from quorate.transactions.sagas.commands import (
-    Denied,
-    Full,
-    Intervention,
-    OtherValue,
-    PollResult,
-    SendSignal,
-    SignalCommand,
-    SignalRun,
-    StartRun,
-)
+from quorate.transactions.sagas.commands import Denied, Full, Intervention, OtherValue, PollResult, SendSignal, SignalRun, StartRun
 from quorate.transactions.sagas.records import STRICT_VERSION, WORKFLOW_VERSION, Run
 from quorate.transactions.sagas.status import SagaSummary
 
@@ -89,7 +79,7 @@ class SagaLog:
         rows: Any = await self.log.call_if_supported("transactions_sagas", timeout=self._timeout)
         return list(map(SagaSummary._make, rows or ()))
 
-    async def signal(self, command: SignalCommand, is_equal: Callable[[bytes, bytes], bool] = bytes.__eq__) -> None:
+    async def signal(self, command: commands.SignalCommand, is_equal: Callable[[bytes, bytes], bool] = bytes.__eq__) -> None:
         """Raises Closed unless the run has the signal afterwards."""
         feature = "a signal with an ID" if isinstance(command, SendSignal) else "durable sagas"
         result: object = await _if_supported(self.log.write(command, self._timeout), feature)

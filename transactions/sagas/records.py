@@ -137,7 +137,7 @@ class Signal(NamedTuple):
     """A signal that the run has accepted, or a name that the timeout of a wait has closed."""
 
     key: str
-    """The name, followed by `SEPARATOR` and the ID if the signal has one."""
+    """The name, followed by the ID if the signal has one, and then by the value's fingerprint if it is known, each after a `SEPARATOR`."""
     value: bytes | None
     """None after a timeout. The value of a signal with an ID moves to the step that reads it."""
     is_read: bool
@@ -194,11 +194,13 @@ class Run(NamedTuple):
     successor_cancellation: str = ""
     """The reason of a cancellation that arrived between the commit and the restart."""
     fingerprint: bytes = b""
-    """The digest of the start, which restarts pass on. This and the following fields need `STRICT_VERSION`."""
+    """`StartRunOnce.fingerprint`, which restarts pass on. This and the following fields need `STRICT_VERSION`."""
     first_gid: str = ""
     """The gid of the run that was started, if this one is its successor."""
     is_limited: bool = False
     """True if the last claim was subject to the saga's concurrency limit."""
+    may_linger: bool = False
+    """True from the time at which the function gives a step up. The run ends only after the leader has found that the step has ended."""
 
     @property
     def saga(self) -> str:
@@ -230,6 +232,11 @@ class Run(NamedTuple):
         return self.decision != ACTIVE and self.state != RunState.CANCELLING
 
     @property
+    def awaits_threads(self) -> bool:
+        """True if the function has ended, but a step that it has given up may still be running. An operator does not have to wait."""
+        return self.may_linger and not self.is_mixed and self.state in (RunState.FINISHING, RunState.ROLLING_BACK)
+
+    @property
     def is_settled(self) -> bool:
         """True if nothing more happens without an operator, so that the run's result is known."""
         return self.state == RunState.ENDED or (self.is_mixed and self.state == RunState.ROLLING_BACK)
@@ -249,10 +256,12 @@ class Run(NamedTuple):
         return size
 
     def signal(self, key: str) -> Signal | None:
-        return next((each for each in self.signals if each.key == key), None)
+        """Finds a signal by its key without a fingerprint."""
+        prefix = key + SEPARATOR if SEPARATOR in key else SEPARATOR
+        return next((each for each in self.signals if each.key == key or each.key.startswith(prefix)), None)
 
     def signal_digest(self, key: str, value: bytes) -> bytes:
-        """Identifies a signal through all restarts of the run. A signal with an ID is a repeat whatever its value."""
+        """Identifies a signal through all restarts of the run. The key alone identifies a signal with an ID."""
         return digest(self.first_gid or self.gid, key, b"" if SEPARATOR in key else value)
 
     def has_waited_for(self, name: str) -> bool:
@@ -309,6 +318,10 @@ class Run(NamedTuple):
 
 def digest(*parts: object) -> bytes:
     return blake2b(pack(parts), digest_size=DIGEST_BYTES).digest()
+
+
+def digests_in(fingerprint: bytes) -> set[bytes]:
+    return {fingerprint[start : start + DIGEST_BYTES] for start in range(0, len(fingerprint), DIGEST_BYTES)}
 
 
 SHARED_FIELD_COUNT, WORKFLOW_FIELD_COUNT = Run._fields.index("history"), Run._fields.index("fingerprint")

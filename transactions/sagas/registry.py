@@ -18,12 +18,11 @@ from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import UnknownRun
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import COMMITTED
-from quorate.transactions.sagas.commands import CONCURRENCY_MAX, SAGAS_MAX, StartRun
+from quorate.transactions.sagas.commands import CONCURRENCY_MAX, SAGAS_MAX
 from quorate.transactions.sagas.execution import RelaySignals
 from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sagas.records import RESTARTED, Run
 from quorate.transactions.sagas.runner import Declaration, Runner
-from quorate.transactions.sagas.values import fingerprint
 
 WATCH_INTERVAL_S, RETRY_DELAY_S = 30.0, 1.0
 """The interval at which a caller that waits for a result asks again, and the interval while the leader has not promised a notification."""
@@ -77,9 +76,6 @@ class SagaRegistry:
                 "afterwards or inside `with detached():`, or use `outbox.start_run` or `outbox.signal_run` in a database's session"
             )
         return self.log
-
-    async def start(self, command: StartRun) -> str:
-        return await (self.runner or self.log).start(command, fingerprint(command))
 
     @asynccontextmanager
     async def running(self, concurrency: int, shutdown_timeout: float) -> AsyncIterator[None]:

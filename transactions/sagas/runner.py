@@ -20,7 +20,7 @@ from quorate.tasks import BackgroundTasks, cancel_all, wait_until_set
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.worker import HEARTBEAT_INTERVAL_S
 from quorate.transactions.errors import error_text
-from quorate.transactions.sagas.commands import CONCURRENCY_MAX, LINGERING, Accepted, ClaimLimitedRun, ClaimRun, Offer, StartRun
+from quorate.transactions.sagas.commands import CONCURRENCY_MAX, LATE, LINGERING, Accepted, ClaimLimitedRun, ClaimRun, Offer, StartRun
 from quorate.transactions.sagas.execution import Execution, RelaySignals, SagaFunction
 from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sagas.records import Run, RunState
@@ -75,6 +75,8 @@ class Runner:
         self._slots: dict[str, Slot] = {}
         self._abandoned: dict[Slot, str] = {}
         """The slots whose steps have timed out, but are still running in their threads, with their gids."""
+        self._late: list[str] = []
+        """The gids of such slots whose threads have ended, for as long as `LateSteps` has their steps."""
         self._has_backlog = True
         """True if runs may be waiting for a slot, which new runs must not overtake. It is also True until a poll has been answered."""
         self._context = copy_context()
@@ -111,7 +113,8 @@ class Runner:
     async def _poll(self) -> None:
         claimed = {gid: slot for gid, slot in self._slots.items() if slot.execution is not None}
         self._has_backlog = True  # This reserves the free slots for the offers.
-        gids = [*self._slots, *(LINGERING + gid for gid in self._abandoned.values())][:CONCURRENCY_MAX]
+        self._late = [gid for gid in self._late if gid in self._participants.late_steps]
+        gids = [*self._slots, *(LINGERING + gid for gid in self._abandoned.values()), *(LATE + gid for gid in self._late)][:CONCURRENCY_MAX]
         try:
             result = await self._log.poll(self._id, self._offered, min(self._free_count, CONCURRENCY_MAX - len(gids)), gids)
         except QuorateError as error:  # Usually, the leader has changed, or there is none.
@@ -169,6 +172,7 @@ class Runner:
 
     def _free(self, gid: str, slot: Slot) -> None:
         if self._abandoned.pop(slot, None):
+            self._late.append(gid)
             self.should_poll.set()
         self._vacate(gid, slot)
 

@@ -9,7 +9,8 @@ from quorate.errors import BadRequest
 from quorate.transactions.actions.values import CLASS_KINDS, TYPED, check_fits, pack_value, unpack_value
 from quorate.transactions.log import check_tag
 from quorate.transactions.records import BRANCH_BYTES_MAX
-from quorate.transactions.sagas.commands import SendSignal, SignalRun, StartRun
+from quorate.transactions.sagas.commands import SendSignal, SignalRun, SignalRunOnce
+from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sagas.records import digest
 
 
@@ -37,12 +38,13 @@ def is_equal(first: bytes, second: bytes) -> bool:
     return first == second or bool(decode(first) == decode(second))
 
 
-def fingerprint(start: StartRun) -> bytes:
-    """Returns a digest that is the same for equal arguments in every process. It needs none of their classes."""
-    data = start.arguments
+def fingerprint(key: str, data: bytes) -> bytes:
+    """Returns a digest that is the same for equal values of one run in every process. It needs none of their classes."""
+    if not data:
+        return digest(key)
     if data.startswith(TYPED):
-        return digest(start.key, TYPED, _normalized(unpackb(data[1:])))
-    return digest(start.key, unpackb(data, strict_map_key=False, object_pairs_hook=lambda pairs: {"": sorted(map(packb, pairs))}))
+        return digest(key, TYPED, _normalized(unpackb(data[1:])))
+    return digest(key, unpackb(data, strict_map_key=False, object_pairs_hook=lambda pairs: {"": sorted(map(packb, pairs))}))
 
 
 def _normalized(node: Any) -> object:
@@ -60,3 +62,12 @@ def _normalized(node: Any) -> object:
 def signal_command(run: str, name: str, value: object, id: str | None) -> SignalRun | SendSignal:
     fields = run, check_tag(name, "the name of a signal"), encode("the value of the signal", value)
     return SignalRun(*fields) if id is None else SendSignal(*fields, check_tag(id, "id"))
+
+
+async def send_signal(log: SagaLog, command: SignalRun | SendSignal, written_ms: int = 0) -> None:
+    """Sends a signal in the newest form that the cluster accepts. `written_ms` is the time at which an outbox received it."""
+    id = command.id if isinstance(command, SendSignal) else ""
+    if id and not log.log.version:  # The command line has sent no heartbeat yet.
+        await log.log.alive()
+    once = SignalRunOnce(command.run, command.name, command.value, id, fingerprint(command.run, command.value) if id else b"", written_ms)
+    await log.signal(once if log.is_strict else command, is_equal)

@@ -28,7 +28,7 @@ from quorate.transactions.client.status import TransactionStatus
 from quorate.transactions.client.transaction import TIMEOUT_S
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CALL_TIMEOUT_S
-from quorate.transactions.sagas.api import DEFAULT_DURATION_S, RETENTION_S
+from quorate.transactions.sagas.api import DEFAULT_DURATION_S
 from quorate.transactions.sagas.runner import CONCURRENCY, SHUTDOWN_TIMEOUT_S
 from quorate.transactions.topics.client.topics import LEASE_S, WINDOW
 
@@ -297,7 +297,7 @@ class Coordinator:
         *,
         version: int,
         timeout: float = DEFAULT_DURATION_S,
-        retention: float = RETENTION_S,
+        retention: float | None = None,
         concurrency: int | None = None,
     ) -> Callable[[Callable[Concatenate[SagaContext, P], T]], Saga[P, T]]:
         return lambda function: Saga(

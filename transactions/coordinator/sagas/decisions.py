@@ -36,11 +36,11 @@ from quorate.transactions.sagas.records import (
     DURATION_MS_MAX,
     RETENTION_MS_MIN,
     SEPARATOR,
-    STRICT_VERSION,
     WORKFLOW_VERSION,
     Run,
     RunState,
     StepKind,
+    digests_in,
 )
 
 RUNS_MAX = 50_000
@@ -50,6 +50,7 @@ EVICTED_MAX = 1_000
 EVENTS_MAX = 4
 """The maximum number of events in one command. A runner sends at most the end of one step and what follows it."""
 FENCED = Denied("this runner does not hold the run")
+ID_IS_USED = Denied("it has already received a signal with this ID and another value; repeat that value, or give a new signal its own ID")
 
 _read_event, _read_wakeup = row_reader(commands.Event), row_reader(commands.Wakeup)
 
@@ -65,11 +66,6 @@ class SagaDecisions(Decisions):
     def has_workflows(self) -> bool:
         """True once the log has reached `WORKFLOW_VERSION`. Earlier entries must keep the effect that they had."""
         return self.version is None or self.version >= WORKFLOW_VERSION
-
-    @property
-    def is_strict(self) -> bool:
-        """True once the log has reached `STRICT_VERSION`."""
-        return self.version is None or self.version >= STRICT_VERSION
 
     def begin_anew(self, index: int) -> None:
         super().begin_anew(index)
@@ -94,7 +90,7 @@ class SagaDecisions(Decisions):
                 return command.reply(self._start_run(now_ms, command))
             case commands.ClaimRun():
                 return command.reply(self._claim(now_ms, command))
-            case commands.SignalRun() | commands.SendSignal() | commands.RelaySignal():
+            case commands.SignalRun() | commands.SendSignal() | commands.SignalRunOnce():
                 return self._signal(now_ms, command).row
             case commands.ClaimLimitedRun():
                 return command.reply(self._claim(now_ms, command, command.limit))
@@ -110,12 +106,13 @@ class SagaDecisions(Decisions):
 
     def _start_run_once(self, now_ms: int, command: commands.StartRunOnce) -> Started | Denied:
         start = commands.StartRun.checked(list(command.start))
-        if len(command.fingerprint) != DIGEST_BYTES:
-            raise Refusal(f"a fingerprint must have {DIGEST_BYTES} bytes, got {len(command.fingerprint)}")
+        if len(command.fingerprint) not in (DIGEST_BYTES, 2 * DIGEST_BYTES):
+            raise Refusal(f"a fingerprint must have one or two digests of {DIGEST_BYTES} bytes, got {len(command.fingerprint)} bytes")
+        digests = digests_in(command.fingerprint)
         if (known := self.runs.find(start.key)) is not None:
-            if known.fingerprint not in (b"", command.fingerprint):
+            if known.fingerprint and digests.isdisjoint(digests_in(known.fingerprint)):
                 return Denied("it has already been started with other arguments; repeat those, or give a new request its own ID")
-        elif start.retention_ms == DEFAULT_RETENTION_MS and command.fingerprint in self.runs.digests:
+        elif start.retention_ms == DEFAULT_RETENTION_MS and any(each in self.runs.digests for each in digests):
             return Denied(
                 "it has already run with these arguments, and its result has expired; give a new request its own ID, or set the saga's "
                 "`retention` to the time after which an ID may be used again"
@@ -186,7 +183,9 @@ class SagaDecisions(Decisions):
             return successor
         for each in run.signals:
             if each.is_read and each.value is not None:
-                self.runs.digests.add(run.signal_digest(each.key, each.value), self.outcomes.clock.steady_ms, SIGNAL_DAY_COUNT)
+                # The key up to its fingerprint shows that the ID has been used.
+                for key in (each.key, each.key[: -2 * DIGEST_BYTES]) if each.key.count(SEPARATOR) > 1 else (each.key,):
+                    self.runs.digests.add(run.signal_digest(key, each.value), self.outcomes.clock.steady_ms, SIGNAL_DAY_COUNT)
         return successor._replace(first_gid=run.first_gid or run.gid)
 
     def _report_result(self, now_ms: int, command: commands.ReportResult) -> Done | Denied:
@@ -210,6 +209,8 @@ class SagaDecisions(Decisions):
                 continue
             if wakeup.is_deadline:
                 self._update(now_ms, transitions.cancelled(run, "its deadline has passed", now_ms))
+            elif run.awaits_threads and not wakeup.epoch:
+                self._update(now_ms, run._replace(may_linger=False))
             elif wakeup.epoch == run.epoch:
                 self._update(now_ms, transitions.woken(run, now_ms))
             yield
@@ -224,12 +225,19 @@ class SagaDecisions(Decisions):
             raise Refusal(f"the ID of a signal must have at most {LABEL_LENGTH_MAX} characters, got {id!r:.120}")
         has_id = bool(id) or isinstance(command, commands.SendSignal)
         key = name + SEPARATOR + id if has_id else name
-        if isinstance(command, commands.RelaySignal):
+        full_key = key
+        if isinstance(command, commands.SignalRunOnce):
             run = transitions.before_timeout(run, name, command.written_ms)
-        if run.first_gid and run.signal_digest(key, value) in self.runs.digests:
-            return Done()
+            full_key += SEPARATOR + command.fingerprint[:DIGEST_BYTES].hex() if has_id else ""
+        if run.first_gid:
+            if any(run.signal_digest(each, value) in self.runs.digests for each in (key, full_key)):
+                return Done()
+            if has_id and run.signal_digest(key + SEPARATOR, value) in self.runs.digests:
+                return Done() if full_key == key else ID_IS_USED
         if (settled := run.signal(key)) is not None:
-            if has_id or settled.value == value:
+            if has_id:  # Without a fingerprint on both sides, the values cannot be compared.
+                return Done() if full_key == key or settled.key in (key, full_key) else ID_IS_USED
+            if settled.value == value:
                 return Done()
             return Denied("its wait for this signal has timed out") if settled.value is None else OtherValue(settled.value)
         if run.state >= RunState.FINISHING:
@@ -238,7 +246,7 @@ class SagaDecisions(Decisions):
             return Full()
         if run.has_waited_for(name):
             return Denied("its wait for this signal has ended")
-        self._update(now_ms, transitions.signalled(run, name, key, value, now_ms, is_strict=self.is_strict))
+        self._update(now_ms, transitions.signalled(run, name, full_key, value, now_ms, is_strict=self.is_strict))
         return Done()
 
     def _intervene(self, now_ms: int, command: commands.InterveneInRun) -> Done | Denied | Unknown:

@@ -14,8 +14,8 @@ from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS, Connec
 from quorate.transactions.coordinator.sagas.queues import ConnectedRunner, DeclinedRuns, ReadyRuns, Suspects
 from quorate.transactions.coordinator.sagas.table import RunTable
 from quorate.transactions.records import ACTIVE
-from quorate.transactions.sagas.commands import LINGERING, Offer, PollResult, Wakeup
-from quorate.transactions.sagas.records import SUSPECT_COUNT, Run, RunState
+from quorate.transactions.sagas.commands import LATE, LINGERING, Offer, PollResult, Wakeup
+from quorate.transactions.sagas.records import SUSPECT_COUNT, Run, RunState, StepKind, StepState
 
 REPEAT_MS = 2_000
 """The time after which an offer or a wakeup that has had no effect is repeated."""
@@ -33,6 +33,7 @@ class Timer(IntEnum):
     WAKEUP = 0
     DEADLINE = 1
     OFFER = 2
+    THREADS = 3
 
 
 class Timers:
@@ -70,6 +71,8 @@ class Scheduler:
         self._runs = runs
         self._workers = workers
         self._began_ms = self._checked_ms = now_ms
+        self._inherited = set(runs.unfinished)
+        """The gids from earlier terms, until the runners have had time to report their threads."""
         self._timers = Timers()
         self._runners: dict[str, ConnectedRunner] = {}
         self._runner_numbers = count()
@@ -103,6 +106,10 @@ class Scheduler:
             due_ms[Timer.WAKEUP].pop(gid, None)
         elif gid not in due_ms[Timer.WAKEUP]:
             self._timers.set(Timer.WAKEUP, gid, now_ms + run.due_ms - max(unix_ms, run.since_ms))
+        if run.awaits_threads:
+            self._timers.set(Timer.THREADS, gid, now_ms)
+        else:
+            due_ms[Timer.THREADS].pop(gid, None)
         if run.decision != ACTIVE or not run.deadline_ms:
             due_ms[Timer.DEADLINE].pop(gid, None)
         elif gid not in due_ms[Timer.DEADLINE]:
@@ -184,7 +191,11 @@ class Scheduler:
         wakeups = []
         for kind, gid in islice(self._timers.pop_due(now_ms), WAKEUPS_MAX):
             run = self._runs.unfinished[gid]
-            if kind != Timer.OFFER:
+            if kind == Timer.THREADS:
+                if not self.is_lingering(gid, now_ms, prefixes=(LINGERING, LATE)):
+                    wakeups.append(Wakeup(gid, 0, False))
+                self._timers.set(kind, gid, now_ms + CHECK_INTERVAL_MS)
+            elif kind != Timer.OFFER:
                 wakeups.append(Wakeup(gid, run.epoch, kind == Timer.DEADLINE))
                 self._timers.set(kind, gid, now_ms + REPEAT_MS)
             elif run.state == RunState.READY:
@@ -215,9 +226,15 @@ class Scheduler:
         elif run.gid not in self._timers.due_ms[Timer.OFFER]:
             self._queue(run)
 
-    def is_lingering(self, gid: str, now_ms: int) -> bool:
-        """Returns True if a live runner has given the run up while one of its steps is still running."""
-        return any(LINGERING + gid in runner.executing for runner in (self.live_runners(now_ms) or self._runners).values())
+    def is_lingering(self, gid: str, now_ms: int, *, prefixes: Collection[str] = (LINGERING,)) -> bool:
+        """Returns True if a live runner reports a step of the run that is still running, or may not have found this leader yet."""
+        if self.live_runners(now_ms) is not None:
+            self._inherited.clear()
+        elif gid in self._inherited:
+            actions = (step for step in self._runs.unfinished[gid].steps if step.kind == StepKind.ACTION)
+            if any(step.attempt_count > 1 or step.state not in (StepState.DONE, StepState.REFUSED) for step in actions):
+                return True
+        return any(prefix + gid in runner.executing for runner in self._runners.values() for prefix in prefixes)
 
     def held_runs(self) -> Iterator[Run]:
         return (self._runs.unfinished[gid] for gids in self._held.values() for gid in gids)

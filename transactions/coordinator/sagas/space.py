@@ -30,7 +30,7 @@ LARGE_STEPS_MAX = 10_000
 """The maximum number of remembered names. The name of a recorded value can differ in each run."""
 
 _read_event = row_reader(Event)
-_SIGNALS = Command.SIGNAL_RUN, Command.SEND_SIGNAL, Command.RELAY_SIGNAL
+_SIGNALS = Command.SIGNAL_RUN, Command.SEND_SIGNAL, Command.SIGNAL_RUN_ONCE
 
 
 class Grant(NamedTuple):

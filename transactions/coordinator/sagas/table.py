@@ -13,7 +13,7 @@ from quorate.transactions.encoding import slices
 from quorate.transactions.owners import names_action
 from quorate.transactions.records import COMMITTED
 from quorate.transactions.sagas.commands import ListRuns
-from quorate.transactions.sagas.records import DEFAULT_RETENTION_MS, Run, RunState, StepKind
+from quorate.transactions.sagas.records import DEFAULT_RETENTION_MS, Run, RunState, StepKind, digests_in
 
 RUN_BYTES, STEP_BYTES = 1_000, 400
 """The memory overhead of one run, and that of one step or signal, without their values."""
@@ -91,9 +91,9 @@ class RunTable:
         while count_max and self.has_expired(steady_ms):
             run = self.ended[heappop(self._expiries)[1]]
             self._remove(run.gid)
-            has_effects = run.decision == COMMITTED or run.is_mixed
-            if run.fingerprint and run.retention_ms == DEFAULT_RETENTION_MS and has_effects:
-                self.digests.add(run.fingerprint, steady_ms, START_DAY_COUNT)
+            if run.retention_ms == DEFAULT_RETENTION_MS and (run.decision == COMMITTED or run.is_mixed):
+                for digest in sorted(digests_in(run.fingerprint)):
+                    self.digests.add(digest, steady_ms, START_DAY_COUNT)
             count_max -= 1
 
     def forget(self, key_prefix: str, ended_before_ms: int) -> Steps[int]:

@@ -126,7 +126,7 @@ def _after_event(run: Run, event: Event, now_ms: int, *, has_workflows: bool, is
         case EventKind.GIVE_UP | EventKind.FORGIVE if run.pending is None or event.step_index != len(run.steps) - 1:
             return run  # See `_after_attempt`.
         case EventKind.GIVE_UP if run.steps[-1].kind == StepKind.ACTION:
-            return _completed(run, StepState.FAILED, event.data, event.text)
+            return _completed(run._replace(may_linger=is_strict), StepState.FAILED, event.data, event.text)
         case EventKind.FORGIVE:
             return _with_last_step(run, forgiven_count=min(run.steps[-1].forgiven_count + 1, run.steps[-1].attempt_count))
         case EventKind.ROLL_BACK if run.decision == ACTIVE:
@@ -218,7 +218,7 @@ def before_timeout(run: Run, name: str, written_ms: int) -> Run:
 
     A runner logs each step before it begins, so a timeout at the end of the journal has had none.
     """
-    if run.state > WAITING or not run.steps or written_ms > run.due_ms:
+    if run.state > WAITING or not run.steps or not 0 < written_ms <= run.due_ms:
         return run
     if run.steps[-1].state != StepState.TIMED_OUT or name not in run.steps[-1].name.split(SEPARATOR):
         return run
@@ -254,7 +254,7 @@ def restored(run: Run) -> Run:
 
 def after_phase_two(run: Run, now_ms: int, steady_ms: int, *, has_workflows: bool) -> Run:
     """Continues or ends a run that has no unfinished branches."""
-    if run.state in (FINISHING, ROLLING_BACK):
+    if run.state in (FINISHING, ROLLING_BACK) and not run.awaits_threads:
         history = run.packed_history() if has_workflows else b""
         return become(run, ENDED, now_ms, due_ms=steady_ms + run.retention_ms, arguments=b"", trace="", steps=(), history=history)
     return become(run, READY, now_ms) if run.state == CONFIRMING else run

@@ -18,10 +18,10 @@ from quorate.transactions.sagas.commands import (
     EventKind,
     ForgetRuns,
     InterveneInRun,
-    RelaySignal,
     ReportResult,
     SendSignal,
     SignalRun,
+    SignalRunOnce,
     StartRunOnce,
     WakeRuns,
 )
@@ -45,10 +45,11 @@ def random_command(rng, machine, number):
         AdvanceRun(gid, "a.1", run.epoch, run.sequence + 1, events): 40,
         ClaimRun(gid, "a.1", run.epoch, run.sequence): 15,
         WakeRuns([(gid, run.epoch, rng.random() < 0.1)]): 5,
+        WakeRuns([(gid, 0, False)]): 2,
         ForgetRuns(run.key[:-1], 0): 1,
         SignalRun(run.key, name, b"v"): 3,
         SendSignal(run.key, name, b"v", rng.choice("ab")): 3,
-        RelaySignal(run.key, name, b"v", rng.choice(["", "a"]), rng.choice([0, 2 * NOW_MS])): 3,
+        SignalRunOnce(run.key, name, b"v", rng.choice(["", "a"]), bytes(12), rng.choice([1, 2 * NOW_MS])): 3,
         ReportResult(gid, len(run.steps) - 1, run.steps[-1].checksum if run.steps else 0, b"w"): 3,
         InterveneInRun(gid, rng.choice([0, 0, 1, 1, 1, 1, 1, 2, 2, 3, 4]), "why"): 8,
         Finish([(gid, branch, rng.choice([run.decision, 3]), "")]): 8,
@@ -69,7 +70,8 @@ def test_any_commands_decide_a_run_once_and_leave_a_restored_replica_identical(s
         for run in machine.runs:
             states.add(run.state)
             assert (decided.get(run.gid) or run.decision) == run.decision == machine.outcome(run.gid).state
-            assert run.gid in machine.unfinished or run.state not in (RunState.CONFIRMING, RunState.FINISHING, RunState.ROLLING_BACK)
+            is_waiting = run.gid in machine.unfinished or run.awaits_threads
+            assert is_waiting or run.state not in (RunState.CONFIRMING, RunState.FINISHING, RunState.ROLLING_BACK)
             decided[run.gid] = run.decision
         if number % 100 == 0:
             assert snapshot(machine) == snapshot(restored)
@@ -115,7 +117,7 @@ def test_a_full_quota_holds_back_starts_and_large_values_but_no_results():
 
     apply(machine, start(1))
     growing = [start(2), SignalRun(gid, "a", large), SendSignal(gid, "a", large, "1")]
-    growing += [StartRunOnce(bytes(12), start(2).row[1:]), RelaySignal(gid, "a", large, "", 0)]
+    growing += [StartRunOnce(bytes(12), start(2).row[1:]), SignalRunOnce(gid, "a", large, "", b"", 0)]
     growing += [advance(kind, 0, "", large) for kind in (EventKind.ACTION, EventKind.FINISH, EventKind.RESTART)]
     fetch, ship = advance(EventKind.ACTION, 0, "fetch"), advance(EventKind.ACTION, 0, "ship")
     others = fetch, SignalRun(gid, "a", b""), ClaimRun(gid, "", 0, 0), WakeRuns([]), InterveneInRun(gid, 0, ""), advance(EventKind.FINISH)

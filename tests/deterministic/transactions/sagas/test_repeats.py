@@ -11,14 +11,13 @@ from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.coordinator.sagas import transitions
 from quorate.transactions.coordinator.sagas.digests import DAY_MS, SIGNAL_DAY_COUNT, START_DAY_COUNT
 from quorate.transactions.records import pack
-from quorate.transactions.sagas.api import RETENTION_S
 from quorate.transactions.sagas.commands import AdvanceRun, Denied, Event, EventKind, SendSignal, Started, StartRunOnce, WakeRuns
+from quorate.transactions.sagas.records import DEFAULT_RETENTION_MS
 from quorate.transactions.sagas.values import encode, fingerprint
 from tests.deterministic.transactions.sagas.commands import apply, snapshot, start
 from tests.deterministic.transactions.sagas.service import reached, shop, with_runner
 
 __all__ = ["shop"]
-DEFAULT_RETENTION_MS = round(RETENTION_S * 1000)
 
 
 @dataclass(frozen=True)
@@ -27,9 +26,7 @@ class Cart:
 
 
 def fingerprint_of(value):
-    command = start(1)
-    command.arguments = encode("the arguments", [[value], {}])
-    return fingerprint(command)
+    return fingerprint("shop/order/7", encode("the arguments", [[value], {}]))
 
 
 @pytest.mark.parametrize("wrap", [lambda value: value, lambda value: (value,), Cart], ids=["alone", "in a tuple", "in a dataclass"])
@@ -66,7 +63,7 @@ async def test_a_start_with_other_arguments_is_refused_while_the_run_waits_after
 def start_once(machine, number, retention_ms=DEFAULT_RETENTION_MS, cents=10):
     inner = start(number)
     inner.key, inner.retention_ms, inner.arguments = "shop/order/7", retention_ms, pack([[cents], {}])
-    command = StartRunOnce(fingerprint(inner), inner.row[1:])
+    command = StartRunOnce(fingerprint(inner.key, inner.arguments), inner.row[1:])
     return command.result(apply(machine, command))
 
 
@@ -135,3 +132,69 @@ async def test_retries_of_signals_are_ignored_after_many_restarts_but_not_by_a_n
 
         assert ["a", "b", "c", "x"] == await run.result()
         await asyncio.sleep(200)  # The retention expires.
+
+
+def test_a_start_is_a_repeat_if_its_arguments_are_written_alike_or_reach_the_same_parameters(shop):
+    async def first(saga, source, target, *rest, **options):
+        await saga.wait("end")
+
+    async def reordered(saga, target, source): ...
+
+    async def renamed(saga, payer, payee): ...
+
+    old, *_ = versions = [shop.coordinator.saga("pay", version=1 + index)(each) for index, each in enumerate([first, reordered, renamed])]
+    repeats = [(0, "a", {"target": "b"}), (0, "", {"target": "b", "source": "a"}), (1, "ba", {}), (2, "ab", {})]
+    others = [(0, "ba", {}), (0, "abc", {}), (0, "ab", {"fee": 1}), (1, "", {"target": "a", "source": "b"})]
+
+    async def test():
+        async with shop.coordinator:
+            await old.start("7", "a", "b")
+            for index, args, kwargs in repeats:
+                await versions[index].start("7", *args, **kwargs)
+            for index, args, kwargs in others:
+                with pytest.raises(Closed, match="started with other arguments"):
+                    await versions[index].start("7", *args, **kwargs)
+
+    shop.run(test())
+
+
+@pytest.mark.parametrize("stage", ["unread", "read", "ended", "carried", "remembered"])
+@with_runner
+async def test_a_signal_with_a_used_id_and_another_value_is_refused(shop, monkeypatch, stage):
+    monkeypatch.setattr(transitions, "CARRIED_MAX", 1)
+
+    async def function(saga):
+        if shop.notes[-1] is None and stage != "unread":
+            for _ in range(2 if stage == "remembered" else 1):
+                await saga.receive("paid")
+            if stage in ("carried", "remembered"):
+                await shop.order.restart(saga, "restarted")
+        if stage != "ended":
+            await saga.wait("end")
+
+    run = await shop.start(function)
+    for id in "ab" if stage == "remembered" else "a":
+        await run.signal("paid", {"cents": 10, "tip": 0}, id=id)
+    await asyncio.sleep(1)
+    await run.signal("paid", {"tip": 0, "cents": 10}, id="a")
+    with pytest.raises(Closed, match="with this ID and another value"):
+        await run.signal("paid", {"cents": 25, "tip": 0}, id="a")
+
+    assert ("paid",) * (stage == "unread") == (await run.status()).unread_signals
+
+
+@with_runner
+async def test_a_signal_from_a_client_that_sends_no_fingerprint_is_a_repeat_in_either_order(shop):
+    run = await shop.start(lambda saga: saga.wait("end"))
+    await run.signal("paid", 1, id="a")
+    for id in "ab":
+        await shop.log.signal(SendSignal(run._key, "paid", encode("", 1), id))
+    await run.signal("paid", 1, id="b")
+
+    assert ("paid", "paid") == (await run.status()).unread_signals
+
+
+def test_a_saga_without_a_retention_of_its_own_has_the_default_one(shop):
+    async def function(saga): ...
+
+    assert DEFAULT_RETENTION_MS == shop.coordinator.saga("other", version=1, retention=None)(function)._retention_ms

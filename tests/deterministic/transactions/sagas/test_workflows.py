@@ -41,14 +41,14 @@ async def test_signals_are_received_once_each_in_the_order_of_their_arrival(shop
         ("paid", 1, "a"),
         ("other", 0, "a"),
         ("cancel", 2, None),
-        ("paid", 9, "a"),
+        ("paid", 1, "a"),
         ("cancel", 2, None),
         ("paid", None, "b"),
     ):
         await run.signal(name, value, id=id)
     await run.signal("go")
     await until(lambda: has_steps(run, 5))
-    await run.signal("paid", 9, id="b")
+    await run.signal("paid", None, id="b")
     await run.signal("paid", 4, id="c")
 
     assert [("paid", 1), ("cancel", 2), ("paid", None), ("paid", 4)] == await run.result()

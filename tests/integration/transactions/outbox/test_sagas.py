@@ -312,9 +312,21 @@ async def test_a_start_with_other_arguments_becomes_a_dead_letter(running: Appli
     async with running.begin() as connection:
         for count in 2, 3:
             await running.outbox.start_run(connection, running.order, "a", "book", count=count)
+        await running.outbox.start_run(connection, running.order, "a", item="book", count=2)
 
     assert [True] == ["started with other arguments" in error for error in await running.drained()]
     assert ["book", 2, 7] == await running.result("a")
+
+
+@on_sqlite
+async def test_a_signal_with_a_used_id_and_another_value_becomes_a_dead_letter(running: Application) -> None:
+    await running.start_and_pay("a")
+    await running.drained()
+    async with running.begin() as connection:
+        for value in 7, 8:
+            await running.outbox.signal_run(connection, running.order.get("a"), "paid", value, id="event")
+
+    assert [True] == ["another value" in error for error in await running.drained()]
 
 
 async def time_out_without_a_worker(application: Application, *, operation: str = "wait", id: str | None = None, age_ms: int) -> None:
