@@ -236,6 +236,7 @@ def test_a_run_continues_without_a_thread_that_has_timed_out(coordinator: Coordi
         try:
             return saga.attempt(hang)
         except StepFailed as error:
+            may_return.set()
             return str(error)
 
     with coordinator.run_sagas(concurrency=1):
@@ -245,7 +246,7 @@ def test_a_run_continues_without_a_thread_that_has_timed_out(coordinator: Coordi
             may_return.set()
         if attempts == 1:
             assert "the action hang failed: TimeoutError: hang timed out after 0.05 s" == result
-            wait_until(lambda: calls == ["hang", "cancel", "cancel"], "the late step is compensated again")
+            assert ["hang", "cancel", "cancel"] == calls
         else:
             assert result is True
 
