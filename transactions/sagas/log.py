@@ -30,7 +30,7 @@ class SagaLog:
 
     @property
     def is_strict(self) -> bool:
-        """The same for `STRICT_VERSION`."""
+        """True if the cluster has reached `STRICT_VERSION`, as far as this process's heartbeats have shown."""
         return self.log.version >= STRICT_VERSION
 
     def check_workflows(self, feature: str) -> None:
