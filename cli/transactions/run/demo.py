@@ -14,7 +14,7 @@ from quorate.cli.transactions.run.timeline import CHECK, Timeline
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import Refused, Unavailable
-from quorate.transactions import Coordinator, Keys, Transaction
+from quorate.transactions import Coordinator, Keys, Transaction, detached
 
 PREFIX = "quorate-demo/"
 
@@ -60,8 +60,9 @@ class Demo:
         self.participants = [AccountParticipant(name, plan, timeline, keys) for name in DEMO_TRANSFER]
 
     async def create(self) -> None:
-        for name in DEMO_TRANSFER:
-            await self._client.put(_key(self._timeline.gid, name), Account().encoded())
+        with detached():  # The accounts must survive a rollback, so that their balances can be shown.
+            for name in DEMO_TRANSFER:
+                await self._client.put(_key(self._timeline.gid, name), Account().encoded())
 
     async def show(self, phase: str) -> None:
         for name in DEMO_TRANSFER:
