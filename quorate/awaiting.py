@@ -8,6 +8,8 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import wraps
 from typing import Any
 
+from quorate.enclosing import must_be_awaited
+
 
 class PendingDecision[R](Coroutine[Any, Any, R]):
     """A coroutine that has no truth value."""
@@ -36,9 +38,11 @@ class PendingDecision[R](Coroutine[Any, Any, R]):
 def decision[**P, R](function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
     """Decorates a coroutine function whose result tells the caller whether it may proceed."""
 
+    tracked = must_be_awaited(function)
+
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> PendingDecision[R]:
-        return PendingDecision(function(*args, **kwargs), function.__name__)
+        return PendingDecision(tracked(*args, **kwargs), function.__name__)
 
     inspect.markcoroutinefunction(call)
     return call

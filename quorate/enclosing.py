@@ -10,6 +10,8 @@ from functools import partial, wraps
 from inspect import markcoroutinefunction
 from typing import Any, cast
 
+from quorate.retained_locks import LockKeeper
+
 
 class EnclosingWork(ABC):
     """Code whose changes are committed together, after it has ended."""
@@ -20,8 +22,8 @@ class EnclosingWork(ABC):
 
     @property
     @abstractmethod
-    def lock_keeper(self) -> object:
-        """The `LockKeeper` of primitives/coordination/retained_locks.py, or None if the work has ended."""
+    def lock_keeper(self) -> LockKeeper | None:
+        """The keeper of the locks that the work's code releases, or None if the work has ended."""
 
 
 class EnclosingTransaction(EnclosingWork):
@@ -72,6 +74,8 @@ def must_be_awaited[F: Callable[..., Coroutine[Any, Any, Any]]](method: F) -> F:
     @markcoroutinefunction
     @wraps(method)
     def call(*args: object, **kwargs: object) -> Coroutine[Any, Any, Any]:
+        if current_transaction.get() is None and current_local_work.get() is None:  # Every write of a client passes here.
+            return method(*args, **kwargs)
         return expect_await(method.__qualname__, partial(method, *args, **kwargs))
 
     return cast(F, call)

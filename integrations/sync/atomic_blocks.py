@@ -18,11 +18,10 @@ from random import SystemRandom
 from typing import Any
 
 from quorate.errors import QuorateError
-from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.coordination.locks import Grant, other_keepers
-from quorate.primitives.coordination.retained_locks import HeldLock, LockKeeper, RetainedLocks, stale_snapshot_error
 from quorate.primitives.decorators import AsyncBlockFactory
 from quorate.primitives.errors import LockLost
+from quorate.retained_locks import HeldLock, LockKeeper, RetainedLocks, stale_snapshot_error
 from quorate.sync.bridge.calls import run_release
 from quorate.sync.bridge.runtime import Runtime, current_runtime
 from quorate.sync.django_internals import is_under_test_case
@@ -94,9 +93,9 @@ class _Tie(LockKeeper):
     def available(self) -> Sequence[RetainedLocks]:
         return (self.transaction.locks,)
 
-    def check_new_lock(self, wanted: LockRequest) -> None:
-        if wanted.permits == 1 and self.transaction.is_repeatable_read:
-            raise stale_snapshot_error(wanted)
+    def check_new_lock(self, lock: str, *, is_exclusive: bool) -> None:
+        if is_exclusive and self.transaction.is_repeatable_read:
+            raise stale_snapshot_error(lock)
 
     def retaining(self) -> RetainedLocks | None:
         has_written = self.transaction.connection.in_atomic_block and self.transaction.write_mark != self._write_mark
@@ -133,13 +132,13 @@ async def _break_deadlock(lock: HeldLock) -> None:
             return object()
         return {each: (each.write_mark, each.read_count) for each in transactions()}
 
-    while lock.hold.is_valid:
+    while lock.is_valid:
         before = progress()
         await asyncio.sleep(DEADLOCK_S * SystemRandom().uniform(1, 1.5))  # The jitter lets one party of a deadlock survive.
         with suppress(QuorateError):
             if before == progress() and await lock.has_waiters() and before == progress():
                 for transaction in transactions():
-                    transaction.failure = f"{lock.wanted} {DEADLOCKED}"
+                    transaction.failure = f"{lock} {DEADLOCKED}"
                 # `_commit` sets its flag and then reads the failure, so at least one of the two threads sees the other's write.
                 if not any(each.is_committing for each in transactions()):
                     await lock.give_up()
@@ -191,8 +190,8 @@ class _Transaction:
             if self.connection.vendor == "postgresql":
                 self._check_constraints()
             self.is_committing = True
-        lost = (lock for lock in self.locks.all() if not lock.hold.is_valid)
-        failure = self.failure or next((f"{each.wanted} was lost before the commit" for each in lost), "")
+        lost = (lock for lock in self.locks.all() if not lock.is_valid)
+        failure = self.failure or next((f"{each} was lost before the commit" for each in lost), "")
         if failure and not self.connection.in_atomic_block:
             self.connection.rollback()
             raise LockLost(

@@ -15,9 +15,9 @@ from quorate.primitives.coordination import fencing
 from quorate.primitives.coordination import locks as aio
 from quorate.primitives.coordination.lock_names import named_by_arguments
 from quorate.primitives.coordination.locks import TTL_S, OnLoss
-from quorate.primitives.coordination.retained_locks import LockKeeper
 from quorate.primitives.decorators import Function, Policy
 from quorate.primitives.errors import LockLost
+from quorate.retained_locks import LockKeeper, innermost_use
 from quorate.sync.atomic_blocks import tie_to, tied_to_atomic_blocks, ties_for_acquisition, ties_for_release
 from quorate.sync.backends import Backend, LockHandle, asyncio_backend, release_at_exit
 from quorate.sync.bridge.calls import run, run_release
@@ -125,7 +125,9 @@ class BaseLock(BlockWrapper[aio.BaseLock, Grant], SyncPolicy):
             release_at_exit(grant.hold)
             return Grant(grant)
 
-        return run(acquire, undo=Grant._undo)
+        grant = run(acquire, undo=Grant._undo)
+        innermost_use.set(grant._object._use or innermost_use.get())
+        return grant
 
     def _manager(self) -> AbstractAsyncContextManager[object]:
         return tied_to_atomic_blocks(self._inner)

@@ -13,7 +13,7 @@ from quorate.cluster.client.transaction import version
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation, single
 from quorate.cluster.kv_api.results import KeyValue, RangeResult, WatchEvent
-from quorate.enclosing import admit_write
+from quorate.enclosing import admit_write, must_be_awaited
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.arguments import check_integer, check_number
 from quorate.primitives.backends.interface import COUNT_MAX, Backend, prefix_of
@@ -77,6 +77,7 @@ class Latch:
     def __repr__(self) -> str:
         return f"<Latch {self.name} count={self.count} on {self._backend!r}>"
 
+    @must_be_awaited
     async def count_down(self) -> None:
         """Decrements the count exactly once, even if the request has to be retried.
 
@@ -130,6 +131,7 @@ class Latch:
         if missing:
             raise Busy(f"latch {self.name} is still closed: {missing} of {self.count} count_down calls are outstanding")
 
+    @must_be_awaited
     async def reset(self) -> None:
         """Closes the latch and restarts the countdown by deleting the latch's keys. Tasks that are waiting continue to wait."""
         await admit_write("Latch.reset")
@@ -178,6 +180,7 @@ class Counter:
     def __repr__(self) -> str:
         return f"<Counter {self.name} on {self._backend!r}>"
 
+    @must_be_awaited
     async def add(self, amount: int = 1) -> int:
         """Adds to the counter exactly once, even if the request has to be retried.
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
+from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest
 from quorate.inputs.arguments import check_instance
 from quorate.primitives.errors import LockLost
@@ -33,6 +34,7 @@ _ROUTINES = (
 )
 
 
+@must_be_awaited
 async def claim_token(rows: Any, *, token: int, on: Any = None, column: str = "fence") -> None:
     """Stores a fencing token in database rows, and locks them until the transaction ends. Call it before the transaction reads anything.
 

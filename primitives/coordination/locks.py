@@ -24,11 +24,12 @@ from quorate.primitives.backends.interface import Backend, LockHandle, LockReque
 from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.backends.waiter import this_process
 from quorate.primitives.blocks import BlockCancellation, Blocks, watch_stream
+from quorate.primitives.coordination.held_locks import BackendLock, acquire_for, enclosing_keepers
 from quorate.primitives.coordination.lock_names import named_by_arguments, refuse_placeholders
-from quorate.primitives.coordination.retained_locks import HeldLock, LockKeeper, acquire_for, enclosing_keepers
 from quorate.primitives.decorators import AsyncBlockFactory, BlockPolicy, Function, Policy
 from quorate.primitives.errors import Busy, LockLost
 from quorate.primitives.streams import StreamWatch
+from quorate.retained_locks import LockKeeper, LockUse, innermost_use
 
 TTL_S = 10.0
 OnLoss = Literal["cancel", "event"]
@@ -61,10 +62,11 @@ class Grant:
         self.is_released = False
         """True once `release` has been called and no block that has re-entered the lock is open."""
         self._on_released: list[Callable[[], None]] = []
-        self._lock: HeldLock | None = None
+        self._lock: BackendLock | None = None
         """The lock, if the grant has acquired it and has not re-entered it."""
         self._keepers: Sequence[LockKeeper] = ()
         """The work in which the lock was acquired."""
+        self._use: LockUse | None = None
 
     def __repr__(self) -> str:
         return f"<Grant {self.wanted} token={self.hold.token}{' lost' if not self.hold.is_valid else ''}>"
@@ -104,6 +106,8 @@ class Grant:
         was_lost = self._may_be_lost
         if self._lock is not None and not self.is_released:
             self._lock.put_down([*self._keepers, *other_keepers.get(), *enclosing_keepers()])
+        if self._use is not None:
+            self._use.end()
         self.is_released = True
         for callback in self._on_released:
             callback()
@@ -242,6 +246,9 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
         grant = self.grant(wanted, lock.hold)
         grant._lock = lock
         grant._keepers = keepers
+        if self._on_loss == "cancel":  # Otherwise, the application has chosen to continue without the lock.
+            grant._use = LockUse(lock)
+            innermost_use.set(grant._use)
         grant._span = tracing.span(f"hold {wanted.kind}", {**attributes, "quorate.lock.token": grant.hold.token})
         grant._backend = self._backend
         return grant

@@ -14,6 +14,7 @@ from quorate import awaiting
 from quorate._renamed import RenamedMembers
 from quorate.clock import sleep
 from quorate.cluster.client import Client
+from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge, Unavailable
 from quorate.inputs.arguments import check_choice, check_flags, check_instance, check_integer, check_number
 from quorate.isolation import reset_between_tests, track
@@ -266,6 +267,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
             limiter.observer.refused(self.name)
         return decision
 
+    @must_be_awaited
     async def require(self, key: Key = "", *, cost: int = 1) -> None:
         """Admits the request if the limit allows it now, and otherwise raises `RateLimited`.
 
@@ -280,6 +282,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         if not decision.allowed:
             raise rate_limited_error(self.name, self.rate, str(key), cost, decision.retry_after)
 
+    @must_be_awaited
     async def wait(self, key: Key = "", *, cost: int = 1, timeout: float | None = None) -> None:
         """Waits until the request is admitted.
 

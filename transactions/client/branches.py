@@ -13,6 +13,7 @@ from hashlib import blake2b
 
 from quorate.errors import BadRequest, own_refusal
 from quorate.interruptions import is_interruption
+from quorate.retained_locks import enclosing_locks
 from quorate.tasks import cancel_all, gather_all
 from quorate.transactions.client.events import Observer
 from quorate.transactions.client.life_cycle import Status
@@ -274,8 +275,8 @@ class Branches:
             finally:
                 vote.end()
             scopes.check_intact()
-        if self._locks is not None:
-            self._locks.check_held()
+        if (self._locks is not None or enclosing_locks()) and (locks := self.locks) is not None:
+            locks.check_held()
 
     async def _prepare_branches(self) -> None:
         if self._registering_early is not None:

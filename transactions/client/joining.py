@@ -188,4 +188,5 @@ class JoinedTransaction(TransactionContext):
             if self._registrar.refused:
                 self._vote += f"; refused={','.join(self._registrar.refused)}"
             self._life.span.end(self._life.scopes.failure)
+            await self._branches.release_locks(is_finished=False)  # A background task of the request might wait for one of them.
         return self._vote

@@ -8,8 +8,7 @@ from random import Random
 from typing import Any, Self
 
 from quorate.enclosing import LocalWork, current_local_work, current_transaction
-from quorate.primitives.backends.interface import LockRequest
-from quorate.primitives.coordination.retained_locks import LockKeeper, RetainedLocks, stale_snapshot_error
+from quorate.retained_locks import LockKeeper, RetainedLocks, stale_snapshot_error
 from quorate.tasks import run_to_completion
 from quorate.transactions.client.locks import locks_of
 from quorate.transactions.client.unawaited import UnawaitedCalls
@@ -60,9 +59,9 @@ class Phase(LocalWork, LockKeeper):
     def available(self) -> Sequence[RetainedLocks]:
         return (self._retained, *locks_of(self._branch.gid))
 
-    def check_new_lock(self, wanted: LockRequest) -> None:
-        if wanted.permits == 1 and self.has_snapshot:
-            raise stale_snapshot_error(wanted)
+    def check_new_lock(self, lock: str, *, is_exclusive: bool) -> None:
+        if is_exclusive and self.has_snapshot:
+            raise stale_snapshot_error(lock)
 
     def retaining(self) -> RetainedLocks | None:
         return self._retained if self.is_running and self._has_local_transaction else None

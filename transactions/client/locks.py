@@ -1,4 +1,4 @@
-"""Holds the locks that are released inside a transaction until its outcome has been applied.
+"""Holds the locks that are released inside a transaction, or that enclose it, until its outcome has been applied.
 
 Invariant: a transaction commits only while it holds every lock that it has retained. It releases them when no branch that this process has
 added or called is left to finish.
@@ -11,11 +11,11 @@ from random import Random
 
 from quorate.backoff import Backoff
 from quorate.errors import BadRequest, QuorateError
-from quorate.primitives.backends.interface import LockRequest
-from quorate.primitives.coordination.retained_locks import LockKeeper, RetainedLocks, stale_snapshot_error
+from quorate.retained_locks import LockKeeper, RetainedLocks, enclosing_locks, stale_snapshot_error
 from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.open_transactions import ENDING_WAIT_S
 from quorate.transactions.client.registrar import Registrar
+from quorate.transactions.client.responses import is_ending
 from quorate.transactions.client.scopes import Scope, Stage
 from quorate.transactions.log import CALL_TIMEOUT_S
 
@@ -42,11 +42,12 @@ class TransactionLocks(LockKeeper):
         _by_gid.setdefault(self._life.gid, []).append(self._retained)
 
     def available(self) -> Sequence[RetainedLocks]:
-        return locks_of(self._life.gid)
+        # A task that has outlived the block must wait until the outcome is visible.
+        return locks_of(self._life.gid) if self._life.scopes.stage < Stage.CLOSED or is_ending.get() else ()
 
-    def check_new_lock(self, wanted: LockRequest) -> None:
-        if wanted.permits == 1 and self._running_action() is None and any(each.has_snapshot for each in list(self._life.scopes.sessions)):
-            raise stale_snapshot_error(wanted)
+    def check_new_lock(self, lock: str, *, is_exclusive: bool) -> None:
+        if is_exclusive and self._running_action() is None and any(each.has_snapshot for each in list(self._life.scopes.sessions)):
+            raise stale_snapshot_error(lock)
 
     def retaining(self) -> RetainedLocks | None:
         # An action that has committed all its work needs no lock. Two sagas that lock accounts in opposite orders would deadlock.
@@ -60,6 +61,9 @@ class TransactionLocks(LockKeeper):
         return next((scope for scope in self._life.scopes.enclosing() if scope.compensated_action and scope.effects is not None), None)
 
     def check_held(self) -> None:
+        """Raises LockLost unless the transaction may commit. The locks around its block may have to outlast that block too."""
+        for lock in enclosing_locks():
+            self._retained.add(lock)
         self._retained.check_held()
 
     async def release(self, *, is_finished: bool) -> None:
@@ -91,7 +95,7 @@ class TransactionLocks(LockKeeper):
 
     def _are_all_lost(self) -> bool:
         """Without a lock so far, this is False, because a task that has outlived the block might still release one."""
-        return bool(self._retained) and not any(lock.hold.is_valid for lock in self._retained.all())
+        return bool(self._retained) and not any(lock.is_valid for lock in self._retained.all())
 
 
 class RunLocks(LockKeeper):
@@ -100,10 +104,10 @@ class RunLocks(LockKeeper):
     def __init__(self, life: LifeCycle) -> None:
         self._life = life
 
-    def check_new_lock(self, wanted: LockRequest) -> None:
+    def check_new_lock(self, lock: str, *, is_exclusive: bool) -> None:
         if self._life.scopes.stage is Stage.OPEN and not any(self._life.scopes.enclosing()):
             refusal = BadRequest(
-                f"the function of a durable saga cannot hold {wanted}, because a run can pause or move to another process at any step; "
+                f"the function of a durable saga cannot hold {lock}, because a run can pause or move to another process at any step; "
                 "acquire it inside a step, or declare the saga with `concurrency`"
             )
             self._life.fail(refusal)

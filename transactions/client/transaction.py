@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import cast
 
 from quorate import isolation, tracing
-from quorate.enclosing import must_be_awaited
+from quorate.enclosing import admit_write, must_be_awaited
 from quorate.errors import BadRequest, QuorateError, add_note
 from quorate.loops import running_loop
 from quorate.tasks import run_to_completion
@@ -94,6 +94,8 @@ class Transaction(TransactionContext):
         outer = self._outer and await decided_owner(life.log)
         if life.status is not Status.NEW:
             raise BadRequest(f"transaction {life.gid} can be entered only once; call `begin()` again for a new transaction")
+        if self._outer is not None and self._outer.life.log is not life.log:
+            await admit_write("the transaction of another Coordinator", "use the Coordinator of that transaction")
         if outer is not None and isinstance(self._timeout, _Default):
             self._timeout = _Default(outer.life.left)
         life.until = asyncio.get_running_loop().time() + self._timeout

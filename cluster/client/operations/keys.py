@@ -26,7 +26,7 @@ from quorate.cluster.kv_api.results import (
 )
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.request_limits import check_size, unencodable
-from quorate.enclosing import admit_write, current_transaction
+from quorate.enclosing import admit_write, current_transaction, must_be_awaited
 from quorate.errors import BadRequest, TooLarge
 from quorate.inputs.arguments import check_flags, check_integer
 
@@ -36,6 +36,7 @@ USE_KEYS = "write through `coordinator.keys()`"
 class KeyOperations(Operations):
     """The methods of `Client` that read, write and watch keys."""
 
+    @must_be_awaited
     async def put(
         self,
         key: Text,
@@ -223,6 +224,7 @@ class KeyOperations(Operations):
                 return
             low, revision = page.items[-1].key + b"\0", revision or page.revision
 
+    @must_be_awaited
     async def delete(self, key: Text, *, previous: bool = False, timeout: float | None = None) -> DeleteResult:
         """Deletes a key. Deleting a key that does not exist is not an error.
 
@@ -240,6 +242,7 @@ class KeyOperations(Operations):
         await admit_write("Client.delete", USE_KEYS)
         return decoding.decode_delete(await self._write(commands.delete(key, previous=previous), timeout))
 
+    @must_be_awaited
     async def delete_range(
         self, start: Text, end: Text, *, limit: int = 0, previous: bool = False, timeout: float | None = None
     ) -> DeleteResult:
@@ -262,6 +265,7 @@ class KeyOperations(Operations):
         await admit_write("Client.delete_range", USE_KEYS)
         return decoding.decode_delete(await self._write(commands.delete_range(start, end, limit=limit, previous=previous), timeout))
 
+    @must_be_awaited
     async def delete_prefix(self, prefix: Text, *, limit: int = 0, previous: bool = False, timeout: float | None = None) -> DeleteResult:
         """Deletes the keys with a prefix atomically, in one revision.
 
@@ -306,6 +310,7 @@ class KeyOperations(Operations):
         await admit_write("Client.compare_and_swap", USE_KEYS)
         return decoding.decode_swap(await self._write(commands.compare_and_swap(key, expected, value, lease=_lease_id(lease)), timeout))
 
+    @must_be_awaited
     async def transaction(
         self,
         comparisons: list[Comparison],

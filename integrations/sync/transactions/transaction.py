@@ -26,6 +26,7 @@ from quorate.transactions.client import joining, transaction
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.current import current, open_transaction
 from quorate.transactions.client.current import detached as hiding_transaction
+from quorate.transactions.client.fastapi_dependencies import refuse_threaded_dependency
 from quorate.transactions.client.host import TransactionHost
 from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.errors import Outcome, RolledBack
@@ -175,6 +176,7 @@ class Transaction(_TransactionBlock[transaction.Transaction]):
     """
 
     def __enter__(self) -> Self:
+        refuse_threaded_dependency()
         if (flask := sys.modules.get("flask")) is not None and flask.has_request_context():
             flask.after_this_request(partial(self._check_ended_with_view, threading.get_ident()))
         return super().__enter__()

@@ -8,7 +8,7 @@ from quorate.clock import sleep, to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
-from quorate.enclosing import admit_write
+from quorate.enclosing import admit_write, must_be_awaited
 from quorate.errors import Overloaded, TooLarge, Unavailable, Uncertain
 from quorate.inputs.arguments import check_integer, check_number, require
 from quorate.logs import application_logger
@@ -116,6 +116,7 @@ class Queue:
     def __repr__(self) -> str:
         return f"<Queue {self.name} on {self._backend!r}>"
 
+    @must_be_awaited
     async def put(self, job: Text, *, id: str | int | UUID = "", delay: float = 0, timeout: float | None = None) -> None:
         """Adds a job to the queue.
 

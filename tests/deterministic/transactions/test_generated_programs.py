@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.primitives.coordination.retained_locks import RetainedLocks
+from quorate.retained_locks import RetainedLocks
 from quorate.transactions import Refused, RolledBack
 from quorate.transactions.client.branches import Branches
 from quorate.transactions.client.host import ActionHost

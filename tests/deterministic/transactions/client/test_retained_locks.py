@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from contextvars import Context
 from functools import partial
 
 import pytest
@@ -157,3 +158,59 @@ async def test_a_long_wait_is_not_taken_for_a_deadlock_if_nobody_waits_for_the_t
             await write_under(shop, Lock(name, on=shop.client), name)
 
     assert Outcome.COMMITTED is tx.outcome
+
+
+@pytest.fixture
+def slow_commit(shop):
+    """Declares the step `shop.reserve`, whose confirm handler needs a second."""
+
+    @shop.coordinator.action
+    async def reserve(): ...
+
+    @reserve.confirm
+    async def confirm():
+        await asyncio.sleep(1)
+        shop.calls.append("confirmed")
+
+    reserve.cancel(confirm)
+    shop.reserve = reserve
+
+
+@simulated
+async def test_a_lock_around_a_transaction_is_held_until_its_services_have_applied_the_commit(shop, slow_commit):
+    async with shop.coordinator:
+        async with Lock("a", on=shop.client), shop.begin() as tx:
+            await shop.call(tx, shop.reserve)
+        async with Lock("a", on=shop.client):
+            assert ["confirmed"] == shop.calls
+
+
+@simulated
+async def test_a_background_task_of_a_joined_request_waits_for_the_lock_until_the_commit_is_applied(shop, slow_commit):
+    async def serve(header, vote):
+        async with shop.coordinator.join(header) as joined:
+            await Lock("a", on=shop.client)(shop.reserve)()
+            vote.set_result(await joined.vote())
+            async with Lock("a", on=shop.client):
+                return list(shop.calls)
+
+    async with shop.coordinator:
+        async with shop.begin() as tx:
+            vote = asyncio.get_running_loop().create_future()
+            serving = asyncio.create_task(serve(await tx.invite(), vote), context=Context())
+            tx.record_vote(await vote, service="warehouse")
+
+        assert ["confirmed"] == await serving
+
+
+@simulated
+async def test_a_transaction_does_not_commit_after_the_lock_around_it_is_lost(shop):
+    backend = InMemoryBackend()
+    grant = await Lock("a", on=backend).acquire()
+    with pytest.raises(RolledBack, match="lost before the commit"):
+        async with shop.coordinator, shop.begin():
+            await shop.keys.put("key", "written")
+            backend.expire_leases()
+    await grant.release()
+
+    assert None is await shop.client.get("key")

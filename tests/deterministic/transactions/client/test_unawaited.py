@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from quorate import BadRequest, Lock
+from quorate import BadRequest, Counter, DistributedRateLimiter, Latch, Lock, Queue, claim_token, txn
 from quorate.transactions import Closed, Outcome, RolledBack, RollingBack
 from tests.support.transactions.simulated_shop import shop, simulated
 
@@ -85,3 +85,28 @@ async def test_a_compensation_with_a_call_that_never_ran_is_not_done(shop):
             raise LookupError
 
     assert (Outcome.ROLLING_BACK, True) == (tx.outcome, "add the missing `await`" in tx.differences[0])
+
+
+@simulated
+async def test_a_write_of_a_step_that_never_ran_fails_the_transaction(shop):
+    writes = [
+        lambda: shop.client.put("a", "1"),
+        lambda: shop.client.delete("a"),
+        lambda: shop.client.compare_and_swap("a", expected=None, value="1"),
+        lambda: shop.client.txn().then(txn.put("a", "1")).commit(),
+        lambda: Queue("jobs", on=shop.client).put("job"),
+        lambda: Counter("sales", on=shop.client).add(),
+        lambda: Latch("done", count=1, on=shop.client).count_down(),
+        lambda: DistributedRateLimiter("api", rate="1/s", on=shop.client).require(),
+        lambda: claim_token(None, token=1),
+    ]
+
+    async def body():
+        writes.pop()()
+
+    shop.body = body
+    async with shop.coordinator:
+        while writes:
+            with pytest.raises(RolledBack, match="was called but never ran"):
+                async with shop.begin():
+                    await shop.attempt()

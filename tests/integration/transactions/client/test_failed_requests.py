@@ -1,5 +1,6 @@
 """A request that fails halfway commits nothing, whichever framework has turned its exception into a response."""
 
+import asyncio
 from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import product
@@ -12,9 +13,9 @@ from aiohttp.test_utils import TestServer
 from fastapi import Depends, FastAPI, HTTPException
 from fastapi.responses import PlainTextResponse, RedirectResponse
 
-from quorate import QuorateError
+from quorate import BadRequest, QuorateError
 from quorate.sync import transactions as sync
-from quorate.transactions import Coordinator, Outcome, TransactionMiddleware
+from quorate.transactions import Coordinator, Outcome, TransactionMiddleware, WriteOutsideAction
 
 EXCEPTIONS = ["http-error", "handled", "redirected", "unhandled"]
 
@@ -177,3 +178,32 @@ def test_flask_never_commits_a_request_that_has_failed(tmp_path, holder):
                 client.get(f"http://bank/{ending}")
 
     assert (set() if holder.startswith("hooks") else {"done"}) == debits
+
+
+async def test_a_synchronous_transaction_that_would_miss_the_work_of_its_request_is_refused(bank, tmp_path):
+    coordinator, _, _ = bank
+    other, app = sync.Coordinator(data=tmp_path / "other", service="bank"), FastAPI()
+    app.add_middleware(TransactionMiddleware, coordinator=coordinator)
+
+    def dependency():
+        with other.begin():
+            yield
+
+    @app.get("/dependency", dependencies=[Depends(dependency)])
+    def with_dependency(): ...
+
+    @app.get("/own")
+    def with_own_block():
+        with other.begin():
+            pass
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://bank", event_hooks=coordinator.httpx) as client:
+        try:
+            assert 200 == (await client.get("/own")).status_code
+            with pytest.raises(BadRequest, match="begin the transaction in the endpoint"):
+                await client.get("/dependency")
+            with pytest.raises(WriteOutsideAction, match="another Coordinator"):
+                async with coordinator.begin():
+                    await client.get("/own")
+        finally:
+            await asyncio.to_thread(other.close)
