@@ -7,7 +7,7 @@ Invariant: a lock is released when neither a grant nor a `RetainedLocks` needs i
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Sequence
 from contextvars import ContextVar
 
 from quorate.errors import BadRequest
@@ -121,23 +121,27 @@ class LockUse:
 
     def __init__(self, lock: HeldLock) -> None:
         self.lock: HeldLock | None = lock
-        self._outer = next(_open_uses(innermost_use.get()), None)
+        self.outer = _first_open(innermost_use.get())
 
     def end(self) -> None:
         self.lock = None
-        self._outer = next(_open_uses(self._outer), None)  # Overlapping grants would otherwise keep all earlier uses alive.
+        self.outer = _first_open(self.outer)  # Overlapping grants would otherwise keep all earlier uses alive.
 
 
 innermost_use: ContextVar[LockUse | None] = ContextVar("quorate_lock_use", default=None)
 
 
-def _open_uses(use: LockUse | None) -> Iterator[LockUse]:
-    while use is not None:
-        if use.lock is not None:
-            yield use
-        use = use._outer
+def _first_open(use: LockUse | None) -> LockUse | None:
+    while use is not None and use.lock is None:
+        use = use.outer
+    return use
 
 
 def enclosing_locks() -> list[HeldLock]:
     """Returns the locks that the calling code holds, or under which its task was created and that are still held."""
-    return [use.lock for use in _open_uses(innermost_use.get()) if use.lock is not None]
+    locks, use = [], innermost_use.get()
+    while use is not None:
+        if use.lock is not None:
+            locks.append(use.lock)
+        use = use.outer
+    return locks

@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 
-from quorate.enclosing import enclosing_work
+from quorate.enclosing import current_local_work, current_transaction, enclosing_work
 from quorate.errors import QuorateError
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
 from quorate.primitives.errors import Busy, LockLost
@@ -15,6 +15,8 @@ type _Key = tuple[asyncio.AbstractEventLoop, Backend, str, str]
 
 
 def enclosing_keepers() -> list[LockKeeper]:
+    if current_transaction.get() is None and current_local_work.get() is None:
+        return []
     return [keeper for work in enclosing_work() if (keeper := work.lock_keeper) is not None]
 
 

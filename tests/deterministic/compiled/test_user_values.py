@@ -139,18 +139,22 @@ def cluster():
         yield running
 
 
-def test_a_client_accepts_numbers_as_flags_and_any_real_timeout(cluster, monkeypatch):
-    options = {"spread_reads": 1, "only_given": 0, "session_ttl": Decimal(60), "group": StrEnum("Group", "default").default}
+def test_a_client_accepts_any_real_timeout_and_refuses_numbers_as_flags(cluster, monkeypatch):
+    options = {"session_ttl": Decimal(60), "group": StrEnum("Group", "default").default}
     monkeypatch.setattr(simulator, "Client", lambda *given, make=simulator.Client, **more: make(*given, **more, **options))
-    client, _ = cluster.client("c1", exactly_once=0)
+    with pytest.raises(BadRequest, match="exactly_once must be True or False"):
+        cluster.client("refused", exactly_once=0)
+    client, _ = cluster.client("c1")
 
     async def use():
         for timeout in 5, Decimal("2.5"), Fraction(5, 2):
             await client.put("key", "value", timeout=timeout)
             assert b"value" == (await client.get("key", consistency=1, timeout=timeout)).value
         for flags in {"repeatable": 1, "urgent": 1}, {"read_only": "yes", "urgent": None}:
-            assert "pong" == await client.call("ping", **flags)
-        assert "pong" == await client.ask("n1", "ping", keep_connection=1)
+            with pytest.raises(BadRequest, match="must be True or False"):
+                await client.call("ping", **flags)
+        with pytest.raises(BadRequest, match="must be True or False"):
+            await client.ask("n1", "ping", keep_connection=1)
 
     do(cluster, use())
 

@@ -24,7 +24,7 @@ class MemoryBroker(Broker[object]):
 
 
 async def test_concurrent_callers_share_one_connection_until_it_is_closed() -> None:
-    broker = MemoryBroker("")
+    broker = MemoryBroker("memory://")
     first, second = await asyncio.gather(broker.connection(), broker.connection())
     await broker.close()
     assert first is second

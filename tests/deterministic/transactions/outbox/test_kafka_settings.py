@@ -44,7 +44,7 @@ def test_all_in_sync_replicas_acknowledge_by_default() -> None:
 
 @pytest.mark.parametrize("servers", ["", None, [SERVERS], f"shop:hunter2@{SERVERS}"])
 def test_invalid_servers_are_refused_without_revealing_a_password(servers: str) -> None:
-    with pytest.raises(BadRequest, match="servers must be") as raised:
+    with pytest.raises(BadRequest, match=r"(servers|URL of Kafka) must be") as raised:
         Kafka(servers)
     assert "hunter2" not in str(raised.value)
 
