@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Concatenate, Literal, Protocol, Unpack, overlo
 
 from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
-from quorate.enclosing import must_be_awaited
+from quorate.enclosing import admit_write, must_be_awaited
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.inputs.arguments import check_number, require
 from quorate.transactions.actions.actions import SagaStep
@@ -530,6 +530,7 @@ class Coordinator:
         if (context := await decided_owner(self._opened())) is not None:
             await context.join().send(topic, body, key=key, id=id)
         else:
+            await admit_write("the message of another Coordinator", "use the Coordinator of that transaction")
             await self._messages.opened().send(topic, body, key, id)
 
     def messages(self, topic: str, *, group: str, window: int = WINDOW, lease: float = LEASE_S) -> AsyncGenerator[TopicMessage]:

@@ -199,6 +199,7 @@ class SagaRun[T]:
         """The id that was passed to `start`."""
         return self._key.split("/", 2)[2]
 
+    @must_be_awaited
     async def signal(self, name: str, value: object = None, *, id: str | None = None) -> None:
         """Sends a value to the run's `wait` or `receive`. The value is kept if the run is not waiting yet. Repeating the call is safe.
 
@@ -222,6 +223,7 @@ class SagaRun[T]:
     def _signal_command(self, name: str, value: object, id: str | None) -> SignalRun | SendSignal:
         return signal_command(self._key, name, value, id)
 
+    @must_be_awaited
     async def cancel(self, reason: str = "it was cancelled") -> None:
         """Rolls the run back. A running step ends first, and `result` waits for the compensations. Repeating the call is safe.
 
@@ -319,6 +321,7 @@ class Saga[**P, T]:
     async def _call(self, execution: Execution, args: Sequence[object], kwargs: Mapping[str, object]) -> T:
         return await self._function(SagaContext(execution), *args, **kwargs)
 
+    @must_be_awaited
     async def start(self, id: str, /, *args: P.args, **kwargs: P.kwargs) -> SagaRun[T]:
         """Starts a run, and returns once the cluster has stored it. Any process of the service that calls `run_sagas` can execute it.
 

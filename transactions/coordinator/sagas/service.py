@@ -32,7 +32,8 @@ class SagaLeader:
         self._driver = driver
         self._runs = driver.machine.runs
         self.scheduler = Scheduler(self._runs, driver.workers, node.clock.now_ms())
-        driver.is_lingering = lambda gid: gid in self._runs.unfinished and self.scheduler.is_lingering(gid, node.clock.now_ms())
+        runs, scheduler = self._runs, self.scheduler  # A reference to this object would create a cycle through the driver.
+        driver.is_lingering = lambda gid: gid in runs.unfinished and scheduler.is_lingering(gid, node.clock.now_ms())
         self._watchers: dict[str, list[str]] = {}
         """The ids of the processes that wait for each unfinished run."""
         self._planned_ms = 0

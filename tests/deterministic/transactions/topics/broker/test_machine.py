@@ -107,7 +107,7 @@ def publish_and_hold(machine: TopicsMachine, held: HeldMessages) -> None:
 ABLATIONS = {
     "hides_held": (TopicsMachine, "_hide", publish_and_hold),
     "decides_once": (TopicsMachine, "_earlier_decision", lambda *_: None),
-    "sends_once": (TopicsMachine, "_is_duplicate", lambda *_: False),
+    "sends_once": (TopicsMachine, "_is_recent", lambda *_: False),
     "keeps_unfinished": (Topic, "_is_unconsumed", lambda *_: False),
     "keeps_position": (TopicsMachine, "_is_new_group", lambda *_: True),
 }
