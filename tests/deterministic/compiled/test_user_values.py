@@ -149,7 +149,7 @@ def test_a_client_accepts_any_real_timeout_and_refuses_numbers_as_flags(cluster,
     async def use():
         for timeout in 5, Decimal("2.5"), Fraction(5, 2):
             await client.put("key", "value", timeout=timeout)
-            assert b"value" == (await client.get("key", consistency=1, timeout=timeout)).value
+            assert b"value" == (await client.get("key", timeout=timeout)).value
         for flags in {"repeatable": 1, "urgent": 1}, {"read_only": "yes", "urgent": None}:
             with pytest.raises(BadRequest, match="must be True or False"):
                 await client.call("ping", **flags)

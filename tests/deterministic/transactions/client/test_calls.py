@@ -13,7 +13,7 @@ from quorate.transactions import (
     RolledBack,
 )
 from quorate.transactions.client.current import current
-from tests.support.transactions.simulated_shop import has_warned, shop, simulated
+from tests.support.transactions.simulated_shop import shop, simulated
 
 __all__ = ["shop"]
 
@@ -92,7 +92,7 @@ async def test_a_slow_background_task_of_a_response_follows_a_decision_that_has_
                     raise LookupError
         await asyncio.wait([serving])
 
-    assert (type(None) if commits else Closed, False) == (type(serving.exception()), has_warned("after a joined request's vote"))
+    assert (type(None) if commits else Closed) is type(serving.exception())
 
 
 @pytest.mark.parametrize("vote, error", [(None, NotJoined), ("0" * 32, NotJoined), ("{}; failed=1", Closed)])

@@ -1,7 +1,7 @@
 """The rules of scopes.md that generated programs do not reach: options, arguments, warnings, shared keys and irreversible steps."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import wraps
 
 import pytest
@@ -9,7 +9,7 @@ import pytest
 from quorate.errors import BadRequest, Unavailable, Uncertain
 from quorate.transactions import Closed, Outcome, RolledBack, TransactionMiddleware
 from quorate.transactions.client.current import current
-from tests.support.transactions.simulated_shop import has_warned, shop, simulated
+from tests.support.transactions.simulated_shop import shop, simulated
 
 __all__ = ["shop"]
 
@@ -28,9 +28,11 @@ async def test_a_nested_block_has_a_timeout_only_if_it_names_one(shop, options, 
 @pytest.mark.full(keep=1)
 @pytest.mark.parametrize("options", [{}, {"phases": 2}, {"timeout": 5}, {"label": "order 7"}, {"on_event": print}])
 @simulated
-async def test_a_nested_block_warns_of_each_option_that_cannot_apply(shop, options):
-    async with shop.coordinator, shop.begin(phases=3), shop.begin(**options):
-        assert bool(options) == has_warned("".join(options))
+async def test_a_nested_block_refuses_each_option_that_would_change_its_meaning(shop, options):
+    async with shop.coordinator, shop.begin(phases=3):
+        with pytest.raises(BadRequest, match="".join(options)) if options.keys() & {"phases", "on_event"} else nullcontext():
+            async with shop.begin(**options):
+                pass
 
 
 @pytest.mark.parametrize("misfit", ["step", "confirm", "cancel"])
