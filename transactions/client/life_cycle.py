@@ -4,15 +4,20 @@ Invariant: only `LifeCycle` changes the status, and the status alone determines 
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from enum import IntEnum, auto
 
 from quorate import isolation, tracing
-from quorate.errors import BadRequest
+from quorate.backoff import Backoff
+from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.client.scopes import ScopeTree, Stage
 from quorate.transactions.client.unawaited import UnawaitedCalls
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CoordinatorLog
+
+FINISH_BACKOFF_S = Backoff(0.005, 0.1)
+"""The delays between the queries for branches that other processes finish. Each delay can keep the next holder of a lock waiting."""
 
 
 class Status(IntEnum):
@@ -160,6 +165,18 @@ class LifeCycle:
     async def wait_for_decision(self) -> None:
         """Waits until the transaction has released or revoked the tasks that outlive its block, unless that is impossible."""
         await self.scopes.wait_until(lambda: self.scopes.stage > Stage.CLOSED)
+
+    async def wait_for_branches(self, ids: Collection[str], is_needed: Callable[[], bool]) -> bool:
+        """Waits until some process has finished the branches. Returns False as soon as the wait is no longer needed."""
+        pause_s = FINISH_BACKOFF_S.first
+        while is_needed():
+            await asyncio.sleep(pause_s)
+            pause_s = FINISH_BACKOFF_S.after(pause_s)
+            with suppress(QuorateError):
+                record = await self.log.show(self.gid)
+                if record is None or not any(branch.id in ids for branch in record.open_branches):
+                    return True
+        return False
 
     def work_span(self, operation: str, target: str, mode: str = "") -> tracing.Span:
         """Starts the span of an action or a session under the current span, which can be the application's."""

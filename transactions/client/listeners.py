@@ -3,20 +3,14 @@
 Invariant: a commit listener runs only after the global commit, and only if the scope in which it was added has not failed.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 
-from quorate.backoff import Backoff
 from quorate.errors import QuorateError
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
 from quorate.transactions.client.current import detached
 from quorate.transactions.client.life_cycle import LifeCycle, Status
-from quorate.transactions.log import CALL_TIMEOUT_S
-
-BACKOFF_S = Backoff(0.01, 1.0)
-"""The delays between the queries of a service that waits for its branches to be finished."""
 
 
 async def call_listeners(life: LifeCycle) -> None:
@@ -40,13 +34,8 @@ async def call_listener(listener: Callable[[], Awaitable[object]]) -> None:
 
 async def call_listeners_when_finished(life: LifeCycle, branch_ids: Collection[str]) -> None:
     """Waits in a joined service until its branches have followed the decision, so that the listeners can read the result."""
-    pause_s = BACKOFF_S.first
-    while life.status is Status.VOTED:
+    while await life.wait_for_branches(branch_ids, lambda: life.status is Status.VOTED):
         with suppress(QuorateError):
-            record = await life.log.show(life.gid, timeout=CALL_TIMEOUT_S)
-            if record is None or not any(branch.id in branch_ids for branch in record.open_branches):
-                await life.wait_for_decision()
-                break
-        await asyncio.sleep(pause_s)
-        pause_s = BACKOFF_S.after(pause_s)
+            await life.wait_for_decision()
+            break
     await call_listeners(life)

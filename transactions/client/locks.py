@@ -4,23 +4,17 @@ Invariant: a transaction commits only while it holds every lock that it has reta
 added or called is left to finish.
 """
 
-import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 from random import Random
 
-from quorate.backoff import Backoff
-from quorate.errors import BadRequest, QuorateError
+from quorate.errors import BadRequest
 from quorate.retained_locks import LockKeeper, RetainedLocks, enclosing_locks, stale_snapshot_error
 from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.open_transactions import ENDING_WAIT_S
 from quorate.transactions.client.registrar import Registrar
 from quorate.transactions.client.responses import is_ending
 from quorate.transactions.client.scopes import Scope, Stage
-from quorate.transactions.log import CALL_TIMEOUT_S
 
-FINISH_BACKOFF_S = Backoff(0.005, 0.1)
-"""The delays between the queries for branches that other processes finish. Each delay can keep the next holder waiting."""
 PATIENCE = (1 / 3, 2 / 3)
 """The range of the share of its remaining time for which a transaction endures a possible deadlock. The jitter lets one party survive."""
 
@@ -80,22 +74,15 @@ class TransactionLocks(LockKeeper):
         await self._retained.release()
 
     async def _release_when_finished(self) -> None:
-        life, pause_s = self._life, FINISH_BACKOFF_S.first
-        own_ids = {*self._registrar.branches, *self._registrar.votes}
         try:
-            while life.log.loop.time() < life.until + ENDING_WAIT_S and not self._are_all_lost():
-                await asyncio.sleep(pause_s)
-                pause_s = FINISH_BACKOFF_S.after(pause_s)
-                with suppress(QuorateError):
-                    record = await life.log.show(life.gid, timeout=CALL_TIMEOUT_S)
-                    if record is None or own_ids.isdisjoint(branch.id for branch in record.open_branches):
-                        return
+            await self._life.wait_for_branches({*self._registrar.branches, *self._registrar.votes}, self._is_worth_waiting)
         finally:
             await self._release()
 
-    def _are_all_lost(self) -> bool:
-        """Without a lock so far, this is False, because a task that has outlived the block might still release one."""
-        return bool(self._retained) and not any(lock.is_valid for lock in self._retained.all())
+    def _is_worth_waiting(self) -> bool:
+        # Even without a lock so far, a task that has outlived the block might still release one.
+        are_all_lost = bool(self._retained) and not any(lock.is_valid for lock in self._retained.all())
+        return not are_all_lost and self._life.log.loop.time() < self._life.until + ENDING_WAIT_S
 
 
 class RunLocks(LockKeeper):

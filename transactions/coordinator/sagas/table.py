@@ -35,7 +35,7 @@ class RunTable:
         self.has_workflows = False
         """True once a log of `WORKFLOW_VERSION` has stored a run. Older releases cannot read the table from then on."""
         self.is_strict = False
-        """The same for `STRICT_VERSION`."""
+        """True once a log of `STRICT_VERSION` has stored a run."""
         self.digests = Digests()
         self._gids: dict[str, str] = {}
         self._expiries: list[tuple[int, str]] = []
