@@ -11,6 +11,7 @@ from collections.abc import Hashable, Sequence
 from contextvars import ContextVar
 
 from quorate.errors import BadRequest
+from quorate.forks import after_fork
 from quorate.tasks import gather_all
 
 
@@ -119,6 +120,9 @@ def stale_snapshot_error(lock: str) -> BadRequest:
 class LockUse:
     """One grant's use of a lock. The uses that enclose a piece of code form a chain, from the innermost to the outermost."""
 
+    is_block = False
+    """False for a grant from `acquire`, which a program may abandon after its loss."""
+
     def __init__(self, lock: HeldLock) -> None:
         self.lock: HeldLock | None = lock
         self.outer = _first_open(innermost_use.get())
@@ -129,6 +133,7 @@ class LockUse:
 
 
 innermost_use: ContextVar[LockUse | None] = ContextVar("quorate_lock_use", default=None)
+after_fork(lambda: innermost_use.set(None))
 
 
 def _first_open(use: LockUse | None) -> LockUse | None:
@@ -141,7 +146,7 @@ def enclosing_locks() -> list[HeldLock]:
     """Returns the locks that the calling code holds, or under which its task was created and that are still held."""
     locks, use = [], innermost_use.get()
     while use is not None:
-        if use.lock is not None:
+        if use.lock is not None and (use.is_block or use.lock.is_valid):
             locks.append(use.lock)
         use = use.outer
     return locks

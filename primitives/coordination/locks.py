@@ -271,6 +271,8 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
     async def __aenter__(self) -> Grant:
         if (grant := self._owner) is None:
             grant = await self._acquire()
+            if grant._use is not None:
+                grant._use.is_block = True
         else:
             await self._check_owner(grant)
             grant._inner_block_count += 1

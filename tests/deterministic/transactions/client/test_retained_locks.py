@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from quorate import Busy, InMemoryBackend, Lock, ReadWriteLock, Semaphore
+from quorate import Busy, InMemoryBackend, Lock, LockLost, ReadWriteLock, Semaphore
 from quorate.transactions import Outcome, RolledBack, detached
 from tests.support.transactions.simulated_shop import shop, simulated
 
@@ -206,11 +206,20 @@ async def test_a_background_task_of_a_joined_request_waits_for_the_lock_until_th
 @simulated
 async def test_a_transaction_does_not_commit_after_the_lock_around_it_is_lost(shop):
     backend = InMemoryBackend()
-    grant = await Lock("a", on=backend).acquire()
-    with pytest.raises(RolledBack, match="lost before the commit"):
-        async with shop.coordinator, shop.begin():
+    with pytest.raises(LockLost):
+        async with shop.coordinator, Lock("a", on=backend), shop.begin():
             await shop.keys.put("key", "written")
             backend.expire_leases()
-    await grant.release()
 
     assert None is await shop.client.get("key")
+
+
+@simulated
+async def test_an_abandoned_grant_does_not_affect_later_transactions(shop):
+    backend = InMemoryBackend()
+    await Lock("a", on=backend).acquire()
+    backend.expire_leases()
+    async with shop.coordinator, shop.begin() as tx:
+        await shop.keys.put("key", "written")
+
+    assert Outcome.COMMITTED is tx.outcome
