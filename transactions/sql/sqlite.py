@@ -5,13 +5,17 @@ so most concurrent increments are lost. This dialect turns off that behaviour an
 serializes writers.
 """
 
+import asyncio
 import sqlite3
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Coroutine
+from contextlib import suppress
 from typing import Protocol, cast
 
 from sqlalchemy import event, text
-from sqlalchemy.engine import Connection
+from sqlalchemy.engine import AdaptedConnection, Connection
+from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.pool import ConnectionPoolEntry
 
 from quorate.errors import BadRequest
 from quorate.transactions.resources import BranchId
@@ -32,6 +36,8 @@ DURABLE = "quorate_durable"
 
 It is also the key under which `Connection.info` keeps the application's value of PRAGMA synchronous while that value is overridden.
 """
+CLOSING = "quorate_closing"
+"""The key under which `Connection.info` keeps the task that closes the driver's connection."""
 EXTRA = 3
 """The strongest value of PRAGMA synchronous. With FULL, a power failure can bring a deleted rollback journal back, undoing its commit."""
 SETTINGS = "SELECT synchronous, journal_mode, file FROM pragma_synchronous, pragma_journal_mode, pragma_database_list WHERE name = 'main'"
@@ -41,6 +47,8 @@ class _Aiosqlite(Protocol):
     in_transaction: bool
 
     def execute(self, sql: str) -> Awaitable[object]: ...
+
+    def close(self) -> Coroutine[object, object, None]: ...
 
 
 class _Adapted(Protocol):
@@ -101,6 +109,19 @@ class SQLite(Dialect):
     def install(self, engine: AsyncEngine) -> None:
         event.listen(engine.sync_engine, "begin", _begin)
         end_streams_with_transactions(engine.sync_engine)
+        event.listen(engine.sync_engine, "invalidate", _close_once)
+
+
+def _close_once(connection: AdaptedConnection, entry: ConnectionPoolEntry, error: object) -> None:
+    """Closes an invalidated connection in one task. In aiosqlite, the second of two concurrent calls of `close` never returns."""
+
+    async def close(aiosqlite: _Aiosqlite) -> None:
+        if CLOSING not in entry.info:
+            entry.info[CLOSING] = asyncio.create_task(aiosqlite.close())
+        await asyncio.shield(entry.info[CLOSING])
+
+    with suppress(MissingGreenlet, ValueError, sqlite3.Error):  # The pool closes the connection again, and reports a failure.
+        connection.run_async(close)
 
 
 def check_journal_mode(mode: str, file: str) -> None:
