@@ -126,7 +126,11 @@ class BaseLock(BlockWrapper[aio.BaseLock, Grant], SyncPolicy):
             return Grant(grant)
 
         grant = run(acquire, undo=Grant._undo)
-        innermost_use.set(grant._object._use or innermost_use.get())
+        try:
+            innermost_use.set(grant._object._use or innermost_use.get())
+        except BaseException:  # A signal's handler can raise at any point.
+            grant.release()
+            raise
         return grant
 
     def _manager(self) -> AbstractAsyncContextManager[object]:

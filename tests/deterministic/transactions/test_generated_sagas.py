@@ -89,7 +89,7 @@ def test_a_shutdown_that_interrupts_a_step_hands_the_run_over_although_its_final
 
 @pytest.mark.full
 def test_a_handle_that_knows_only_the_id_waits_for_the_result_through_an_outage() -> None:
-    require_no_violation([run(struck(saga(STEP), FaultKind.KILL_CLUSTER, "after START_RUN", delay_s=0.0003))])
+    require_no_violation([run(struck(saga(STEP), FaultKind.KILL_CLUSTER, "after START_RUN_ONCE", delay_s=0.0003))])
 
 
 @pytest.mark.full

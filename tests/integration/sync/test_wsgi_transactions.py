@@ -101,14 +101,14 @@ def url(shop: Shop) -> Iterator[str]:
 
     @app.post("/<int:number>")
     def order(number: int):
+        if "next" in request.args:
+            return redirect(request.args["next"], 307)
         shop.order(number)
         if "crash" in request.args:
             raise LookupError("the second half of the work is missing")
         if "refuse" in request.args:
             with shop.service.begin():
                 abort(409)
-        if "next" in request.args:
-            return redirect(request.args["next"], 307)
         return "ordered"
 
     with url_of(app) as url:
@@ -122,8 +122,10 @@ def test_the_work_of_a_flask_service_commits_and_rolls_back_with_its_caller(shop
     with pytest.raises(LookupError), shop.caller.begin():
         assert "ordered" == http.post(f"{url}/3?next=/4").text
         raise LookupError
+    with pytest.raises(RolledBack, match="voted no"), shop.caller.begin():
+        assert [200, 500] == [http.post(f"{url}/{number}").status_code for number in (5, 6)]  # XA allows one writing request.
 
-    assert [1, 2] == shop.orders()
+    assert [2] == shop.orders()
 
 
 @pytest.mark.parametrize(("path", "status"), [("/2?crash", 500), ("/2?refuse", 409), ("/1", 200)])

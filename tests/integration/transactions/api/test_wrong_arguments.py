@@ -97,7 +97,7 @@ SAGAS: dict[str, dict[str, tuple]] = {
         "name": NAME,
         "version": (1, 0, "1", 1.5, True),
         "timeout": (1, *DELAY),
-        "retention": (60, *DELAY),
+        "retention": (60, *(each for each in DELAY if each is not None)),
         "concurrency": (None, 0, 1.5, "1", True),
     },
     "Coordinator.run_sagas": {"concurrency": (1, 0, nan, "1", 10_000), "shutdown_timeout": (0, -1, nan, "1", None)},

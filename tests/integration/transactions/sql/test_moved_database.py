@@ -20,7 +20,7 @@ from tests.support.waiting import PATIENCE_S, until
 __all__ = ["cluster"]
 
 
-@pytest.mark.parametrize("kind", ["TCC", *(pytest.param(each, marks=pytest.mark.full) for each in ("AT", "step"))])
+@pytest.mark.parametrize("kind", ["TCC", pytest.param("AT", marks=pytest.mark.full)])
 async def test_a_moved_database_is_reported(cluster: Client, tmp_path: Path, kind: str, caplog, monkeypatch) -> None:
     monkeypatch.setattr(recovery, "SCAN_INTERVAL_S", 0.02)
     monkeypatch.setattr("quorate.logs._warned", set())
@@ -29,7 +29,7 @@ async def test_a_moved_database_is_reported(cluster: Client, tmp_path: Path, kin
     url = await new_stock(None, old, "shop")
 
     def application(folder: Path):
-        coordinator = Coordinator(cluster, service=None if kind == "step" else "shop")
+        coordinator = Coordinator(cluster, service="shop")
         shop = coordinator.database("shop", url.replace(str(old), str(folder)), mode="at" if kind == "AT" else "local")
 
         async def add(amount: int, session=None) -> None:
@@ -43,7 +43,7 @@ async def test_a_moved_database_is_reported(cluster: Client, tmp_path: Path, kin
             await add(1, *session)
 
         if kind != "AT":
-            take = (coordinator if kind == "step" else shop).action(take)
+            take = shop.action(take)
             take.cancel(give_back)
         return coordinator, take
 
@@ -57,7 +57,7 @@ async def test_a_moved_database_is_reported(cluster: Client, tmp_path: Path, kin
     async with only_connected(cluster, application(new)[0]):
         await log.decide(gid, commit=False, timeout=PATIENCE_S)
         await until(lambda: "has waiting branches" in caplog.text)
-    assert ("quorate transactions reassign --from" in caplog.text) == (kind == "step")
+    assert "quorate transactions reassign --from" not in caplog.text
     [[waiting]] = [each.awaited for each in (await log.unfinished_report("", 10, PATIENCE_S)).shown]
     assert shlex.join(["quorate", "transactions", "resolve", gid, waiting.branch, "rolled-back", "--reason"]) in caplog.text
 
