@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from quorate.transactions.client.current import open_transaction
 from quorate.transactions.client.scopes import Savepoint, Scope, ScopeTree, enclosing_scopes
-from quorate.transactions.sql.session_events import hold_back_commit_listeners
+from quorate.transactions.sql.session_events import hold_back_commit_listeners, listen_to_all_sessions
 from quorate.transactions.sql.session_writes import writes_of
 
 STATEMENT = re.compile(
@@ -55,9 +55,9 @@ def follow_sessions() -> None:
     """Installs the listeners on all existing and future sessions. This function is idempotent."""
     if not event.contains(Session, "after_commit", _on_commit):
         event.listen(Session, "after_transaction_create", _on_begin)
-        event.listen(Session, "before_commit", hold_back_commit_listeners)
-        event.listen(Session, "after_commit", _on_commit)
-        event.listen(Session, "after_rollback", _on_rollback)
+        listen_to_all_sessions("before_commit", hold_back_commit_listeners)
+        listen_to_all_sessions("after_commit", _on_commit)
+        listen_to_all_sessions("after_rollback", _on_rollback)
         event.listen(Session, "after_transaction_end", _on_end)
 
 

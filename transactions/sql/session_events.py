@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
@@ -19,10 +20,18 @@ from quorate.transactions.sql.sqlalchemy_internals import session_listeners, wra
 
 Listener = Callable[[Session], object]
 
+_own_listeners: set[Listener] = set()
+
+
+def listen_to_all_sessions(name: str, listener: Listener) -> None:
+    """Installs one of Quorate's own listeners, which only SQLAlchemy calls."""
+    _own_listeners.add(listener)
+    event.listen(Session, name, listener)
+
 
 def listeners_of(session: Session, name: str) -> list[Listener]:
     """Returns the application's listeners of an event."""
-    return [each for each in session_listeners(session, name) if not str(getattr(each, "__module__", "")).startswith("quorate.")]
+    return [each for each in session_listeners(session, name) if not any(each is own for own in _own_listeners)]
 
 
 class SessionEvents:
