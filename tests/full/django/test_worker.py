@@ -95,9 +95,11 @@ def test_the_worker_finishes_the_branches_and_relays_the_messages_of_sqlalchemy(
 
         @shop.action
         def reserve(session, name):
-            messages.send(session, "orders", 7)
+            session.execute(text("SELECT 1"))
 
         reserve.cancel(lambda session, name: None)
+        with other.begin(), shop.session() as session:
+            messages.send(session, "orders", 7)
         with other.begin(timeout=2):
             reserve("a")
             die()

@@ -13,6 +13,7 @@ from tests.support.cluster.small_logs import put_many
 from tests.support.documentation.runbooks import COUNT, Operator, damage, fill, operator
 from tests.support.documentation.tours import exported
 from tests.support.ports import reserved_port
+from tests.support.waiting import until
 
 __all__ = ["operator"]
 pytestmark = [pytest.mark.timeout(600)]
@@ -29,6 +30,7 @@ async def test_a_majority_is_lost(operator: Operator, engine: str) -> None:
     cluster.wipe("n3")
     cluster.start()
     await operator.status_with("recover DIR...")
+    await until(cluster.data_path("n3").exists, "the wiped node has started")
     cluster.stop()
     assert not list(cluster.directory.path.glob("*/data/damaged"))
 
