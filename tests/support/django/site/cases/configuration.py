@@ -86,7 +86,7 @@ class Checks(SimpleTestCase):
     def test_the_session_middleware_inside_the_transaction_is_reported(self):
         assert ["quorate.W002"] == [message.id for message in messages()]
 
-    @override_settings(QUORATE={"DATABASES": {"default": {"NAME": "shop"}}})
+    @override_settings(QUORATE={"SERVICE": "shop", "DATABASES": {"default": {"NAME": "shop"}}})
     def test_missing_endpoints_are_reported_by_the_check_and_by_each_use(self):
         with mock.patch.object(configuration, "is_testing", lambda: False):
             assert ["quorate.W001"] == [message.id for message in messages()]

@@ -123,7 +123,7 @@ class InAtomicBlocks(TransactionTestCase):
 
     @skipIf(connection.vendor == "sqlite", "SQLite has no such isolation level")
     def test_a_lock_is_refused_if_the_transaction_might_not_see_the_previous_holder(self):
-        from psycopg import IsolationLevel
+        from django.db.backends.postgresql.psycopg_any import IsolationLevel  # The two drivers number the levels differently.
 
         options = {"isolation_level": IsolationLevel.REPEATABLE_READ if connection.vendor == "postgresql" else "repeatable read"}
         with closing(connection), patch.dict(connection.settings_dict["OPTIONS"], options):
