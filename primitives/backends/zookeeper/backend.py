@@ -21,14 +21,7 @@ from quorate.errors import Forbidden, Unavailable, own_refusal
 from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
 from quorate.primitives.backends.interface import KINDS, OBSERVE_S, Backend, Contender, JobRecords, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
-from quorate.primitives.backends.waiter import (
-    CLOSED,
-    FORCE_RELEASED,
-    SETTLED_MS,
-    Waiter,
-    reject_cluster_only_features,
-    with_checked_permits,
-)
+from quorate.primitives.backends.waiter import CLOSED, FORCE_RELEASED, SETTLED_MS, Waiter, check_permits, reject_cluster_only_features
 from quorate.primitives.backends.zookeeper.job_records import delete_record, read_records, write_record
 from quorate.primitives.backends.zookeeper.queue import (
     NodeRemoved,
@@ -139,7 +132,7 @@ class ZooKeeperBackend(Backend):
         """
         reject_cluster_only_features(wanted, "ZooKeeper")
         to_ms(wanted.ttl)  # Raises BadRequest if the TTL is out of range.
-        return await with_checked_permits(self, wanted, await ZooKeeperWaiter(self, wanted).acquire())
+        return await ZooKeeperWaiter(self, wanted).acquire()
 
     async def contenders(self, kind: str, name: str) -> Sequence[Contender]:
         """Returns the holders of a lock, followed by its waiters. See `Backend.contenders`."""
@@ -378,6 +371,8 @@ class ZooKeeperWaiter(Waiter):
                     raise self.failure_error()
                 await position.changed.wait()
                 has_waited = True
+            if self.wanted.kind == "semaphore":
+                check_permits(self.wanted, await position.oldest_holder())
             self.entered_ms = unix_ms() if has_waited else 0
         except NodeRemoved:
             raise LockLost(f"{self.wanted}: this process was removed from the wait queue by another client") from None

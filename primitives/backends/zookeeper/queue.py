@@ -181,6 +181,8 @@ class Position(QueueView):
         self._watched: set[str] = set()
         self._blocking: list[int] = []
         """The predecessors that the latest probes have found."""
+        self._ahead: list[str] | None = None
+        """The paths of the older holders, the oldest first, if the check that granted the lock has found them."""
 
     async def has_turn(self) -> bool:
         """Returns True if the waiter holds the lock. Otherwise, `changed` will be set when the waiter should check again.
@@ -198,6 +200,15 @@ class Position(QueueView):
                 return await self._probe_for_turn()
         return await self._list_for_turn()
 
+    async def oldest_holder(self) -> Contender | None:
+        """Returns the oldest contender, or None if that is this waiter. Call it once the waiter has its turn."""
+        if self._ahead is None:
+            return await self.first() if self.count > 1 else None
+        for path in self._ahead:
+            if (found := await read_contender(self._session, path)) is not None:
+                return found
+        return None
+
     def close(self) -> None:
         self._keep_watching([])
 
@@ -207,6 +218,7 @@ class Position(QueueView):
             raise NodeRemoved
         self.ahead_count = queue.index(self._node)
         if self.ahead_count < self._permits:
+            self._ahead = [f"{self.path}/{node}" for node in queue[: self.ahead_count]]
             return True
         self.first_path = f"{self.path}/{queue[0]}"
         paths = [f"{self.path}/{node}" for node in queue[self.ahead_count - self._permits : self.ahead_count]]
@@ -239,6 +251,7 @@ class Position(QueueView):
                 await self._read_cache()
         self._keep_watching([self._path_of(number) for number in self._blocking])
         has_turn = len(self._blocking) < self._permits
+        self._ahead = [self._path_of(number) for number in reversed(self._blocking)]
         if has_turn and not is_confirmed:
             await self._confirm()
         if has_turn or miss_count > (self._permits > 1):

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 from kazoo.security import make_acl
 
-from quorate import Busy, LockLost
+from quorate import BadRequest, Busy, LockLost
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
 from quorate.primitives.backends.zookeeper.queue import SHORT_COUNT, folder_of
 from tests.contracts.backends import LONG_S, BackendContract, lock, name, start_waiter
@@ -223,3 +223,16 @@ async def test_a_folder_without_write_permission_still_works(world: ZooKeeperWor
     waiting = [await start_waiter(backend, lock(name)) for _ in range(LONG_COUNT)]
     await hold.release()
     await pass_through(waiting)
+
+
+async def test_a_long_queue_refuses_a_semaphore_with_other_permits(world: ZooKeeperWorld, name: str, never_short: None) -> None:
+    backend = await world.backend()
+    two, three = (LockRequest("semaphore", name, LONG_S, None, permits=permits) for permits in (2, 3))
+    holds = [await backend.acquire(two) for _ in range(2)]
+    waiting, differing = await start_waiter(backend, two), await start_waiter(backend, three)
+    await holds[0].release()
+
+    with pytest.raises(BadRequest, match=r"permits=2 by .*, got permits=3"):
+        await asyncio.wait_for(differing, PATIENCE_S)
+    await (await waiting).release()
+    await holds[1].release()
