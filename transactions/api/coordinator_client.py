@@ -305,6 +305,7 @@ class Coordinator:
         running.push_async_callback(self._participants.close)
         await self._participants.open_all(log.id)
         running.push_async_callback(log.close)
+        running.push_async_callback(self._participants.transactions.cancel_followers)
         worker = self._worker = Worker(log, self._participants)
         worker.on_subscribed, worker.on_notification = self._sagas.on_subscription_changed, self._sagas.on_notification
         await worker.check_claims()
@@ -339,6 +340,8 @@ class Coordinator:
         finally:
             try:
                 await self._participants.late_steps.close()
+                if kind is not asyncio.CancelledError:
+                    await self._participants.transactions.wait_for_followers()
             finally:
                 self._log = None
                 self._sagas.on_subscription_changed()

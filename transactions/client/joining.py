@@ -111,9 +111,10 @@ class JoinedTransaction(TransactionContext):
             if not self._vote:
                 await self._leave_without_vote(kind, error)
         finally:
-            self._registrar.participants.transactions.remove(self._life)
+            transactions = self._registrar.participants.transactions
+            transactions.remove(self._life)
             if kind is not GeneratorExit and (self._life.commit_listeners or self._life.rollback_listeners):
-                self.log.spawn(call_listeners_when_finished(self._life, self._registrar.branches))
+                transactions.follow(self._life, call_listeners_when_finished(self._life, self._registrar.branches))
             await self._branches.release_locks(is_finished=False)  # This never blocks.
 
     async def _leave_without_vote(self, kind: type[BaseException] | None, error: BaseException | None) -> None:

@@ -65,7 +65,7 @@ class TransactionLocks(LockKeeper):
         if is_finished:
             await self._release()
         else:
-            self._life.log.spawn(self._release_when_finished())
+            self._registrar.participants.transactions.follow(self._life, self._release_when_finished())
 
     async def _release(self) -> None:
         (shares := _by_gid[self._life.gid]).remove(self._retained)

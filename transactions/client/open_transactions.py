@@ -5,9 +5,11 @@ none of its saga steps is running.
 """
 
 import asyncio
+from collections.abc import Coroutine
 
 from quorate.errors import Unavailable
 from quorate.logs import application_logger
+from quorate.tasks import cancel_all
 from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.scopes import UNWIND_S, Stage
 
@@ -22,6 +24,7 @@ class OpenTransactions:
         self._is_closing = False
         self._by_gid: dict[str, dict[LifeCycle, object]] = {}
         """The object that the application holds for each share of a transaction."""
+        self._followers: dict[asyncio.Task[None], LifeCycle] = {}
 
     def add(self, life: LifeCycle, block: object) -> None:
         if self._is_closing:
@@ -39,6 +42,25 @@ class OpenTransactions:
                 del self._by_gid[life.gid]
         life.scopes.holder = None  # The task's context refers to the transaction, which would create a reference cycle.
         life.scopes.notify()
+
+    def follow(self, life: LifeCycle, work: Coroutine[object, object, None]) -> None:
+        """Starts a task that waits, after the end of a block, until the branches have been finished."""
+        task = life.log.spawn(work)
+        self._followers[task] = life
+        task.add_done_callback(self._followers.pop)
+
+    async def wait_for_followers(self) -> None:
+        """Waits for the tasks of `follow`. The worker must still be running, because no other process may have those branches' code."""
+        for task, life in list(self._followers.items()):
+            await asyncio.wait([task], timeout=UNWIND_S)
+            if not task.done():
+                application_logger().warning("the Coordinator is waiting for a transaction's locks or listeners", gid=life.gid)
+                await asyncio.wait([task], timeout=life.until + ENDING_WAIT_S - life.log.loop.time())
+
+    async def cancel_followers(self) -> None:
+        if self._followers:
+            await asyncio.sleep(0)  # A task that is cancelled before its start would not release its locks.
+            await cancel_all(*self._followers)
 
     def in_action(self, gid: str) -> list[LifeCycle]:
         """Returns the shares of a transaction in which an action is running. A service can be serving several of its requests."""

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from quorate import Busy, InMemoryBackend, Lock, LockLost, ReadWriteLock, Semaphore
-from quorate.transactions import Outcome, RolledBack, detached
+from quorate.transactions import Coordinator, Outcome, RolledBack, detached
 from tests.support.transactions.simulated_shop import shop, simulated
 
 __all__ = ["shop"]
@@ -223,3 +223,28 @@ async def test_an_abandoned_grant_does_not_affect_later_transactions(shop):
         await shop.keys.put("key", "written")
 
     assert Outcome.COMMITTED is tx.outcome
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@simulated
+async def test_a_joined_service_that_closes_finishes_its_branch_before_it_releases_the_lock(shop, slow_commit, is_cancelled):
+    """A cancelled shutdown does not wait. Neither kind of shutdown waits for the deadline of a transaction that is decided earlier."""
+    vote = asyncio.Future()
+
+    async def serve(header):
+        async with shop.coordinator, shop.coordinator.join(header) as joined:
+            await Lock("a", on=shop.client)(shop.reserve)()
+            vote.set_result(await joined.vote())
+
+    async with Coordinator(shop.client) as caller:
+        async with caller.begin(timeout=200) as tx:
+            serving = asyncio.create_task(serve(await tx.invite()), context=Context())
+            tx.record_vote(await vote, service="shop")
+            await asyncio.sleep(2)
+            if is_cancelled:
+                serving.cancel()
+            await asyncio.sleep(2)
+            assert (is_cancelled, not is_cancelled) == (serving.done(), await is_held(shop))
+        await asyncio.wait([serving], timeout=10)
+
+        assert (True, False, [] if is_cancelled else ["confirmed"]) == (serving.done(), await is_held(shop), shop.calls)

@@ -33,6 +33,10 @@ async def plainly(session) -> None:
     await spend(session)
 
 
+async def noting(session) -> None:
+    session.info["is_confirmed"] = True
+
+
 async def with_commit(session) -> None:
     await plainly(session)
     await session.commit()
@@ -147,6 +151,27 @@ async def test_a_joined_service_runs_its_listeners_when_its_branch_is_finished(l
             await until(lambda: events, "a listener has run")
 
             assert ((["after_commit"], 90) if commits else (["after_rollback"], 100)) == (events, await ledger.balance())
+
+
+@on("sqlite:action", "sqlite:at postgresql:xa")
+async def test_a_joined_service_that_closes_runs_its_listeners_first(ledger: Ledger, way: str) -> None:
+    events, vote = [], asyncio.Future()
+    async with embedded(ledger.data) as client, Coordinator(client) as caller:
+        service = Application(Coordinator(client, service="bank"), way, ledger.url, sessionmaker=listening(events))
+        if way == "action":
+            service._act.confirm(noting)
+
+        async def serve(header: str) -> None:
+            async with service.tx, service.tx.join(header) as joined:
+                await service.work(plainly)
+                vote.set_result(await joined.vote())
+
+        async with caller.begin() as tx:
+            serving = asyncio.create_task(serve(await tx.invite()), context=Context())
+            tx.record_vote(await vote, service="bank")
+        await until(serving.done, "the service has closed")
+
+    assert (None, ["after_commit"], 90) == (serving.result(), events, await ledger.balance())
 
 
 @pytest.mark.parametrize("store", MODES, indirect=True)
