@@ -78,7 +78,7 @@ class RealWorld(AsyncExitStack):
         self._setup = Setup(api, endpoint, urls, journal, prints_logs)
         self._main, self._peer = await self._start(), await self._start()
         client = await self.enter_async_context(connect(endpoint))
-        installer = AsyncApplication(Coordinator(endpoint, service="installer"), urls, print)
+        installer = AsyncApplication(Coordinator(endpoint, service="installer"), client, urls, print)
         async with installer.coordinator:
             await installer.create_inboxes()
         self._inspector = Inspector(self, client, await self.enter_async_context(Coordinator(client, service="judge")), token_hex)
