@@ -73,6 +73,7 @@ class TransactionMiddleware:
         self._app = app
         self._coordinator = coordinator
         _EndpointGuard.install(app)
+        _EndpointGuard.install_before_bare_router(app)
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         _EndpointGuard.install(scope.get("app"))
@@ -148,6 +149,14 @@ class _EndpointGuard:
         router: Any = getattr(application, "router", None)
         if (routes := getattr(router, "middleware_stack", None)) is not None and not isinstance(routes, cls):
             router.middleware_stack = cls(routes)
+
+    @classmethod
+    def install_before_bare_router(cls, middleware: Any) -> None:
+        """Follows a chain of middlewares to a router that has no `middleware_stack`, as in FastAPI 0.105."""
+        while (inner := getattr(middleware, "app", None)) is not None and not hasattr(middleware, "routes"):
+            if hasattr(inner, "routes") and not hasattr(inner, "middleware_stack"):
+                middleware.app = cls(inner)
+            middleware = inner
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         response: PendingResponse | None = scope.get(SCOPE_KEY)

@@ -20,12 +20,14 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from quorate.transactions import Closed, Coordinator, NotJoined, RolledBack, TransactionMiddleware
+from quorate.transactions import Closed, Coordinator, NotJoined, Refused, RolledBack, TransactionMiddleware
 from quorate.transactions.header import HEADER
 from tests.support.waiting import PATIENCE_S, until
 
 TIMEOUT_S = 10 * PATIENCE_S
 """No scenario may depend on a deadline."""
+EXITS_BEFORE_RESPONSE = 106 <= int(__version__.split(".")[1]) <= 117
+"""True if FastAPI itself ends a dependency's blocks, after which a session refuses statements as it does after any block."""
 
 
 class Base(DeclarativeBase):
@@ -99,7 +101,7 @@ class WebShop:
         async def insert_late(session: AsyncSession) -> None:
             try:
                 await insert(session, 3)
-            except Closed as error:
+            except Refused if EXITS_BEFORE_RESPONSE else Closed as error:
                 self.events.append(str(error))
 
         @app.post("/order")
@@ -221,7 +223,7 @@ async def check_scenarios(shop: WebShop) -> None:
         assert (bool(ids), ids) == result, (path, result)
         if path in ("/background", "/stream"):
             [refusal] = shop.events
-            assert "ended when the response started" in refusal, (path, refusal)
+            assert EXITS_BEFORE_RESPONSE or "ended when the response started" in refusal, (path, refusal)
         elif not shop.joins:
             assert (["background"] if ids else []) == shop.events, (path, shop.events)
 
