@@ -28,6 +28,7 @@ TIMEOUT_S = 10 * PATIENCE_S
 """No scenario may depend on a deadline."""
 EXITS_BEFORE_RESPONSE = 106 <= int(__version__.split(".")[1]) <= 117
 """True if FastAPI itself ends a dependency's blocks, after which a session refuses statements as it does after any block."""
+LATE_ERROR = Refused if EXITS_BEFORE_RESPONSE else Closed
 
 
 class Base(DeclarativeBase):
@@ -101,7 +102,7 @@ class WebShop:
         async def insert_late(session: AsyncSession) -> None:
             try:
                 await insert(session, 3)
-            except Refused if EXITS_BEFORE_RESPONSE else Closed as error:
+            except LATE_ERROR as error:
                 self.events.append(str(error))
 
         @app.post("/order")
