@@ -36,8 +36,10 @@ class TransactionLocks(LockKeeper):
         _by_gid.setdefault(self._life.gid, []).append(self._retained)
 
     def available(self) -> Sequence[RetainedLocks]:
-        # A task that has outlived the block must wait until the outcome is visible.
-        return locks_of(self._life.gid) if self._life.scopes.stage < Stage.CLOSED or is_ending.get() else ()
+        # A task that has outlived the block must wait until the outcome is visible, unless the rollback may be waiting for that task.
+        scopes = self._life.scopes
+        is_awaited = scopes.stage is Stage.REVOKED and bool(scopes.children)
+        return locks_of(self._life.gid) if scopes.stage < Stage.CLOSED or is_awaited or is_ending.get() else ()
 
     def check_new_lock(self, lock: str, *, is_exclusive: bool) -> None:
         if is_exclusive and self._running_action() is None and any(each.has_snapshot for each in list(self._life.scopes.sessions)):

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 
 GATE_SEEDS = (*range(100), 108, 141, 195)
 """The last three have the rare kinds of statement."""
-REGRESSION_SEEDS = (117970, 1799057351550, 1799058042058)
+REGRESSION_SEEDS = (117970, 1799057351550, 1799058042058, 1799484726205, 1799484730596, 1799484731906)
 SEARCHED_SEEDS = range(20_000)
 
 

@@ -248,3 +248,23 @@ async def test_a_joined_service_that_closes_finishes_its_branch_before_it_releas
         await asyncio.wait([serving], timeout=10)
 
         assert (True, False, [] if is_cancelled else ["confirmed"]) == (serving.done(), await is_held(shop), shop.calls)
+
+
+@simulated
+async def test_a_task_that_a_rollback_waits_for_does_not_wait_for_the_lock_of_its_own_transaction(shop):
+    async def child():
+        async with shop.begin():
+            await asyncio.sleep(0.5)
+            for _ in range(2):
+                async with Lock("a", on=shop.client, timeout=0):
+                    shop.calls.append("locked")
+
+    async with shop.coordinator:
+        with suppress(LookupError):
+            async with shop.begin():
+                task = asyncio.create_task(child())
+                await asyncio.sleep(0.1)
+                raise LookupError
+        await asyncio.gather(task, return_exceptions=True)
+
+    assert (["locked"] * 2, False) == (shop.calls, await is_held(shop))

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from tests.support.transactions.programs.history import NEVER, History, Rule, Violation
 from tests.support.transactions.programs.journal import What
-from tests.support.transactions.programs.syntax import BAD_SQL, CONCURRENT, IN_SESSION, REFUSALS, STRAY_WRITES, Kind, Node
+from tests.support.transactions.programs.syntax import BAD_SQL, CONCURRENT, IN_SESSION, MODES, REFUSALS, STRAY_WRITES, Kind, Node
 
 OWN_FAILURES = (Kind.RAISE, *REFUSALS, *BAD_SQL, Kind.TIMEOUT, Kind.CANCEL)
 """The statements with which the program itself raises an exception."""
@@ -57,7 +57,20 @@ def _is_forbidden(history: History, node: Node) -> bool:
             return block is not None and not is_in_step and not history.precedes(block, node)
         case Kind.INBOX | Kind.OUTBOX:
             return history.session(node).kind is Kind.TCC or history.session(node).database == "stock"
+        case Kind.SESSION:
+            return MODES[node.database] == "xa" and _follows_another_request(history, node)
     return node.kind in (Kind.MISTYPED_CALL, Kind.MISTYPED_VALUE, Kind.UNAWAITED)
+
+
+def _follows_another_request(history: History, session: Node) -> bool:
+    """Returns True if another request of the transaction had used the session's database, in a branch that the session cannot see."""
+    call = history.nearest(session, Kind.CALL)
+    return call is not None and any(
+        history.nearest(each, Kind.CALL) not in (None, call)
+        and (each.database, history.transaction(each)) == (session.database, history.transaction(session))
+        and history.time(each, What.BODY_STARTED) < history.time(session, What.ENDED)
+        for each in history.of_kind(Kind.SESSION)
+    )
 
 
 def _is_too_late(history: History, node: Node) -> bool:
