@@ -141,6 +141,7 @@ def test_an_outage_fails_requests_at_once_and_keeps_the_data(quorate_cluster):
 
 def test_locks_watches_and_coordinators_survive_an_outage(quorate_cluster):
     checkout()
+    assert LIMITERS["strict"].take().allowed  # Only a limiter that knows its share can use it in an outage.
     with report, client.watch("key") as changes:
         with quorate_cluster.unavailable():
             assert LIMITERS["strict"].take().allowed

@@ -71,7 +71,7 @@ async def test_a_conflict_with_a_transaction_names_only_a_readable_key_but_the_s
         lease = await (await n1.client(shop)).lease(ttl=60)
         keys = [b"app/own", SECRET.encode(), b"logins/x is locked by " + b"SECRET" * 20]
         for key in keys:
-            await n1.admin.put(key, "x", lease=lease.id if key == keys[1] else None)
+            await n1.admin.put(key, "x", lease=lease.id if key == keys[1] else 0)
         await n1.admin.propose(commands.encode((codes.PREPARE, "t1", 1, [], [], [(key, b"y", 0) for key in keys])), timeout=PATIENCE_S)
         as_shop, as_admin = await n1.line(shop), await n1.line(n1.credentials("ada"))
         rest = "is locked by t1, a branch of a transaction that has not ended yet; nothing was written, try again"

@@ -92,7 +92,7 @@ class Statements(Generator[Run]):
             lines += [f"failed in both databases: {case.steps[index]}\n    {error}" for index, error in errors.items()]
         counts = Counter(f"refused: {generalized(reason)}" for reason in refusals.values())
         counts.update({"statements": len(case.steps), "refusals": len(refusals), "statements that failed in both databases": len(errors)})
-        if verdict.outsider_outcome:
+        if verdict.outsider_outcome is not None:
             counts[f"outcome after an outsider: {verdict.outsider_outcome.value}"] = 1
         return Report(run.seed, generalized(verdict.failure), "\n".join(filter(None, [*lines, verdict.failure])), counts=counts)
 
