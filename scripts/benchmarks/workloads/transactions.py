@@ -76,7 +76,7 @@ from quorate.testkit.comparison.transactions.transfers import (
     deposit,
 )
 from quorate.testkit.databases import servers
-from quorate.transactions import Coordinator, Database, Outcome, RolledBack, SagaContext
+from quorate.transactions import Coordinator, Database, Outcome, RolledBack, SagaContext, detached
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import GROUP, Branch, BranchState, Mode
 
@@ -117,7 +117,8 @@ class OnePutLog(MemoryLog):
     """A coordinator log that performs one replicated `put` for each decision and writes nothing when a transaction begins."""
 
     async def decide(self, gid: str, *, commit: bool, timeout: float, **more: object) -> tuple[Outcome, str]:
-        await self._client.group(DEFAULT_GROUP).put("bench/decision", gid)
+        with detached():
+            await self._client.group(DEFAULT_GROUP).put("bench/decision", gid)
         return await super().decide(gid, commit=commit, timeout=timeout)
 
 
