@@ -1,8 +1,16 @@
-"""Keeps the tests of this stage independent of the machine's name server."""
+"""Keeps the tests of this stage independent of the machine's name server and of each other's locks."""
 
 import socket
 
 import pytest
+
+from quorate.retained_locks import innermost_use
+
+
+@pytest.fixture(autouse=True)
+def no_enclosing_locks() -> None:
+    """A grant that an earlier test has kept would enclose this test's transactions."""
+    innermost_use.set(None)
 
 
 @pytest.fixture(autouse=True)

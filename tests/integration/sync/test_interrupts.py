@@ -119,6 +119,7 @@ def test_an_interrupted_acquisition_either_returns_its_grant_or_holds_nothing(ki
         while grants:
             grants.pop().release()
         wait_until(lambda: not contenders(backend, "name", kind), f"nothing is held after {point}", patience_s=5)
+    grants.pop().release()  # The last acquisition is not interrupted.
 
 
 def test_an_interrupted_worker_does_not_keep_its_job() -> None:
