@@ -102,8 +102,11 @@ services:
     extends: {file: "deploy/compose/${QUORATE_NODES:-3}-nodes.yml", service: proxy}
     # Only one service builds the shared image, because parallel builds of one tag fail.
     build: {context: ., network: host, args: {COMPILED: "${QUORATE_COMPILED:-false}"}}
+    # The control API accepts only the proxy's own name. It has no users, and only these containers and this machine can reach it.
+    hostname: proxy
+    environment: {QUORATE_INSECURE: "true"}
     healthcheck:
-      test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/8474; printf "GET /ports HTTP/1.0\r\n\r\n" >&3; grep -q "200 OK" <&3']
+      test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/8474; printf "GET /ports HTTP/1.0\r\nHost: proxy\r\n\r\n" >&3; grep -q "200 OK" <&3']
       interval: 2s
       timeout: 3s
       start_period: 10s

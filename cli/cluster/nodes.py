@@ -88,18 +88,20 @@ def _check(loaded: "LoadedConfig") -> None:
     from quorate.cluster.config.loading import unknown_variables
     from quorate.cluster.config.settings import ConfigError
     from quorate.cluster.node.process.main import check_log_file
-    from quorate.cluster.node.security import check_start, exposure
+    from quorate.cluster.node.security import check_start
     from quorate.cluster.node.services import make_machine
     from quorate.cluster.peers.member_discovery import member_file_problems
 
     config = loaded.config
-    if found := [*loaded.soft_errors, *reachability_problems(config), *member_file_problems(config.discover), *unknown_variables()]:
-        raise ConfigError("; ".join([*found, *filter(None, [exposure(config)])]))
-    check_start(config)
+    found = [*loaded.soft_errors, *reachability_problems(config), *member_file_problems(config.discover), *unknown_variables()]
+    try:
+        check_start(config)
+    except ConfigError as error:
+        found.append(error.message)
+    if found:
+        raise ConfigError("; ".join(found))
     check_log_file(config)
     loaded.location.check()
     for group in (config, *map(config.for_group, config.groups)):
         make_machine(group.machine)
-    if reason := exposure(config):
-        raise ConfigError(reason)
     output.line(f"The configuration of {config.node} in cluster {config.cluster} is valid.")

@@ -183,6 +183,9 @@ def dns(
             "--stale", min=5, metavar="SECONDS", help="How long to keep serving the last known records while the cluster is unreachable."
         ),
     ] = 30,
+    insecure: Annotated[
+        bool, typer.Option("--insecure", help="Allow an address that other machines can reach. DNS has no authentication.")
+    ] = False,
 ) -> None:
     """Serve the registered instances over DNS, until Ctrl-C is pressed.
 
@@ -207,7 +210,7 @@ def dns(
 
         from quorate.primitives.discovery.dns.server import DnsServer
 
-        async with DnsServer(domain, listen=listen, on=client, ttl=usual, ttls=ttls, stale_max=stale) as server:
+        async with DnsServer(domain, listen=listen, on=client, ttl=usual, ttls=ttls, stale_max=stale, insecure=insecure) as server:
             output.error_line(f"serving {domain} on {server.address}; press Ctrl-C to stop")
             await asyncio.Event().wait()
 

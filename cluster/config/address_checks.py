@@ -8,7 +8,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from quorate.cluster.config.settings import MemberConfig, NodeConfig, checked_dialable, is_loopback
+from quorate.cluster.config.settings import MemberConfig, NodeConfig, checked_dialable
+from quorate.cluster.security.exposure import is_loopback
 from quorate.cluster.wire.tcp import join_address, split_address
 from quorate.inputs import addresses
 

@@ -60,15 +60,6 @@ def _is_wildcard(address: str) -> bool:
     return split_address(address)[0] in ("0.0.0.0", "::", "0")
 
 
-def is_loopback(address: str) -> bool:
-    """Returns whether the address is reachable only from this machine. The only host name that qualifies is `localhost`."""
-    host, _ = split_address(address)
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
-
-
 def checked_dialable(address: str) -> str:
     """Returns the address, or raises ValueError if it cannot be advertised to other machines."""
     if _is_wildcard(address) or not split_address(address)[1]:
@@ -355,9 +346,7 @@ class NodeConfig(BaseSettings):
     http: HttpConfig = HttpConfig()
     tls: TlsConfig = TlsConfig()
     access: AccessConfig = AccessConfig()
-    insecure: bool = Field(
-        default=False, description="allow listening on non-loopback addresses even though TLS and access control are not required"
-    )
+    insecure: bool = Field(default=False, description="serve other machines even though TLS and access control are not required")
     members: Members = Field(default_factory=dict, description="the initial members, which must be the same on every node")
     discover: DiscoverConfig = DiscoverConfig()
     join: bool = Field(default=False, description="wait to be added to a running cluster instead of taking part in its bootstrap")

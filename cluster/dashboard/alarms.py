@@ -41,7 +41,6 @@ class Runbook(Enum):
     REFUSALS = "requests-are-refused"
     TRANSACTIONS = "transactions-do-not-finish"
     SAGAS = "durable-sagas-do-not-finish"
-    UNPROTECTED = "the-cluster-is-not-protected"
     MIXED_RELEASES = "nodes-run-different-releases"
     DISK_STALLED = AlarmKind.DISK_STALLED.value
     FILE_DAMAGED = AlarmKind.FILE_DAMAGED.value
@@ -63,7 +62,6 @@ RUNBOOKS_BY_STATUS_LABEL = {
     "Durable sagas": Runbook.SAGAS,
     "certificates": Runbook.CERTIFICATE,
     "new certificates": Runbook.TLS_FILES,
-    "security": Runbook.UNPROTECTED,
 }
 RUNBOOKS_BY_UNREADY_REASON = {
     "no leader": Runbook.NO_LEADER,

@@ -1,6 +1,7 @@
 """Decides which HTTP requests are served.
 
-A request must use a known host name, must not be cross-site, and must come from an authorized user.
+A request must use a known host name, must not be cross-site, and must come from an authorized user. Where users are optional,
+only the probes and metrics are served beyond the loopback interface, unless `insecure` is set.
 
 These checks matter because a browser sends requests on behalf of any page that it displays. The `Origin` header identifies that page's
 site. The `Host` header contains the host name that the page used, and an attacker could have pointed that name at this node (DNS
@@ -34,9 +35,14 @@ They are open because process supervisors and load balancers have no credentials
 """
 METRICS = "/metrics"
 LOCAL = "localhost"
+READING = ("GET", "HEAD")
 HOW_TO_LOG_IN = (
     "authentication required: present a client certificate, or send `Authorization: Bearer TOKEN` or a user name and password; "
     "in a browser's login dialog, leave the user name empty and enter the token as the password"
+)
+ONLY_ON_LOOPBACK = (
+    "without access control, this address serves only /health, /ready and /metrics; use the node's loopback interface, require TLS "
+    "and access control (docs/operations/security.md), or set insecure = true if only trusted machines can reach the port"
 )
 PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
 _HOST = re.compile(r"(?:\[(?P<six>[0-9A-Fa-f:.]+)\]|(?P<name>[A-Za-z0-9._-]+))(?::\d{1,5})?")
@@ -65,6 +71,9 @@ class HttpGuard:
     show_keys: Literal["auto", "always", "never"] = "auto"
     client_hosts: Callable[[], Collection[str]] = tuple
     """Returns the IP addresses that the client port listens on."""
+    insecure: bool = False
+    hosts_setting: str = "http.hosts in the nodes' configuration"
+    """The setting of `configured_hosts`, as error messages name it."""
 
     @property
     def requires_users(self) -> bool:
@@ -84,7 +93,9 @@ class HttpGuard:
             self._check_host(request)
         if path is None or path == METRICS:
             return None
-        if request.method not in ("GET", "HEAD"):
+        if not self.requires_users:
+            self._check_exposure(request)
+        if request.method not in READING:
             self._check_change(request)
         login = Login() if self.access is None else await self._check_user(self.access, request, path)
         asked = Request(login.user, request.remote or "", f"{request.method} {path}")
@@ -92,6 +103,18 @@ class HttpGuard:
         return HttpCaller(
             asked, self.access, has_secret=bool(login.secret), keys_hidden_reason=hidden, is_navigation=is_navigation(request)
         )
+
+    def check_site(self, request: "web.Request") -> None:
+        """Raises `NotAllowed` if a page of another site may have sent the request. This is the whole check of a server without users."""
+        self._check_host(request)
+        if request.method not in READING:
+            self._check_origin(request)
+
+    def _check_exposure(self, request: "web.Request") -> None:
+        """Checks the address at which the request arrived. The caller's address would not do, because container runtimes rewrite it."""
+        here = _local_address(request.transport)
+        if not (self.insecure or (here is not None and here.is_loopback)):
+            raise self._refused(request, ONLY_ON_LOOPBACK)
 
     def _keys_hidden_reason(self, request: "web.Request") -> str:
         """Returns the reason why keys must be hidden from this request regardless of permissions, or an empty string if keys can be shown.
@@ -120,18 +143,19 @@ class HttpGuard:
     def _check_host(self, request: "web.Request") -> None:
         asked = request.headers.get("Host", "")
         if not self.is_known_host(asked, request.transport):
-            raise self._refused(
-                request, f"unknown host {asked!r:.100} in the Host header; add it to http.hosts in the nodes' configuration"
-            )
+            raise self._refused(request, f"unknown host {asked!r:.100} in the Host header; add it to {self.hosts_setting}")
 
-    def _check_change(self, request: "web.Request") -> None:
+    def _check_origin(self, request: "web.Request") -> None:
         origin = request.headers.get("Origin")
         if origin is not None and not _is_allowed_origin(origin, request.host, self.configured_hosts):
             raise self._refused(
                 request,
                 f"web pages from the origin {origin!r:.100} are not allowed to make changes; to allow them, add the origin's host "
-                "to http.hosts",
+                f"to {self.hosts_setting}",
             )
+
+    def _check_change(self, request: "web.Request") -> None:
+        self._check_origin(request)
         if request.method == "POST" and request.content_type != "application/json":
             raise NotAllowed(415, "the request body must be JSON, with the header Content-Type: application/json")
 

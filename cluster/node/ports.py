@@ -17,7 +17,7 @@ from quorate.cluster.node.capacity.open_files import ConnectionLimit
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.relays.forwarding import Relay
 from quorate.cluster.node.relays.serving import RelayedClients
-from quorate.cluster.node.security import NodeSecurity, exposure
+from quorate.cluster.node.security import NodeSecurity
 from quorate.cluster.node.services import HostingNode, Service, ServicePort, listen_setting, listeners_of_services
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.security.tls.listening import Port
@@ -82,8 +82,6 @@ class Ports:
         # loop later, while the node is serving requests.
         if any(type(service).routes is not Service.routes and not service.http_modules for service in self._services):
             await admin.start_application()
-        if reason := exposure(config):
-            logs.logger().warning("not protected", what=reason)
         if self._security.tls is not None:
             self._node.start(self._security.tls.keep_checking())
         if config.http.enabled:
@@ -182,6 +180,7 @@ class Ports:
             lambda method, path: owners[path].needs_of_route(method, path),
             self._config.http.show_keys,
             lambda: [each.getsockname()[0] for each in self._clients.sockets] if self._clients is not None else [],
+            insecure=self._config.insecure,
         )
         modules = [module for service in self._services for module in service.http_modules]
         refusal = partial(self.limit.refusal, "http")

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from quorate.clock import utc_date
-from quorate.cluster.config.settings import ConfigError, NodeConfig, is_loopback
+from quorate.cluster.config.settings import ConfigError, NodeConfig
 from quorate.cluster.node.monitoring.metrics import Reading
 from quorate.cluster.node.services import HostingNode, StatusLine, listeners_of_services
 from quorate.cluster.replica.replica import Replica
@@ -12,10 +12,10 @@ from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.security.access.accounts import Accounts
 from quorate.cluster.security.access.audit import Audit
 from quorate.cluster.security.access.control import AccessControl, ConnectedCaller
+from quorate.cluster.security.exposure import check_listeners
 from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.security.tls.node import FailedHandshakes, NodeTls
-from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.cluster.wire.tcp import split_address
@@ -26,28 +26,28 @@ BARRIER_S, BARRIER_RETRY_S = 5.0, 0.1
 """The timeout for refreshing this node's copy of the users and roles, and the delay between attempts."""
 EXPIRY_ALARM_S = 14 * 86_400
 """The remaining validity of a certificate below which the dashboard raises an alarm. The value matches deploy/alerts.yaml."""
-REMEDIES = (
-    'set tls.mode and access.mode to "required" (docs/operations/security.md), listen on 127.0.0.1, '
-    "or set insecure = true if only trusted machines can reach it"
+REMEDY = (
+    "require TLS and access control on all nodes (docs/operations/security.md). If only trusted machines can reach the port, or until "
+    "a running cluster is secured, add `insecure = true` as the first line of the configuration file, or pass --set insecure=true"
 )
 
 
-def exposure(config: NodeConfig) -> str:
-    """Returns a warning if untrusted machines could access the node. The warning explains how to protect the node.
+def check_exposure(config: NodeConfig) -> None:
+    """Raises ConfigError if the node would serve other machines without access control.
 
-    Returns an empty string if the node is protected or `insecure` is set.
+    The HTTP port is left to `HttpGuard`, because it serves the probes and metrics to other machines in any case.
     """
-    listeners = {"client.listen": config.client.listen, "peer.listen": config.peer.listen, **listeners_of_services(config)}
-    for setting, address in listeners.items():
-        if not (is_loopback(address) or config.access.mode == "required" or config.insecure):
-            return f"anyone who can reach {setting} = {address} can read and change everything: {REMEDIES}"
-    return ""
+    if config.access.mode != "required":
+        listeners = {"client.listen": config.client.listen, "peer.listen": config.peer.listen, **listeners_of_services(config)}
+        try:
+            check_listeners(listeners, insecure=config.insecure, harm="read and change all data", remedy=REMEDY)
+        except BadRequest as error:
+            raise ConfigError(error.message) from None
 
 
 def check_start(config: NodeConfig) -> None:
-    """Raises ConfigError if the TLS files are unusable, or if a new node would start without protection from untrusted machines."""
-    if (reason := exposure(config)) and not DataDirectory.was_started(config.data):
-        raise ConfigError(reason)
+    """Raises ConfigError if the node would be exposed or its TLS files are unusable. The data directory is not opened."""
+    check_exposure(config)
     _tls_of(config, lambda node: _peer_hosts(config, (), node), FailedHandshakes())
 
 
@@ -179,7 +179,7 @@ class NodeSecurity:
 
     def facts(self) -> Iterator[StatusLine]:
         config = self._config
-        yield StatusLine("security", f"TLS {config.tls.mode}, access {config.access.mode}", is_alarming=bool(exposure(config)))
+        yield StatusLine("security", f"TLS {config.tls.mode}, access {config.access.mode}")
         if self.tls is not None:
             file, ends = min(self._expiry_unix_s().items(), key=lambda item: item[1])
             when = f"the {file} of {config.node} expires on {utc_date(ends)}"

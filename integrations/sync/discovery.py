@@ -195,11 +195,12 @@ class DnsServer(BlockWrapper[server.DnsServer, "DnsServer"]):
         ttls: Mapping[str, int] | None = None,
         stale_max: float = 30,
         stale_nodes_max: float = 300,
+        insecure: bool = False,
         rng: Random | None = None,
     ) -> None:
         make = partial(server.DnsServer, domain, listen=listen, ttl=ttl, ttls=ttls, stale_max=stale_max, stale_nodes_max=stale_nodes_max)
         # The server also publishes the cluster's nodes, for which it needs the client itself.
-        super().__init__(lambda: make(on=on._inner if isinstance(on, Client) else _asyncio_source(on), rng=rng))
+        super().__init__(lambda: make(on=on._inner if isinstance(on, Client) else _asyncio_source(on), insecure=insecure, rng=rng))
 
     address = Attribute[str]("The address on which the server listens.")
 

@@ -112,13 +112,14 @@ class Gossip(BlockWrapper[aio.Gossip, "Gossip"]):
         tags: Mapping[str, str] | None = None,
         advertise: str = "",
         key_file: str | PathLike[str] | None = None,
+        insecure: bool = False,
         options: GossipOptions | None = None,
         clock: Timing | None = None,
         rng: Random | None = None,
         network: Network | None = None,
     ) -> None:
         make = partial(aio.Gossip, name, listen=listen, join=join, tags=tags, advertise=advertise, key_file=key_file, options=options)
-        super().__init__(partial(make, group=group, clock=clock, rng=rng, network=network))
+        super().__init__(partial(make, group=group, insecure=insecure, clock=clock, rng=rng, network=network))
 
     name = Attribute[str]("The name of this member.")
     address = Attribute[str]("The address at which other members reach this member.")

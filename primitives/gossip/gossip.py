@@ -6,15 +6,16 @@ The protocol logic is in protocols/gossip. This module connects that logic to a 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from dataclasses import asdict
-from ipaddress import ip_address
+from functools import partial
 from os import PathLike
 from random import Random
 from types import TracebackType
 
 from quorate.clock import Cancellable, LoopTiming, Timing, unix_ms
+from quorate.cluster.security.exposure import check_listeners, is_loopback
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
-from quorate.inputs.arguments import check_instance, check_number
+from quorate.inputs.arguments import check_flags, check_instance, check_number
 from quorate.logs import application_logger
 from quorate.primitives.events import Events
 from quorate.primitives.gossip.collections import GossipCounter, GossipMap, GossipSet
@@ -36,6 +37,10 @@ RELOAD_MS = 1_000
 """The interval at which the key file is reloaded."""
 WARNING_MS = 60_000
 """The minimum interval between warnings about rejected packets. The warnings are rate-limited because anyone can send such packets."""
+REMEDY = (
+    "give all members a key_file without the line `plain` (docs/guides/gossip.md). If only trusted machines can reach the port, or until "
+    "a running group is encrypted, pass insecure=True"
+)
 LOG_MESSAGES = {
     PeerJoined: "member joined",
     PeerLeft: "member left",
@@ -54,6 +59,8 @@ class Gossip:
     Entering the block waits up to 1 s for the group's data, and leaving it waits up to 2 s for another member to confirm all writes. If two
     processes use one name, both get a `NameTaken` event.
 
+    A member that other machines can reach requires a `group`, and either a `key_file` or `insecure`.
+
     Args:
         name: The unique name of this member. A restarted process takes over its previous name.
         listen: The address to listen on, for both UDP and TCP. Port 0 chooses a free port.
@@ -62,17 +69,18 @@ class Gossip:
         tags: Metadata that other members can read, up to 512 bytes in total.
         advertise: The address at which other members reach this one, if it differs from `listen`.
         key_file: A file with one key per line. The keys encrypt and authenticate all packets. The file is reloaded every second.
+        insecure: Whether to accept unencrypted packets from other machines, which anyone can read and forge.
         options: The tuning parameters of the protocol.
         clock: The clock to use, for tests.
         rng: The random number generator to use, for tests.
         network: A replacement for the sockets, for tests.
 
     Raises:
-        BadRequest: An argument is invalid, or the key file cannot be used.
+        BadRequest: An argument is invalid or missing, or the key file cannot be used.
 
     Example:
         ```python
-        async with Gossip("web-1", listen="10.0.0.7:7946", join=["10.0.0.5:7946"], tags={"zone": "a"}) as gossip:
+        async with Gossip("web-1", listen="10.0.0.7:7946", join=["10.0.0.5:7946"], group="shop", key_file="gossip.keys") as gossip:
             gossip.map("flags")["dark"] = "on"
             gossip.counter("signups").add(1)
             async for event in gossip.events():
@@ -92,6 +100,7 @@ class Gossip:
         tags: Mapping[str, str] | None = None,
         advertise: str = "",
         key_file: str | PathLike[str] | None = None,
+        insecure: bool = False,
         options: GossipOptions | None = None,
         clock: Timing | None = None,
         rng: Random | None = None,
@@ -99,6 +108,7 @@ class Gossip:
     ) -> None:
         check_instance("name", name, str, "a string")
         check_instance("group", group, str, "a string")
+        check_flags(insecure=insecure)
         if options is not None:
             _check_options(options)
         if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
@@ -108,12 +118,21 @@ class Gossip:
         """The number of malformed packets that were dropped."""
         self.refused_count = 0
         """The number of packets that were rejected because they were not encrypted with a known key or were replays."""
-        self._keyring = None if key_file is None else Keyring(key_file)
         self._reload_due_ms = self._warning_due_ms = 0
         self._listen, self._advertise = listen, advertise
         self._join = [join] if isinstance(join, str) else list(join)
         for address in (listen, *self._join, *([advertise] if advertise != "" else [])):
             _check_address(address)
+        listeners = {"listen": listen, "advertise": advertise or listen} if network is None else {}
+        check_plain = partial(check_listeners, listeners, insecure=insecure, harm="read and forge gossip", remedy=REMEDY)
+        if key_file is None:
+            check_plain()
+        self._keyring = None if key_file is None else Keyring(key_file, check_plain=check_plain)
+        if not (group or all(map(is_loopback, listeners.values()))):
+            raise BadRequest(
+                f"group is required beyond the loopback interface, because a member at {advertise or listen} without one would merge "
+                'with any group that reuses an address; pass the same name to all members, such as group="shop-production"'
+            )
         self._tags = _pairs(tags or {})
         self._options, self._group = options, group
         self._clock: Timing = clock or LoopTiming()
@@ -224,8 +243,6 @@ class Gossip:
         except BaseException:
             await self._network.close()
             raise
-        if self._keyring is None and not ip_address(split_address(address)[0]).is_loopback:
-            application_logger().warning("gossip is not encrypted or authenticated", address=address, remedy="give all members a key_file")
         self._node = GossipNode(
             self.name,
             address,

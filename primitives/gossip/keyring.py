@@ -40,20 +40,32 @@ KEY_ADVICE = "generate a key with `openssl rand -base64 32`"
 
 
 class Keyring:
-    """The gossip encryption keys that are loaded from one file. The constructor raises BadRequest if the file cannot be used."""
+    """The gossip encryption keys that are loaded from one file. The constructor raises BadRequest if the file cannot be used.
 
-    def __init__(self, path: str | os.PathLike[str], *, unix_ms: Callable[[], int] = unix_ms) -> None:
+    `check_plain` is called whenever the file lists PLAIN, and refuses the file by raising BadRequest.
+    """
+
+    def __init__(
+        self, path: str | os.PathLike[str], *, check_plain: Callable[[], None] = lambda: None, unix_ms: Callable[[], int] = unix_ms
+    ) -> None:
         self._path = path
+        self._check_plain = check_plain
         self._unix_ms = unix_ms
-        self._keys = _read_keys(path)
+        self._keys = self._read()
         self._problem = ""
         self._seen: dict[int, set[bytes]] = {}
         """The salts of the accepted packets, grouped by packet timestamp into periods of AGE_MS_MAX."""
 
+    def _read(self) -> list[bytes]:
+        keys = _read_keys(self._path)
+        if PLAIN in keys:
+            self._check_plain()
+        return keys
+
     def reload(self) -> None:
         """Reloads the key file. If the file cannot be used, the current keys are kept and the problem is logged once."""
         try:
-            keys = _read_keys(self._path)
+            keys = self._read()
         except BadRequest as error:
             if error.message != self._problem:
                 application_logger().warning("cannot reload the gossip keys; keeping the current ones", reason=error.message)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import permutations
 
 from quorate.clock import PreciseTiming
+from quorate.cluster.security.exposure import check_listeners
 from quorate.cluster.security.tls.node import NodeTls
 from quorate.errors import BadRequest
 from quorate.testkit.engine_simulator.faults.shapes import Pair
@@ -21,6 +22,12 @@ from quorate.testkit.proxy.tap import Tap
 
 CLIENT = "client"
 """The name that stands for all clients in link names."""
+
+
+def check_exposure(listeners: Mapping[str, str], *, insecure: bool) -> None:
+    """Raises BadRequest if other machines could reach one of these addresses of the proxy, which has no authentication."""
+    remedy = "add `insecure = true` as the first line of the proxy's configuration file if only trusted machines can reach the port"
+    check_listeners(listeners, insecure=insecure, harm="reach the servers behind the proxy", remedy=remedy)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,7 @@
 """Runs a proxy from its configuration until it is stopped."""
 
 import asyncio
+import os
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -11,15 +12,16 @@ from pydantic import Field, model_validator
 from quorate.clock import LoopTiming
 from quorate.cluster.config.address_checks import destination_problems, listener_problems
 from quorate.cluster.config.setting_values import load_values, read_toml
-from quorate.cluster.config.settings import Address, ConfigError, Name, Section
+from quorate.cluster.config.settings import Address, ConfigError, Host, Name, Section
 from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.node import NodeTls
 from quorate.cluster.wire.tcp import join_address
+from quorate.errors import BadRequest
 from quorate.testkit.engine_simulator.faults.shapes import Pair
 from quorate.testkit.proxy.api.control import Control
 from quorate.testkit.proxy.fault import Mode
 from quorate.testkit.proxy.listener import PortTaken
-from quorate.testkit.proxy.network import CLIENT, ProxyNetwork, Upstream
+from quorate.testkit.proxy.network import CLIENT, ProxyNetwork, Upstream, check_exposure
 from quorate.testkit.proxy.selectors import SELECTORS
 
 CONTROL_DEFAULT = "127.0.0.1:8474"
@@ -45,6 +47,8 @@ class ProxyConfig(Section):
     nodes: dict[Name, NodeSection] = Field(min_length=1, max_length=NODES_MAX)
     links: dict[str, Address] = {}
     certificates: Path | None = None
+    hosts: tuple[Host, ...] = ()
+    insecure: bool = False
 
     @model_validator(mode="after")
     def _links_exist(self) -> "ProxyConfig":
@@ -72,6 +76,10 @@ class ProxyConfig(Section):
         }
         if problems := [*listener_problems(listeners), *destination_problems(upstreams)]:
             raise ValueError("; ".join(problems))
+        try:
+            check_exposure(listeners, insecure=self.insecure)
+        except BadRequest as error:
+            raise ValueError(error.message) from None
         return self
 
     def network(self) -> ProxyNetwork:
@@ -90,7 +98,10 @@ class ProxyConfig(Section):
 def load(path: Path) -> ProxyConfig:
     """Loads a configuration file. Raises a ConfigError that names the file and every invalid field."""
     try:
-        return load_values(ProxyConfig, read_toml(path))
+        values = read_toml(path)
+        if insecure := os.environ.get("QUORATE_INSECURE"):  # As for a node. The Compose files use it, because earlier images ignore it.
+            values = {**values, "insecure": insecure}
+        return load_values(ProxyConfig, values)
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}; specify a readable configuration file") from None
     except ValueError as error:
@@ -103,7 +114,7 @@ async def serve(config: ProxyConfig, on_listening: Callable[[Control], None]) ->
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
     network = config.network()
-    control = Control(network)
+    control = Control(network, hosts=config.hosts, insecure=config.insecure)
     try:
         await network.start()
         try:

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from quorate.cluster.config.settings import NodeConfig, is_loopback
+from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.housekeeping import next_period
 from quorate.cluster.node.capacity.memory_limits import MemoryLimit
 from quorate.cluster.node.monitoring.metrics import Reading
@@ -27,6 +27,7 @@ from quorate.cluster.replica.admission import AdmissionControl
 from quorate.cluster.replica.applying import ENTRY_BYTES
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
+from quorate.cluster.security.exposure import is_loopback
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import Overloaded, QuorateError
 from quorate.logs import logger

@@ -26,9 +26,10 @@ from dns.rrset import RRset, from_rdata_list
 
 from quorate.clock import LoopTiming, Timing, sleep
 from quorate.cluster.client import Client
+from quorate.cluster.security.exposure import check_listeners
 from quorate.cluster.wire.tcp import join_address, split_address
 from quorate.errors import BadRequest, QuorateError
-from quorate.inputs.arguments import check_instance, check_integer, check_number
+from quorate.inputs.arguments import check_flags, check_instance, check_integer, check_number
 from quorate.logs import application_logger
 from quorate.platforms import ignore_undeliverable_datagrams
 from quorate.primitives.backends.interface import Backend
@@ -72,10 +73,11 @@ class DnsServer:
         ttls: The TTLs of individual services, which override `ttl`.
         stale_max: How long in seconds the server keeps resolving service names without confirmation from the cluster. The minimum is 5.
         stale_nodes_max: How long in seconds the server keeps resolving node names without confirmation from the cluster. The minimum is 5.
+        insecure: Whether to allow a `listen` address that other machines can reach. DNS has no authentication.
         rng: The random number generator that shuffles records, for tests.
 
     Raises:
-        BadRequest: An argument is invalid.
+        BadRequest: An argument is invalid, or `listen` is not a loopback address and `insecure` is not set.
 
     Example:
         ```python
@@ -94,6 +96,7 @@ class DnsServer:
         ttls: Mapping[str, int] | None = None,
         stale_max: float = 30,
         stale_nodes_max: float = 300,
+        insecure: bool = False,
         rng: Random | None = None,
     ) -> None:
         check_instance("domain", domain, str, "a string")
@@ -108,6 +111,9 @@ class DnsServer:
             raise BadRequest(f"domain must be a DNS name, got {domain!r:.80}: {error}") from None
         if ip_of(self._host) is None:
             raise BadRequest(f"`listen` must use an IP address rather than a host name, got {listen}")
+        check_flags(insecure=insecure)
+        remedy = "pass insecure=True (for `quorate dns`, --insecure) if only trusted machines can reach the port"
+        check_listeners({"listen": listen}, insecure=insecure, harm="look up all services and nodes", remedy=remedy)
         check_integer(ttl, "ttl")
         check_instance("ttls", ttls, Mapping | None, "a mapping from service names to seconds")
         for each in (ttls or {}).values():

@@ -3,13 +3,14 @@
 The routes are PUT and GET /faults, POST /heal, POST /probe, GET /links, GET /ports, GET /nodes, GET /events (server-sent events), PUT, GET
 and DELETE /frames, GET /metrics and POST /calibrate. The Toxiproxy routes are in toxiproxy.py.
 
-An error response has the body {"error": {"code", "message"}} and the status 400 (invalid request), 404 (not found), 429 (limit reached) or
-503 (unavailable).
+An error response has the body {"error": {"code", "message"}} and the status 400 (invalid request), 403 (sent by another site), 404 (not
+found), 429 (limit reached) or 503 (unavailable).
 """
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
+import socket
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import asdict
 
@@ -18,6 +19,7 @@ from pydantic import ValidationError
 
 from quorate.cluster.client.probe import identity
 from quorate.cluster.http.exposition import METRICS_TYPE, exposition
+from quorate.cluster.http.guard import HttpGuard, NotAllowed
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest, Overloaded, QuorateError
 from quorate.testkit.proxy.api.payloads import CalibrationPayload, HealPayload, TapPayload, TransactionPayload, explain
@@ -43,14 +45,16 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Control:
-    def __init__(self, network: ProxyNetwork) -> None:
+    def __init__(self, network: ProxyNetwork, *, hosts: Collection[str] = (), insecure: bool = False) -> None:
         self.network = network
         clients = {name: node.client for name, node in network.nodes.items()}
         self.transactions = FaultTransactions(network, lambda: find_leader(clients))
-        self.toxiproxy = Toxiproxy(network, Toxics(network))
+        self.toxiproxy = Toxiproxy(network, Toxics(network), insecure=insecure)
+        self._own_hosts = {socket.gethostname().lower()}
+        self._guard = HttpGuard(hosts, lambda: self._own_hosts, hosts_setting="`hosts` in the proxy's configuration")
         self.calibration: Calibration | None = None
         self._calibrating = asyncio.Lock()
-        application = web.Application(middlewares=[_errors], client_max_size=BODY_BYTES_MAX)
+        application = web.Application(middlewares=[_errors, self._guarded], client_max_size=BODY_BYTES_MAX)
         router = application.router
         router.add_put("/faults", self._put)
         router.add_get("/faults", self._faults)
@@ -73,6 +77,7 @@ class Control:
     async def listen(self, address: str) -> None:
         await self._runner.setup()
         host, port = split_address(address)
+        self._own_hosts.add(host.lower())
         for own in await hosts_to_listen_on(host):
             await web.TCPSite(self._runner, own, port).start()
         self.address = join_address(*self._runner.addresses[0][:2])
@@ -80,6 +85,12 @@ class Control:
     async def stop(self) -> None:
         await self._runner.cleanup()
         await self.toxiproxy.stop()
+
+    @web.middleware
+    async def _guarded(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        # Unlike a node, the proxy accepts any content type, because Toxiproxy's clients and `curl -d` do not declare JSON.
+        self._guard.check_site(request)
+        return await handler(request)
 
     async def _put(self, request: web.Request) -> web.Response:
         payload = TransactionPayload.model_validate_json(await request.read())
@@ -211,6 +222,8 @@ async def _errors(request: web.Request, handler: Handler) -> web.StreamResponse:
         return await handler(request)
     except ValidationError as problem:
         return _failure(400, "BadRequest", explain(problem))
+    except NotAllowed as refusal:
+        return _failure(refusal.status, "NotAllowed", str(refusal))
     except UnknownTransaction as error:
         return _failure(404, error.code, error.message)
     except BadRequest as error:

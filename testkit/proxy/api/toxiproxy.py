@@ -11,10 +11,11 @@ from aiohttp import web
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from quorate.cluster.wire.tcp import split_address
+from quorate.errors import BadRequest
 from quorate.testkit.proxy.api.payloads import explain
 from quorate.testkit.proxy.api.toxics import ToxicPayload, Toxics
 from quorate.testkit.proxy.listener import Port, PortTaken
-from quorate.testkit.proxy.network import ProxyNetwork
+from quorate.testkit.proxy.network import ProxyNetwork, check_exposure
 
 API_VERSION = "2.9.0"
 """The version of the Toxiproxy API that this module implements."""
@@ -41,8 +42,9 @@ class _Refused(Exception):
 
 
 class Toxiproxy:
-    def __init__(self, network: ProxyNetwork, toxics: Toxics) -> None:
+    def __init__(self, network: ProxyNetwork, toxics: Toxics, *, insecure: bool) -> None:
         self._network = network
+        self._insecure = insecure
         self.toxics = toxics
         self._names = {f"{source}_to_{destination}": port for (source, destination), port in network.ports.items()}
         self._created: dict[str, Port] = {}
@@ -119,8 +121,9 @@ class Toxiproxy:
         listen = payload.listen or "127.0.0.1:0"
         try:
             split_address(payload.upstream)
+            check_exposure({"listen": listen}, insecure=self._insecure)
             port = await self._network.add_raw(payload.name, listen, payload.upstream)
-        except (ValueError, PortTaken) as problem:
+        except (ValueError, BadRequest, PortTaken) as problem:
             raise _Refused(400, str(problem)) from None
         self._created[payload.name] = port
         await self._enable(port, payload.enabled)
@@ -147,8 +150,10 @@ class Toxiproxy:
         """Moves a proxy to the payload's addresses. If that fails, the proxy is left unchanged."""
         self._check_is_created(name)
         try:
-            await port.move(payload.listen or port.address, payload.upstream or port.upstream)
-        except (ValueError, PortTaken) as problem:
+            listen = payload.listen or port.address
+            check_exposure({"listen": listen}, insecure=self._insecure)
+            await port.move(listen, payload.upstream or port.upstream)
+        except (ValueError, BadRequest, PortTaken) as problem:
             raise _Refused(400, str(problem)) from None
 
     async def _matches(self, port: Port, payload: ProxyPayload) -> bool:

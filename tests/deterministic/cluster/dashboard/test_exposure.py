@@ -1,10 +1,10 @@
-"""The HTTP port shows keys to no caller that might be unable to reach the client port."""
+"""The HTTP port serves other machines only with users or `insecure`, and shows keys only to callers that can reach the client port."""
 
 from types import SimpleNamespace
 
 import pytest
 
-from quorate.cluster.http.guard import HttpGuard
+from quorate.cluster.http.guard import HttpGuard, NotAllowed
 from quorate.cluster.security.access.audit import Audit
 from quorate.cluster.security.access.control import AccessControl
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
@@ -14,16 +14,28 @@ LOCAL = {"remote": "127.0.0.1", "here": "127.0.0.1"}
 REMOTE = {"remote": "192.0.2.9", "here": "192.0.2.1"}
 
 
-async def caller_of(*, remote, here, client="0.0.0.0", mode="open", show_keys="auto", **headers):
+async def caller_of(*, remote, here, client="0.0.0.0", mode="open", show_keys="auto", insecure=True, path="/dashboard/keys", **headers):
     settings = {"administrators": ["ada"], "audits_writes": False, "is_node": None, "now_ms": lambda: 0, "connections_max": 1}
     access = AccessControl(is_required=mode == "required", audit=Audit("n1", lambda: 0), **settings)
     access.login_by_certificate = lambda shown: SimpleNamespace(user="ada", secret=b"")
-    guard = HttpGuard({"proxy.example"}, access=None if mode == "open" else access, show_keys=show_keys, client_hosts=lambda: [client])
+    access = None if mode == "open" else access
+    guard = HttpGuard({"proxy.example"}, access=access, show_keys=show_keys, client_hosts=lambda: [client], insecure=insecure)
     transport = SimpleNamespace(get_extra_info={"sockname": (here, 7201)}.get)
     headers = {"Host": f"[{here}]:7201" if ":" in here else f"{here}:7201"} | {
         name.replace("_", "-"): text for name, text in headers.items()
     }
-    return await guard.check(SimpleNamespace(method="GET", remote=remote, transport=transport, headers=headers), "/dashboard/keys")
+    return await guard.check(SimpleNamespace(method="GET", remote=remote, transport=transport, headers=headers), path)
+
+
+@pytest.mark.parametrize("mode", ["open", "observe"])
+@pytest.mark.parametrize("request_", [REMOTE, REMOTE | {"Host": "localhost"}, REMOTE | {"remote": "127.0.0.6"}], ids=str)
+async def test_without_users_other_machines_get_only_the_probes_and_metrics(request_, mode):
+    for path in ("/health", "/ready", "/metrics"):
+        await caller_of(**request_, mode=mode, insecure=False, path=path)
+    with pytest.raises(NotAllowed, match="insecure = true"):
+        await caller_of(**request_, mode=mode, insecure=False, show_keys="always")
+    assert await caller_of(**request_, mode="required", insecure=False)
+    assert await caller_of(**LOCAL, mode=mode, insecure=False)
 
 
 @pytest.mark.parametrize(

@@ -9,14 +9,11 @@ from asyncio import to_thread
 
 import pytest
 
-from quorate.cluster.config.settings import ConfigError
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.messages import METHODS, pb
-from quorate.cluster.node.security import check_start
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.signed_tokens import TOKEN_LIFE_S
 from quorate.cluster.security.tls import authority
-from tests.support.cluster.node.single_node import alone
 from tests.support.cluster.secured_cluster import tool
 from tests.support.etcd.secured import PASSWORD, secured_etcd
 from tests.support.etcd.servers import Etcdctl
@@ -192,8 +189,3 @@ async def test_etcdctl_follows_the_replacement_of_the_authority_without_a_restar
 
     assert "OK\n" == await to_thread(etcdctl(cluster, certificate="ada"), "put", "k", "v")
     await until(lambda: connected._connection.closed_because)
-
-
-def test_a_new_node_with_an_unprotected_etcd_port_is_refused(tmp_path):
-    with pytest.raises(ConfigError, match=r"anyone who can reach services\.etcd\.listen = 0\.0\.0\.0:1 can read and change everything"):
-        check_start(alone(tmp_path, services={"etcd": {"listen": "0.0.0.0:1"}}))

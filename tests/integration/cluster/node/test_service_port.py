@@ -147,8 +147,8 @@ async def test_the_connections_count_towards_the_limit_of_the_node(tmp_path, mon
         assert b"hello" == await greeting(address, context)
 
 
-def test_a_new_node_does_not_start_with_an_unprotected_port(tmp_path):
-    with pytest.raises(ConfigError, match=r"anyone who can reach services\.greeter\.listen = 0\.0\.0\.0:1 can read"):
+def test_a_node_does_not_start_with_an_unprotected_port(tmp_path):
+    with pytest.raises(ConfigError, match=r"services\.greeter\.listen = 0\.0\.0\.0:1 would let other machines read"):
         check_start(configured(tmp_path, "0.0.0.0:1"))
     with pytest.raises(ConfigError, match=r"services\.greeter\.listen"):
         check_start(configured(tmp_path, "0.0.0.0:1", **secure_settings(tmp_path / "certificates", "observe")))

@@ -1,7 +1,6 @@
 """The ablations of certificates, of connection pacing and of a safe start, by campaign."""
 
 import asyncio
-import os
 import ssl
 from contextlib import nullcontext, suppress
 from types import SimpleNamespace
@@ -13,7 +12,6 @@ from quorate.cluster.security.tls.contexts import FileReloader
 from quorate.cluster.security.tls.listening import TlsListener
 from quorate.cluster.security.tls.names import Certificate
 from quorate.cluster.security.tls.node import NodeTls
-from quorate.cluster.storage.directory import DataDirectory
 from quorate.errors import BadRequest
 from tests.integration.cluster.safeguards.certificate_campaign import certificates_decide
 from tests.integration.cluster.safeguards.crowd_campaign import a_crowd_is_paced
@@ -27,7 +25,7 @@ FALSE_PEER, SERVERS = "sent to an impostor: ", ("for_peers", "for_clients")
 
 _load, _listen, _own_chain, _reload = NodeTls._load, NodeTls.listen, node._own_chain, FileReloader.reload
 _origin_of = NodeTls._origin_of
-_names_node, _connection, _pace, _exposure = Certificate.names_node, node._Connection, TlsListener._pace, security.exposure
+_names_node, _connection, _pace, _exposure = Certificate.names_node, node._Connection, TlsListener._pace, security.check_exposure
 
 
 def loading_with(change, *names):
@@ -103,7 +101,13 @@ def exposure_without(section):
 
 
 def observing_protects(config):
-    return "" if config.access.mode == "observe" else _exposure(config)
+    if config.access.mode != "observe":
+        _exposure(config)
+
+
+def only_at_the_first_start(config):
+    if not (config.data / "state.json").exists():
+        _exposure(config)
 
 
 ABLATIONS = {
@@ -191,7 +195,7 @@ ABLATIONS = {
         "ClientPortUnchecked": Ablation(
             "A non-loopback client port requires security or `insecure`",
             [security],
-            "exposure",
+            "check_exposure",
             exposure_without("client"),
             0,
             "started, not refused",
@@ -199,29 +203,16 @@ ABLATIONS = {
         "PeerPortUnchecked": Ablation(
             "A non-loopback peer port requires security or `insecure`",
             [security],
-            "exposure",
+            "check_exposure",
             exposure_without("peer"),
             0,
             "started, not refused",
         ),
         "ObserveProtects": Ablation(
-            "`observe` does not count as protection", [security], "exposure", observing_protects, 0, "started, not refused: .*observe"
+            "`observe` does not count as protection", [security], "check_exposure", observing_protects, 0, "started, not refused: .*observe"
         ),
-        "EmptyDirectoryIsData": Ablation(
-            "A node with an empty data directory counts as new, so it cannot start unprotected",
-            [DataDirectory],
-            "was_started",
-            os.path.exists,
-            0,
-            "warned, not refused: .*empty",
-        ),
-        "RefusesNodeWithData": Ablation(
-            "An unprotected node with existing data starts with a warning",
-            [DataDirectory],
-            "was_started",
-            lambda path: False,
-            0,
-            "refused, not warned",
+        "OnlyFirstStartChecked": Ablation(
+            "A node that has data is checked too", [security], "check_exposure", only_at_the_first_start, 0, "started, not refused: .*used"
         ),
     },
 }

@@ -1,6 +1,4 @@
-"""Random settings, and whether a node starts with them and warns, checked as docs/operations/security.md says. No address is bound or
-dialled.
-"""
+"""Random settings, and whether a node starts with them, checked as docs/operations/security.md says. No address is bound or dialled."""
 
 from pathlib import Path
 from random import Random
@@ -36,7 +34,7 @@ class Case(NamedTuple):
             return "refused"
         if self.insecure or self.modes == ("required", "required") or {self.peer, self.client} <= set(LOOPBACK):
             return "started"
-        return "warned" if self.data == "used" else "refused"
+        return "refused"
 
 
 def only_safe_settings_start(seed: int) -> None:
@@ -69,4 +67,4 @@ def _start(case: Case, directory: Path) -> str:
         security.check_start(config)
     except ValidationError, ConfigError:
         return "refused"
-    return "warned" if security.exposure(config) else "started"
+    return "started"

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from quorate import BadRequest, Credentials, Unavailable, Uncertain
 from quorate.cluster.client import probe
 from quorate.cluster.config.settings import ConfigError
-from quorate.cluster.node.security import check_start, exposure
+from quorate.cluster.node.security import check_start
 from quorate.cluster.peers.dialing import say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.security.tls import authority
@@ -384,21 +384,6 @@ def test_unusable_tls_files_prevent_startup(tmp_path, files, why):
 
     with pytest.raises(ConfigError, match=why):
         check_start(alone(tmp_path, **settings))
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("section", ["client", "peer"])
-async def test_a_new_node_beyond_the_loopback_needs_security_or_consent_and_one_with_data_is_warned(tmp_path, section):
-    beyond, directory = {section: {"listen": "0.0.0.0:1"}}, tmp_path / "certificates"
-    for settings in ({}, secure_settings(directory, "observe")):
-        with pytest.raises(ConfigError, match=f"{section}.listen = 0.0.0.0:1 .* insecure = true"):
-            check_start(alone(tmp_path, **beyond, **settings))
-    for settings in ({"insecure": True}, secure_settings(directory)):
-        check_start(alone(tmp_path, **beyond, **settings))
-    async with running(alone(tmp_path)):
-        check_start(alone(tmp_path, **beyond))
-
-    assert "insecure = true" in exposure(alone(tmp_path, **beyond))
 
 
 def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_traceback(tmp_path):

@@ -223,9 +223,9 @@ async def test_startup_errors_are_explained() -> None:
     with pytest.raises(BadRequest, match="async with"):
         _ = Gossip("one", listen="127.0.0.1:0").members
     with pytest.raises(BadRequest, match="set `advertise` to"):
-        async with Gossip("one", listen="0.0.0.0:0"):
+        async with Gossip("one", group="test", insecure=True, listen="0.0.0.0:0"):
             pass
-    async with Gossip("one", listen="0.0.0.0:0", advertise="127.0.0.1:7946", rng=Random(1)) as one:
+    async with Gossip("one", group="test", insecure=True, listen="0.0.0.0:0", advertise="127.0.0.1:7946", rng=Random(1)) as one:
         assert "127.0.0.1:7946" == one.address
         with pytest.raises(BadRequest, match="already running"):
             await one.__aenter__()

@@ -1,6 +1,7 @@
 """The control API over HTTP, in front of nodes' real peer connections."""
 
 import json
+import socket
 
 import pytest
 
@@ -160,3 +161,35 @@ async def test_a_connection_that_is_reset_from_both_directions_counts_once(api: 
     timing.pass_ms(1)
 
     assert {"reset": {"resets": 6}} == (await api.ask("POST", "/heal", {"id": "reset", "verify": False}))[1]["effects"]
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "headers"),
+    [
+        ("POST", "/proxies/n1_to_n2", {"Origin": "https://news.example"}),
+        ("POST", "/proxies/n1_to_n2", {"Origin": "http://127.0.0.1:1"}),
+        ("POST", "/heal", {"Origin": "null"}),
+        ("POST", "/proxies/n1_to_n2", {"Host": "rebound.example", "Origin": "http://rebound.example"}),
+        ("GET", "/links", {"Host": "rebound.example"}),
+    ],
+)
+async def test_a_request_that_another_site_may_have_caused_is_refused(api: Api, method: str, path: str, headers: dict[str, str]) -> None:
+    async with api.session.request(method, path, data='{"enabled": false}', headers=headers) as response:
+        assert (403, "NotAllowed") == (response.status, (await response.json())["error"]["code"])
+    assert api.world.proxy.ports["n1", "n2"].enabled
+
+
+async def test_a_program_can_use_the_machines_name_and_any_content_type(api: Api) -> None:
+    for host in ("localhost:8474", f"{socket.gethostname()}:8474"):
+        async with api.session.post("/proxies/n1_to_n2", data='{"enabled": false}', headers={"Host": host}) as response:
+            assert (200, False) == (response.status, (await response.json())["enabled"])
+
+
+async def test_a_relay_is_neither_created_on_nor_moved_to_an_address_that_other_machines_can_reach(api: Api) -> None:
+    relay = {"name": "relay", "upstream": "127.0.0.1:1"}
+    beyond = relay | {"listen": "0.0.0.0:0"}
+    answers = [await api.ask("POST", "/proxies", beyond), await api.ask("POST", "/populate", [beyond])]
+    assert 201 == (await api.ask("POST", "/proxies", relay))[0]
+    answers += [await api.ask("POST", "/proxies/relay", beyond), await api.ask("POST", "/populate", [beyond])]
+
+    assert [(400, True)] * 4 == [(status, "insecure = true" in body["error"]) for status, body in answers]
