@@ -21,6 +21,7 @@ from pathlib import Path
 
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.local.process import Identity, is_paused, is_running, process_of
+from quorate.cluster.security.file_modes import DIRECTORY_MODE, FILE_MODE, make_private
 from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.targets.records import LocalError as LocalError
@@ -242,8 +243,14 @@ class Directory:
 
     def write(self, record: ClusterRecord) -> None:
         partial = self.record_path.with_suffix(".new")
+        partial.touch(FILE_MODE)
         partial.write_text(json.dumps(asdict(record), indent=2) + "\n", "utf-8")
         partial.replace(self.record_path)
+
+    def make_private(self, record: ClusterRecord) -> None:
+        """Removes the permissions of other users from the cluster's files, which include the nodes' settings and logs."""
+        certificates = [self.certificates_path.name] if record.certificates == self.certificates_path else []
+        make_private(self.path, {"cluster.json", "lock", "up.lock", "proxy", *certificates, *record.nodes})
 
     def remove(self) -> None:
         """Removes cluster.json and the lock files, and then the directory if it is empty."""
@@ -281,7 +288,7 @@ class Directory:
                 f"data into a cluster, run `quorate up --from {shlex.quote(str(self.path))} --data NEW_DIR`"
             )
         try:
-            self.path.mkdir(parents=True, exist_ok=True)
+            self.path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
         except FileExistsError, NotADirectoryError:
             raise LocalError(f"{self.path} or one of its parents is not a directory; specify a directory with --data") from None
         except OSError as error:
@@ -296,7 +303,7 @@ class Directory:
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
         try:
-            handle = os.open(self.lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            handle = os.open(self.lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         except FileNotFoundError, NotADirectoryError:
             raise NoLocalCluster(f"no local cluster in {self.path}; start one with `quorate up`") from None
         except OSError as error:
@@ -309,7 +316,7 @@ class Directory:
 
     def acquire_up_lock(self) -> None:
         """Acquires the `quorate up` lock for this directory. The lock is held until `release_up_lock` is called or this process exits."""
-        handle = os.open(self.path / "up.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        handle = os.open(self.path / "up.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         try:
             lock_file(handle, wait=False)
         except BlockingIOError:

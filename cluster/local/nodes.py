@@ -62,6 +62,7 @@ class NodeProcesses:
             self._children[name] = child
             self.expected_running.add(name)
             started.append(name)
+        self._directory.make_private(record)
         return tuple(started)
 
     def _spawn(self, record: ClusterRecord, name: str, environment: Mapping[str, str]) -> "subprocess.Popen[bytes]":

@@ -32,6 +32,7 @@ from random import Random, SystemRandom
 from typing import NamedTuple
 
 from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS, REBUILD_COMMANDS_VERSION
+from quorate.cluster.security.file_modes import SYSTEM_ENTRIES
 from quorate.cluster.storage.errors import DamagedDirectory, DamagedLog, DirectoryInUse, StorageError, WrongDirectory
 from quorate.cluster.storage.files import Files, RealFiles, make_directory
 from quorate.cluster.storage.high_water import RUNS_MAX, HighWaterFile, Mark, decode_marks, encode_marks, includes
@@ -43,8 +44,17 @@ from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR, START_TIME_SEP
 from quorate.cluster.storage.wal import LogPosition
 from quorate.protocols.core import INCARNATION_MAX, Configuration
 
-IGNORED_ENTRIES = ("lock", "lost+found", ".DS_Store")
-"""The file names that are ignored when checking whether a directory is empty. The Finder of macOS creates .DS_Store."""
+IGNORED_ENTRIES = ("lock", *SYSTEM_ENTRIES)
+"""The file names that are ignored when checking whether a directory is empty."""
+ENTRIES = frozenset(
+    name + suffix
+    for name in (
+        *("lock", "identity.json", "state.json", "bootstrap.json", "groups.json", "restored.backup", "last-backup.json", "clean.json"),
+        *("high-water", "quarantine.json", "damaged", "probe", "wal", "snapshots"),
+    )
+    for suffix in ("", ".partial")
+)
+"""The names that a node uses. Each start makes them private, because earlier releases, copies and Kubernetes give a group access."""
 
 
 class Identity(NamedTuple):
@@ -130,6 +140,7 @@ class DataDirectory:
         directory = DataDirectory(where, files, rng or SystemRandom(), lock_directory(files, where))
         try:
             directory._identify(cluster, node, engine, unix_ms)
+            files.make_private(where, ENTRIES)
             directory._leave_quarantine()
             directory._begin()
         except BaseException:
@@ -187,11 +198,6 @@ class DataDirectory:
         return directory, identity, errors
 
     @staticmethod
-    def was_started(path: str | os.PathLike[str]) -> bool:
-        """Returns True if a node has ever been started with this directory."""
-        return os.path.exists(os.path.join(path, "state.json"))
-
-    @staticmethod
     def prepare(path: str | os.PathLike[str], files: Files | None = None, rng: Random | None = None) -> "DataDirectory":
         """Opens an empty directory so that `record_restored` can be called on it. Raises `WrongDirectory` if the directory is not empty."""
         files, where = files or RealFiles(), os.path.abspath(path)
@@ -200,6 +206,7 @@ class DataDirectory:
             raise WrongDirectory(
                 f"{where} is not empty (it contains {found[0]}); a backup can be restored only into an empty directory", path=where
             )
+        files.make_private(where, ENTRIES)
         return DataDirectory(where, files, rng or SystemRandom(), lock_directory(files, where))
 
     def __enter__(self) -> "DataDirectory":

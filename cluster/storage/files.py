@@ -8,12 +8,14 @@ import os
 import shutil
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from errno import EINVAL, ENOSYS, EOPNOTSUPP, EROFS
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
+from quorate.cluster.security.file_modes import DIRECTORY_MODE, FILE_MODE, make_private
 from quorate.cluster.storage import system_calls
 from quorate.platforms import lock_file, unlock_file
 
@@ -105,6 +107,9 @@ class Files(ABC):
     @abstractmethod
     def make_directory(self, path: str) -> None:
         """Creates a directory unless it already exists."""
+
+    def make_private(self, directory: str, names: Collection[str]) -> None:  # noqa: B027  # A simulated disk has no permissions.
+        """Removes the permissions of other users from the entries `names`, and from the directory if it has no other entries."""
 
     @abstractmethod
     def rename(self, old: str, new: str) -> None:
@@ -293,7 +298,7 @@ class RealFiles(Files):
         return RealFile(path, os.open(path, os.O_RDWR | os.O_CLOEXEC))
 
     def create(self, path: str) -> RealFile:
-        return RealFile(path, os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o640))
+        return RealFile(path, os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE))
 
     def exists(self, path: str) -> bool:
         return os.path.exists(path)
@@ -306,7 +311,10 @@ class RealFiles(Files):
         return sorted(os.listdir(directory))
 
     def make_directory(self, path: str) -> None:
-        os.makedirs(path, mode=0o750, exist_ok=True)
+        os.makedirs(path, mode=DIRECTORY_MODE, exist_ok=True)
+
+    def make_private(self, directory: str, names: Collection[str]) -> None:
+        make_private(Path(directory), names)
 
     def rename(self, old: str, new: str) -> None:
         os.rename(old, new)
@@ -335,7 +343,7 @@ class RealFiles(Files):
         return f"{call} on {file_system or 'an unknown file system'}"
 
     def claim(self, path: str) -> Callable[[], None]:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         _lock_or_close(fd, path, shared=False)
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
@@ -372,6 +380,9 @@ class ReadOnlyFiles(RealFiles):
         raise OSError(EROFS, "cannot create a file in a directory that was opened read-only", path)
 
     def make_directory(self, path: str) -> None:
+        pass
+
+    def make_private(self, directory: str, names: Collection[str]) -> None:
         pass
 
     def rename(self, old: str, new: str) -> None:

@@ -7,7 +7,7 @@ written. The fields of `Faults` turn faults on and off, and can be changed while
 """
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from errno import EIO, ENOENT, ENOSPC
 from random import Random
@@ -416,6 +416,9 @@ class FaultyFiles(Files):
     def make_directory(self, path: str) -> None:
         # Directories are created only on the first start. Losing one would be the same as losing an empty disk.
         self._below.make_directory(path)
+
+    def make_private(self, directory: str, names: Collection[str]) -> None:
+        self._below.make_private(directory, names)
 
     def rename(self, old: str, new: str) -> None:
         self.step(f"rename {old} to {new}")

@@ -34,7 +34,7 @@ RestartPreventExitStatus=2
 LimitNOFILE=65536
 # Creates /var/lib/quorate, owned by the service user.
 StateDirectory=quorate
-StateDirectoryMode=0750
+StateDirectoryMode=0700
 NoNewPrivileges=yes
 ProtectSystem=full
 
