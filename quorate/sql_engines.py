@@ -1,11 +1,9 @@
 """Creates engines from a database URL in the form that hosting providers issue, and unwraps their errors.
 
-A security parameter is either honoured or refused, never ignored. Sources: "Connection Strings" in the libpq manual, and "Command Options
-for Encrypted Connections" in the MySQL manual.
+A security parameter is either honoured or refused, never ignored. Source: "Connection Strings" in the libpq manual.
 """
 
 import re
-import ssl
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -17,6 +15,7 @@ from sqlalchemy.engine import Dialect as EngineDialect
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
+from quorate import mysql_tls
 from quorate.errors import BadRequest
 
 CONNECTIONS_MAX = 64
@@ -45,8 +44,17 @@ ALIASES = {"postgres": "postgresql", "mysql2": "mysql"}
 OTHER_CLIENTS = frozenset({"connection_limit", "pool_timeout", "reconnect", "supa"})
 """The URL parameters that are ignored. Hosting providers add them for Prisma, for Rails or for usage statistics."""
 
+Arguments = Callable[[], Mapping[str, Any]]
+"""A function that returns further arguments for the driver. It is called before each login."""
+
 _HOST_LIST = re.compile(r"(?P<start>postgres[\w+]*://(?:[^/?]*@)?)(?P<hosts>[^/?@]*,[^/?@]*)(?P<rest>[/?].*)?", re.DOTALL)
 _HOST_AND_PORT = re.compile(r"\[?(?P<host>.*?)\]?(?::(?P<port>\d+))?")
+
+
+def adopt_engine(engine: AsyncEngine) -> None:
+    """Prepares an application's engine for Quorate's logins. Raises BadRequest if the database or the driver is not supported."""
+    check_supported(engine.dialect.name, engine.dialect.driver)
+    mysql_tls.prevent_fallback(engine.sync_engine)
 
 
 def check_supported(backend: str, driver: str) -> None:
@@ -56,7 +64,7 @@ def check_supported(backend: str, driver: str) -> None:
         raise BadRequest(f"the URL scheme {backend}{driver and '+'}{driver} is not supported; use one of {choices}")
 
 
-def make_engine(database: object, **options: Any) -> AsyncEngine:
+def make_engine(database: object, further: Arguments = dict, **options: Any) -> AsyncEngine:
     """Creates an engine without connecting. `options` go to SQLAlchemy. Raises BadRequest if the URL is invalid or unsupported."""
     url = _parse(database)
     backend, driver = _scheme(url)
@@ -66,12 +74,13 @@ def make_engine(database: object, **options: Any) -> AsyncEngine:
     url = url.set(drivername=f"{backend}+{driver}").difference_update_query(OTHER_CLIENTS)
     with _explaining(DRIVERS[backend][driver]):
         if backend == "postgresql":
-            return _postgresql_engine(url, driver, options)
+            return _postgresql_engine(url, driver, further, options)
         if backend == "sqlite":
             return create_async_engine(url, **options)
         url, tls = _take_mysql_tls(url)
         engine = create_async_engine(url, **POOL_OPTIONS, **options)
-        _configure_mysql_tls(engine.sync_engine, tls)
+        _add_arguments(engine.sync_engine, further)
+        mysql_tls.configure(engine.sync_engine, tls)
         return engine
 
 
@@ -87,12 +96,14 @@ def with_async_driver(database: str | URL) -> URL:
     return url.set(drivername=f"{backend}+{driver}")
 
 
-def make_sync_engine(database: str | URL) -> Engine:
+def make_sync_engine(database: str | URL, further: Arguments = dict) -> Engine:
     """Creates a synchronous engine without connecting. An asynchronous driver in the URL is replaced by the default synchronous driver."""
     url = _parse(database)
     backend, given = _scheme(url)
     drivers = SYNC_DRIVERS[backend]
     driver = given if given in drivers else next(iter(drivers))
+    if driver == "mysqldb" and mysql_tls.requires_tls(_take_mysql_tls(url)[1]):
+        driver = "pymysql"  # With MariaDB's client library, mysqlclient can fall back to plain text.
     url = url.set(drivername=f"{backend}+{driver}").difference_update_query(OTHER_CLIENTS)
     with _explaining(drivers[driver]):
         if backend == "sqlite":
@@ -100,13 +111,19 @@ def make_sync_engine(database: str | URL) -> Engine:
         if backend == "postgresql":
             url, _ = _libpq_url(_without_asyncpg_parameters(url))
             # Without named prepared statements, the engine also works behind a pooler.
-            return create_engine(url, connect_args=dict(WITHOUT_PREPARED_STATEMENTS.get(driver, {})), **POOL_OPTIONS)
-        if driver != "pymysql":  # mysqlclient interprets the TLS parameters itself, and rejects those that it does not know.
-            return create_engine(url, **POOL_OPTIONS)
+            engine = create_engine(url, connect_args=dict(WITHOUT_PREPARED_STATEMENTS.get(driver, {})), **POOL_OPTIONS)
+            _add_arguments(engine, further)
+            return engine
         url, tls = _take_mysql_tls(url)
         engine = create_engine(url, **POOL_OPTIONS)
-        _configure_mysql_tls(engine, tls)
+        _add_arguments(engine, further)
+        mysql_tls.configure(engine, tls)
         return engine
+
+
+def _add_arguments(engine: Engine, further: Arguments) -> None:
+    """Installs a listener that must precede those that connect."""
+    event.listen(engine, "do_connect", lambda dialect, record, positional, arguments: arguments.update(further()))
 
 
 def root(error: BaseException) -> BaseException:
@@ -248,19 +265,20 @@ def _without_asyncpg_parameters(url: URL) -> URL:
     return url.difference_update_query(["timeout", "command_timeout", "statement_cache_size", "prepared_statement_cache_size"])
 
 
-def _postgresql_engine(url: URL, driver: str, options: Mapping[str, Any]) -> AsyncEngine:
+def _postgresql_engine(url: URL, driver: str, further: Arguments, options: Mapping[str, Any]) -> AsyncEngine:
     url, is_pooled = _libpq_url(url)
     url, arguments = _asyncpg_arguments(url) if driver == "asyncpg" else (url, {})
     engine = create_async_engine(url, connect_args=arguments, **POOL_OPTIONS, **options)
+    _add_arguments(engine.sync_engine, further)
     _adapt_to_pooler(engine, is_pooled)
     return engine
 
 
-def make_psycopg_engine(url: URL, parameters: Callable[[], Mapping[str, object]]) -> AsyncEngine:
+def make_psycopg_engine(url: URL, parameters: Arguments) -> AsyncEngine:
     """Creates a PostgreSQL engine that calls a function for the libpq parameters of each connection. The URL only describes the server."""
     engine = create_async_engine(url.set(drivername="postgresql+psycopg"), **POOL_OPTIONS)
-    event.listen(engine.sync_engine, "do_connect", lambda dialect, record, positional, arguments: arguments.update(parameters()))
-    _adapt_to_pooler(engine, None)  # Its listener connects, so it must come second.
+    _add_arguments(engine.sync_engine, parameters)
+    _adapt_to_pooler(engine, None)
     return engine
 
 
@@ -313,97 +331,8 @@ def _adapt_to_pooler(engine: AsyncEngine, is_pooled: bool | None) -> None:
 
 # MySQL and MariaDB
 
-MYSQL_SSL_MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
-MYSQL_TLS = (
-    *("sslmode", "sslca", "sslcapath", "sslcert", "sslkey", "sslcipher", "sslcheckhostname"),
-    *("ssl", "usessl", "sslaccept", "sslverifycert", "sslverifyidentity"),
-)
-"""The names of the TLS parameters. They are normalized to lower case without hyphens or underscores, because each client spells them
-differently.
-"""
-CLIENT_SSL = 0x800
-"""The capability flag with which a server offers TLS."""
-NEEDS_TLS = (2061, 3159)
-"""The error numbers that mean that TLS is required, either by caching_sha2_password or by require_secure_transport."""
-
 
 def _take_mysql_tls(url: URL) -> tuple[URL, dict[str, str]]:
-    """Removes the TLS parameters from the URL, and returns their values by normalized name."""
-    spelled = {name: plain for name in url.query if (plain := re.sub("[-_]", "", name).lower()) in MYSQL_TLS}
-    url, taken = _take(url, *spelled)
-    return url, {spelled[name]: value for name, value in taken.items()}
-
-
-def _configure_mysql_tls(engine: Engine, tls: Mapping[str, str]) -> None:
-    mode = _mysql_ssl_mode(tls)
-    if mode in (None, "PREFERRED"):
-        _negotiate_tls(engine, _tls_context("REQUIRED", tls), is_preferred=mode is not None)
-    elif mode != "DISABLED":
-        _require_tls(engine, _tls_context(mode, tls))
-
-
-def _mysql_ssl_mode(tls: Mapping[str, str]) -> str | None:
-    """Returns the ssl-mode that is equivalent to the TLS parameters, or None if there are none."""
-    if "sslmode" in tls:
-        mode = tls["sslmode"].upper().replace("-", "_")
-        if mode not in MYSQL_SSL_MODES:
-            raise BadRequest(f"ssl-mode must be one of {', '.join(MYSQL_SSL_MODES)}, got {tls['sslmode']!r}")
-        return mode
-    if not tls:
-        return None
-    if tls.get("ssl", tls.get("usessl", "")).lower() in ("0", "false", "no", "off"):
-        return "DISABLED"
-    if tls.get("sslaccept") == "accept_invalid_certs" or not _is_true(tls.get("sslverifycert", "true")):
-        return "REQUIRED"
-    if tls.keys() <= {"sslcert", "sslkey", "sslcipher"}:
-        return "REQUIRED"
-    return "VERIFY_IDENTITY" if _is_true(tls.get("sslcheckhostname", tls.get("sslverifyidentity", "true"))) else "VERIFY_CA"
-
-
-def _tls_context(mode: str | None, tls: Mapping[str, str]) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = mode == "VERIFY_IDENTITY"
-    try:
-        if mode == "REQUIRED":
-            context.verify_mode = ssl.CERT_NONE
-        elif "sslca" in tls or "sslcapath" in tls:
-            context.load_verify_locations(tls.get("sslca"), tls.get("sslcapath"))
-        else:
-            context.load_default_certs()
-        if "sslcert" in tls:
-            context.load_cert_chain(tls["sslcert"], tls.get("sslkey"))
-        if "sslcipher" in tls:
-            context.set_ciphers(tls["sslcipher"])
-    except OSError as error:
-        files = ", ".join(tls[name] for name in ("sslca", "sslcapath", "sslcert", "sslkey", "sslcipher") if name in tls)
-        raise BadRequest(f"the TLS parameters of the URL cannot be loaded ({files}): {error.strerror or error}") from None
-    return context
-
-
-def _require_tls(engine: Engine, context: ssl.SSLContext) -> None:
-    @event.listens_for(engine, "do_connect")
-    def connect(dialect: EngineDialect, record: object, positional: list[Any], arguments: dict[str, Any]) -> Any:
-        connection: Any = dialect.connect(*positional, **{**arguments, "ssl": context})
-        # aiomysql and PyMySQL fall back to plain text if the server does not offer TLS.
-        if dialect.driver != "asyncmy" and not dialect.get_driver_connection(connection).server_capabilities & CLIENT_SSL:
-            connection.close()
-            raise ConnectionError("the URL requires TLS, which the server does not offer")
-        return connection
-
-
-def _negotiate_tls(engine: Engine, context: ssl.SSLContext, *, is_preferred: bool) -> None:
-    """Makes the engine negotiate TLS, which the drivers cannot do themselves.
-
-    With `is_preferred`, each connection tries TLS first and falls back to plain text. Otherwise, TLS is used only if the server requires
-    it.
-    """
-
-    @event.listens_for(engine, "do_connect")
-    def connect(dialect: EngineDialect, record: object, positional: list[Any], arguments: dict[str, Any]) -> Any:
-        encrypted = {**arguments, "ssl": context}
-        try:
-            return dialect.connect(*positional, **(encrypted if is_preferred else arguments))
-        except Exception as error:
-            if not is_preferred and (not error.args or error.args[0] not in NEEDS_TLS):
-                raise
-        return dialect.connect(*positional, **(arguments if is_preferred else encrypted))
+    """Removes the TLS parameters from the URL, and returns their values and those of its option file by normalized name."""
+    url, taken = _take(url, *(name for name in url.query if mysql_tls.normalized(name) in mysql_tls.PARAMETERS))
+    return url, mysql_tls.option_file_parameters(url.query) | {mysql_tls.normalized(name): value for name, value in taken.items()}

@@ -4,13 +4,14 @@ An error is either an outage, a rejection of the message, or unclassified (see e
 """
 
 import asyncio
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
 
 from quorate import tracing
-from quorate.errors import Overloaded, Unavailable, Uncertain
+from quorate.errors import BadRequest, Overloaded, Unavailable, Uncertain
 from quorate.forks import call_in_forked_child
 from quorate.inputs.arguments import require
 from quorate.transactions.actions.functions import THREAD_COUNT_MAX, Function, as_function
@@ -29,6 +30,11 @@ a tracked call.
 
 The limit is needed because a result is never read if another relay takes over the message.
 """
+TLS_SCHEMES = {"amqp": "amqps", "nats": "tls", "ws": "wss", "redis": "rediss"}
+IGNORED_TLS = re.compile(
+    rf"(?i)\b(?P<scheme>{'|'.join(TLS_SCHEMES)})://.*[?&](?P<name>(?:ssl|tls)\w*|ca(?:file|path|data)|certfile)=(?!(?:0|false)\b)"
+)
+"""Matches a URL that has a TLS parameter, but a scheme with which the client libraries ignore it."""
 
 
 class Publisher(ABC):
@@ -149,6 +155,11 @@ class Broker[C](Publisher):
         # The client libraries also accept lists and URL objects. The error omits the value, which may contain a password.
         require(not isinstance(url, bytes | int | float | dict), f"the URL of {self.label}", "a string", type(url))
         require(bool(url), f"the URL of {self.label}", "given", url)
+        if found := IGNORED_TLS.search(str(url)):
+            raise BadRequest(
+                f"the URL of {self.label} has the parameter {found['name']}, but {found['scheme']}:// sends the password without TLS; "
+                f"start the URL with {TLS_SCHEMES[found['scheme'].lower()]}://, or remove the parameter"
+            )
         self._url = url
         self._connection: C | None = None
         self._connecting = asyncio.Lock()

@@ -16,7 +16,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePoo
 
 from quorate.errors import BadRequest, QuorateError, Unavailable, own_refusal
 from quorate.logs import application_logger
-from quorate.sql_engines import first_line, make_engine
+from quorate.sql_engines import adopt_engine, first_line, make_engine
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.location import Location, locate
@@ -58,6 +58,8 @@ class Connections:
         self.name = check_name(name, "database")
         self._is_own_engine = not isinstance(database, AsyncEngine)
         try:
+            if isinstance(database, AsyncEngine):
+                adopt_engine(database)
             self.engine = database if isinstance(database, AsyncEngine) else make_engine(database)
             self.dialect = supported(self.engine.dialect.name, self.engine.dialect.driver)
         except BadRequest as error:

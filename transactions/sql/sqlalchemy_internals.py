@@ -2,8 +2,8 @@
 
 Invariant: no member is read with a default, so a release of SQLAlchemy that removes one causes an AttributeError or an ImportError.
 
-Relies on internals of SQLAlchemy: five settings of an engine, `_backslash_escapes`, `dispatch`, `greenlet_spawn`, `_async_soft_close`, and
-replacing a result's cursor. After a change: `AttributeError` or `ImportError`. Tested by
+Relies on internals of SQLAlchemy: five settings of an engine, `_backslash_escapes`, `dispatch`, `greenlet_spawn`, `await_only`,
+`_async_soft_close`, and replacing a result's cursor. After a change: `AttributeError` or `ImportError`. Tested by
 tests/integration/transactions/sql/test_library_internals.py.
 """
 
@@ -12,6 +12,7 @@ from typing import Any
 
 from sqlalchemy.engine import CursorResult, Dialect, Engine
 from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only as await_only  # A "do_connect" listener has no connection whose `run_async` it could call.
 from sqlalchemy.util import greenlet_spawn as greenlet_spawn  # The public `run_sync` needs a connection that is already open.
 
 

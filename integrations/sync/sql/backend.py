@@ -38,8 +38,8 @@ class SqlBackend(_ServerBackend):
 
     Args:
         database: A URL, or a SQLAlchemy `Engine` or `AsyncEngine`. The backend does not use an engine's pool. Of an `Engine`, it uses only
-            the URL, which must therefore contain the credentials. The first use raises `BadRequest` if the `connect_args` or listeners of
-            the `Engine` select another server, database or schema, or require TLS that the URL does not.
+            the TLS settings and the URL, which must therefore contain the credentials. The first use raises `BadRequest` if the
+            `connect_args` or listeners of the `Engine` select another server, database or schema.
         create_tables: Whether to create the tables if they are missing. If false, the error contains the SQL that creates them.
 
     Raises:
@@ -70,9 +70,10 @@ def _asyncio_backend(database: Any, *, create_tables: bool) -> aio.SqlBackend:
         return aio.SqlBackend(cast(Any, database), create_tables=create_tables)
     from quorate.sql_engines import make_engine, with_async_driver
     from quorate.sync.sql.comparison import check_same_place
+    from quorate.sync.sql.tls import InheritedTls
 
     if database not in _counterparts:
-        _counterparts[database] = make_engine(with_async_driver(database.url))
+        _counterparts[database] = make_engine(with_async_driver(database.url), InheritedTls(database))
     backend = aio.SqlBackend(_counterparts[database], create_tables=create_tables)
     if backend._source not in _sources:
         backend._source.check = partial(check_same_place, database)

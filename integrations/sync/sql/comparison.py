@@ -1,18 +1,17 @@
 """Compares a connection of Quorate's with one of the application's Engine, whose `connect_args` and listeners cannot be copied.
 
-Invariant: a backend that was given an Engine stores its locks in the Engine's schema, and requires TLS if the Engine does.
+Invariant: a backend that was given an Engine stores its locks in the Engine's schema.
 """
 
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.errors import BadRequest, Unavailable
+from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.sql_engines import first_line
 from quorate.transactions.sql.sqlalchemy_internals import connection_listeners
 
@@ -30,12 +29,7 @@ PLACES = {
     "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'",
 }
 """The queries for the place in which a connection finds or would create the tables of the locks, by SQLAlchemy's backend name."""
-LIBPQ_SECURITY = ("sslmode", "sslrootcert", "sslcrl", "channel_binding", "gssencmode")
-"""The libpq parameters that can require encryption or verify the server. `pg_stat_ssl` shows neither, and is wrong behind a pooler."""
-NOT_REQUIRED = (None, "", "disable", "allow", "prefer")
-EXAMPLES = {"schema": "options=-csearch_path%3D{}", "tls": "ssl-mode=REQUIRED", **{name: f"{name}={{}}" for name in LIBPQ_SECURITY}}
-"""The URL parameter that removes each kind of difference."""
-REMEDY = "Pass SqlBackend a URL that has these settings{}, or an equally configured AsyncEngine"
+REMEDY = "Use a URL that has these settings{}, or an equally configured AsyncEngine"
 
 
 @contextmanager
@@ -48,29 +42,30 @@ def outside_pool(engine: Engine) -> Iterator[Engine]:
         copy.dispose()
 
 
-def has_mysql_tls(connection: Connection) -> bool:
-    return bool(connection.exec_driver_sql("SHOW SESSION STATUS LIKE 'Ssl_cipher'").one()[1])
+@contextmanager
+def explaining_failure() -> Iterator[None]:
+    """Translates the errors of a connection that Quorate opens through the application's Engine."""
+    try:
+        yield
+    except QuorateError:
+        raise
+    except SQLAlchemyError as error:
+        raise Unavailable(f"the application's Engine cannot reach its database: {first_line(error)}") from None
+    except Exception as error:
+        raise BadRequest(f"the application's Engine cannot connect in a background thread: {error!r:.200}. {REMEDY.format('')}") from error
 
 
 async def check_same_place(engine: Engine, own: AsyncConnection) -> None:
     """Raises BadRequest if a lock backend's connection differs from those of the engine in a way that matters to locks."""
-    try:
+    with explaining_failure():
         expected = await asyncio.to_thread(_describe_engine, engine)
-    except SQLAlchemyError as error:
-        raise Unavailable(f"the Engine that was passed to SqlBackend cannot reach its database: {first_line(error)}") from None
-    except Exception as error:
-        raise BadRequest(
-            f"the Engine that was passed to SqlBackend cannot connect in a background thread: {error!r:.200}. {REMEDY.format('')}"
-        ) from error
     found = await own.run_sync(_describe)
-    if not any("ssl" in name.lower() for name in engine.url.query):
-        found.pop("tls", None)  # TLS that only the server has demanded does not verify the certificate, which the Engine may do.
     if differing := {name: value for name, value in expected.items() if value != found.get(name)}:
         differences = "; ".join(f"{name} is {value!r} instead of {found.get(name)!r}" for name, value in differing.items())
-        query = "&".join(EXAMPLES[name].format(value) for name, value in differing.items() if name in EXAMPLES and value)
+        example = f", as in ?options=-csearch_path%3D{differing['schema']}" if differing.get("schema") else ""
         raise BadRequest(
-            f"SqlBackend can copy only the URL of an Engine, but this Engine has further settings: its {differences}. "
-            + REMEDY.format(query and f", as in ?{query}")
+            f"SqlBackend can copy only the URL and the TLS settings of an Engine, but this Engine has further settings: its {differences}. "
+            + REMEDY.format(example)
         )
 
 
@@ -90,14 +85,7 @@ def _describe_engine(engine: Engine) -> dict[str, object]:
 
 
 def _describe(connection: Connection) -> dict[str, object]:
-    """Returns the place that a connection reaches, and the protection that it requires."""
-    backend = connection.dialect.name
-    described: dict[str, object] = dict(connection.exec_driver_sql(PLACES[backend]).mappings().one())
-    if backend == "postgresql":
-        driver: Any = connection.connection.driver_connection
-        parameters = driver.get_dsn_parameters() if connection.dialect.driver == "psycopg2" else driver.info.get_parameters()
-        described |= {name: parameters[name] for name in LIBPQ_SECURITY if parameters.get(name) not in NOT_REQUIRED}
-    elif backend != "sqlite" and has_mysql_tls(connection):
-        described["tls"] = "on"
+    """Returns the place that a connection reaches."""
+    described: dict[str, object] = dict(connection.exec_driver_sql(PLACES[connection.dialect.name]).mappings().one())
     connection.rollback()
     return described

@@ -1,7 +1,7 @@
 """The two engines of a declared database: an asynchronous one for transactions, and the application's ordinary one.
 
-Invariant: both engines reach the same data with the same privileges. The `connect_args` and the "connect" listeners of the application's
-engine cannot be copied, so their effects are compared before the first connection is used.
+Invariant: both engines reach the same data with the same privileges. Except for TLS, the `connect_args` and the "connect" listeners of the
+application's engine cannot be copied, so their effects are compared before the first connection is used.
 """
 
 import asyncio
@@ -21,7 +21,8 @@ from quorate.forks import call_in_forked_child
 from quorate.logs import application_logger
 from quorate.sql_engines import first_line, make_engine, make_sync_engine, with_async_driver
 from quorate.sync.bridge.threads import GeventThreads, threads_in_use
-from quorate.sync.sql.comparison import has_mysql_tls, outside_pool
+from quorate.sync.sql.comparison import outside_pool
+from quorate.sync.sql.tls import InheritedTls
 from quorate.sync.transactions.sqlite_forks import pause_during_forks
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.api.coordinator_client import Coordinator
@@ -37,8 +38,7 @@ SETTINGS = {
     "PostgreSQL": """
         SELECT current_database() AS database, current_user AS role, current_setting('search_path') AS search_path,
             current_setting('TimeZone') AS time_zone, current_setting('default_transaction_read_only') AS read_only,
-            CAST(extract(epoch FROM pg_postmaster_start_time()) AS text) AS server_start_time,
-            (SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()) AS tls
+            CAST(extract(epoch FROM pg_postmaster_start_time()) AS text) AS server_start_time
     """,
     "MariaDB": """
         SELECT DATABASE() AS `database`, CURRENT_USER() AS user, /*M! CURRENT_ROLE() AS role, */ /*!80000 CURRENT_ROLE() AS role, */
@@ -72,7 +72,8 @@ class Engines:
                 raise BadRequest(f"the database must be given as a URL, an Engine or a sessionmaker, got {type(source).__name__}")
             url = source.url if isinstance(source, Engine | AsyncEngine) else source
             self._async_url = with_async_driver(url)
-            self.engine = given or make_sync_engine(url)
+            self._tls = InheritedTls(getattr(source, "sync_engine", source)) if isinstance(source, Engine | AsyncEngine) else dict
+            self.engine = given or make_sync_engine(url, self._tls)
         flags = int(self.engine.url.normalized_query.get("client_flag", ["0"])[-1])
         self._refuses_stacked_by_url = "+pymysql:" in str(url) and not flags & MULTI_STATEMENTS
         if self.engine.dialect.driver == "pysqlite":
@@ -92,7 +93,7 @@ class Engines:
             engine = self._source
         else:
             with self._naming_the_database():
-                engine = make_engine(self._async_url, **(_options_of(self.engine) if self._is_given else {}))
+                engine = make_engine(self._async_url, self._tls, **(_options_of(self.engine) if self._is_given else {}))
         declared = declare(engine)
         if engine.dialect.name == "sqlite":
             pause_during_forks(engine.sync_engine)
@@ -180,8 +181,6 @@ def _listeners(engine: Engine) -> set[tuple[str, Callable[..., object]]]:
 
 def _settings(connection: Connection, label: str) -> dict[str, object]:
     settings: dict[str, object] = dict(connection.exec_driver_sql(SETTINGS[label]).mappings().one())
-    if label == "MariaDB":
-        settings["tls"] = has_mysql_tls(connection)
     connection.rollback()
     return settings
 

@@ -1,8 +1,7 @@
-"""The synchronous SQL backend accepts an application's Engine, and refuses one whose locks it would store or protect differently."""
+"""The synchronous SQL backend accepts an application's Engine, and refuses one whose locks it would store elsewhere."""
 
 import asyncio
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,13 +11,12 @@ from sqlalchemy import Engine, NullPool, create_engine, event, inspect
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorate.sync import BadRequest, Busy, Lock, OncePerPeriod, SqlBackend
-from quorate.testkit.databases.servers import PostgreSQL
-from tests.support.databases import Server, as_administrator, mariadb, mysql, new_user, postgresql, running
+from tests.support.databases import Server, as_administrator, mariadb, new_user, postgresql
 from tests.support.pgbouncer import pgbouncer
 from tests.support.sync.programs import Start, name, start
 from tests.support.waiting import wait_until
 
-__all__ = ["mariadb", "mysql", "name", "pgbouncer", "postgresql", "start"]
+__all__ = ["mariadb", "name", "pgbouncer", "postgresql", "start"]
 
 full = pytest.mark.full
 
@@ -133,34 +131,6 @@ def test_a_listener_that_needs_the_current_request_is_refused(postgresql: Server
     event.listen(engine, "engine_connect", lambda _: {}["tenant"])
 
     assert "cannot connect in a background thread: KeyError('tenant')" in refusal(engine)
-
-
-@pytest.fixture(scope="module")
-def postgresql_with_tls() -> Iterator[Server]:
-    with running(PostgreSQL, "postgresql-tls") as server:
-        certify = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -keyout server.key -out server.crt"
-        asyncio.run(as_administrator(server, f"COPY (SELECT WHERE false) TO PROGRAM '{certify}'", "ALTER SYSTEM SET ssl = on"))
-        asyncio.run(as_administrator(server, "SELECT pg_reload_conf()"))
-        wait_until(lambda: [("on",)] == asyncio.run(as_administrator(server, "SHOW ssl")))
-        yield server
-
-
-@full
-@pytest.mark.parametrize(
-    ("url", "arguments"),
-    [
-        ("postgresql_with_tls-psycopg", {"sslmode": "require"}),
-        ("postgresql_with_tls-psycopg2", {"sslmode": "require"}),
-        ("mysql-pymysql", {"ssl": {"check_hostname": False}}),
-    ],
-    indirect=["url"],
-)
-def test_tls_that_only_the_engine_requires_is_refused_with_a_url_that_requires_it(url: str, arguments: dict) -> None:
-    message = refusal(engine_of(url, connect_args=arguments))
-
-    assert re.search("its (sslmode is 'require'|tls is 'on') instead of None", message)
-    lock_once(advised_url(url, message))
-    lock_once(engine_of(url + ("?sslmode=require" if "sslmode" in arguments else "?ssl_cipher=HIGH")))
 
 
 @full
