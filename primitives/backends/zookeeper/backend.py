@@ -22,6 +22,7 @@ from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_time
 from quorate.primitives.backends.interface import KINDS, OBSERVE_S, Backend, Contender, JobRecords, LockHandle, LockRequest
 from quorate.primitives.backends.per_loop import PerLoop
 from quorate.primitives.backends.waiter import CLOSED, FORCE_RELEASED, SETTLED_MS, Waiter, check_permits, reject_cluster_only_features
+from quorate.primitives.backends.zookeeper.access import create_shared
 from quorate.primitives.backends.zookeeper.job_records import delete_record, read_records, write_record
 from quorate.primitives.backends.zookeeper.queue import (
     NodeRemoved,
@@ -65,7 +66,8 @@ class ZooKeeperBackend(Backend):
 
     Args:
         hosts: The servers of the ensemble, in the form "zk1:2181,zk2:2181".
-        **options: Arguments for kazoo's `KazooClient`, such as `use_ssl`, `auth_data` and `default_acl`.
+        **options: Arguments for kazoo's `KazooClient`, such as `use_ssl`, `auth_data` and `default_acl`. With `auth_data` or
+            `sasl_options`, the default ACL lets only the client's user acquire or delete its locks, and everybody read them.
 
     Raises:
         ModuleNotFoundError: The "zookeeper" extra is not installed.
@@ -189,8 +191,11 @@ class ZooKeeperBackend(Backend):
         except exceptions.SessionExpiredError as error:
             raise Unavailable(f"the request to {self!r} failed because the ZooKeeper session has expired") from error
         except exceptions.KazooException as error:
+            message = f"{self!r} rejected the request: {type(error).__name__} {error}".rstrip()
+            if isinstance(error, exceptions.NoAuthError):
+                message += "; log in as the user who created the lock, or let that user add you to the ACL of its znode under /quorate"
             kind = Forbidden if isinstance(error, exceptions.NoAuthError | exceptions.AuthFailedError) else own_refusal
-            raise kind(f"{self!r} rejected the request: {type(error).__name__} {error}".rstrip()) from error
+            raise kind(message) from error
 
 
 class ZooKeeperJobRecords(JobRecords):
@@ -300,9 +305,14 @@ class ZooKeeperWaiter(Waiter):
 
     async def _open_folder(self, session: ZooKeeperSession) -> Node:
         while (folder := await session.read(self.folder)) is None:
-            with suppress(exceptions.NodeExistsError):
-                _, stat = await session.request(lambda client: client.create_async(self.folder, makepath=True, include_data=True))
-                return Node(b"", stat)
+            try:
+                _, stat = await session.request(lambda client: client.create_async(self.folder, include_data=True))
+            except exceptions.NodeExistsError:
+                continue
+            except exceptions.NoNodeError:
+                await session.request(lambda client: create_shared(client, self.folder.rpartition("/")[0]))
+                continue
+            return Node(b"", stat)
         return folder
 
     async def _refuse_if_held(self, view: QueueView) -> None:

@@ -21,6 +21,7 @@ from threading import Thread, Timer
 from typing import TYPE_CHECKING, Any, Protocol
 
 from quorate.errors import BadRequest
+from quorate.primitives.backends.zookeeper.access import default_acl
 
 if TYPE_CHECKING:
     from kazoo.interfaces import IAsyncResult
@@ -94,7 +95,8 @@ class ThreadedClient:
         try:
             threads = options.get("handler") or SequentialThreadingHandler()
             handler = TappedHandler(threads, self._now_ms, self._on_granted)
-            client = KazooClient(hosts, timeout=ttl, **{"connection_retry": RECONNECT, **options, "handler": handler})
+            defaults = {"connection_retry": RECONNECT, "default_acl": default_acl(options)}
+            client = KazooClient(hosts, timeout=ttl, **{**defaults, **options, "handler": handler})
             client.add_listener(partial(self._on_state, client))
             try:
                 client.start_async()

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from quorate.primitives.backends.zookeeper.access import create_shared
 from quorate.primitives.backends.zookeeper.queue import ROOT, folder_of, list_names
 from quorate.primitives.backends.zookeeper.session import Node, ZooKeeperSession
 
@@ -45,7 +46,7 @@ async def write_record(session: ZooKeeperSession, name: str, record: str, holder
     with suppress(SessionExpiredError):
         while True:  # Only a reset, or an earlier attempt of this write, changes the record while the lock is held.
             if (current := await session.read(path)) is None:
-                await session.request(lambda client: client.ensure_path_async(f"{ROOT}/{KIND}"))
+                await session.request(lambda client: create_shared(client, f"{ROOT}/{KIND}"))
             checked, written = await session.request(partial(replace, current), is_urgent=True)
             if isinstance(checked, NoNodeError):
                 break

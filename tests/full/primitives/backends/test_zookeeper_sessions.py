@@ -151,6 +151,28 @@ def test_a_declared_backend_serves_one_event_loop_after_another(own_zookeeper: S
     wait_until(lambda: set(threading.enumerate()) <= before, "the threads have ended")
 
 
+async def test_only_the_user_who_created_a_lock_can_delete_it(world: ZooKeeperWorld, name: str) -> None:
+    async def backend_of(*logins: str) -> ZooKeeperBackend:
+        hosts = f"127.0.0.1:{world.server.port}/{name}"  # In a new chroot, the first user also creates the common parents.
+        return await world.entered.enter_async_context(ZooKeeperBackend(hosts, auth_data=[("digest", login) for login in logins]))
+
+    async with (await world.backend())._session() as session:
+        await session.request(lambda client: client.ensure_path_async(f"/{name}"))
+    owner = await backend_of("app:secret")
+    hold = await owner.acquire(lock(name))
+    assert await owner._job_records().write(name, "started", hold)
+
+    for stranger in (await backend_of(), await backend_of("other:secret")):
+        assert [hold.token] == [contender.token for contender in await stranger.contenders("lock", name)]
+        with pytest.raises(Forbidden, match="the user who created the lock"):
+            await stranger._force_release("lock", name, hold.token)
+        with pytest.raises(Forbidden):
+            await stranger._job_records().delete(name)
+        await hand_over(stranger, f"{name}/of {id(stranger)}")
+    await hold.release()
+    await hand_over(await backend_of("app:new secret", "app:secret"), name)
+
+
 async def test_refusals_are_reported_as_such(world: ZooKeeperWorld, name: str) -> None:
     await hand_over(await world.backend(), f"{name}/creates the parents")
     owner = await world.backend(auth_data=[("digest", "app:secret")], default_acl=[make_digest_acl("app", "secret", all=True)])
