@@ -23,8 +23,6 @@ if TYPE_CHECKING:
 
 BATCH_ROWS_MAX = 250
 """The number of rows per statement. SQLite limits the depth of an expression to 1,000."""
-SQL_TOKEN_MIN = 10**15
-"""A lower bound for the tokens of a `SqlBackend`, which are at least the time in microseconds."""
 NO_TRANSACTION = "claim_token needs an open transaction, because the rows must stay locked until your writes commit"
 _CLAIM = "quorate_claim"
 """The execution option that marks the query of a claim."""
@@ -75,8 +73,10 @@ def claim(rows: Any, token: int, on: Any, column: str) -> None:
     if not tokens:
         raise BadRequest("claim_token found no row, so nothing is protected; insert the row first")
     if (newest := max(each or 0 for each in tokens.values())) > token:
-        hint = f"; if the lock has moved from a SqlBackend, set {column} to 0 in all rows" if newest > SQL_TOKEN_MIN > token else ""
-        raise LockLost(f"token {token} is stale, because a later holder has claimed the rows with token {newest}{hint}")
+        raise LockLost(
+            f"token {token} is stale, because a later holder has claimed the rows with token {newest}; if the lock has moved from another "
+            f"backend or cluster, stop the processes that use the old one, and then set {column} to 0 in all rows"
+        )
     keys = list(tokens)
     for start in range(0, len(keys), BATCH_ROWS_MAX):
         if fenced.store(keys[start : start + BATCH_ROWS_MAX], token) != {token}:  # Without strict mode, MariaDB truncates numbers.
