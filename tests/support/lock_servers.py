@@ -3,9 +3,11 @@
 from collections.abc import Iterator
 
 import pytest
+from redis import Redis
 
 from quorate.testkit.databases.lock_servers import RedisServer, ZooKeeperServer
 from tests.support.databases import RUN, Server, running
+from tests.support.waiting import wait_until
 
 __all__ = ["RedisServer", "ZooKeeperServer", "own_redis", "own_zookeeper", "redis_server", "zookeeper_server"]
 
@@ -13,6 +15,8 @@ __all__ = ["RedisServer", "ZooKeeperServer", "own_redis", "own_zookeeper", "redi
 @pytest.fixture(scope="session")
 def redis_server() -> Iterator[Server]:
     with running(RedisServer, RUN) as server:
+        with Redis(port=server.port) as redis:  # A server grants no lock right after its start, which would fail a short timeout.
+            wait_until(lambda: redis.info("server")["uptime_in_seconds"] >= 2, "Redis has settled")
         yield server
 
 

@@ -30,7 +30,9 @@ class RedisBackend(RedisConnector, Backend):
     connection pool share these connections. A backend can be created without a running event loop, and used in any number of event loops.
     It does not support read-write locks or lock delay.
 
-    After a Redis failover, two processes may hold the same lock, fencing tokens may repeat, and a job may run again in its period.
+    After a Redis failover, two processes may hold the same lock, and a job may run again in its period. Fencing tokens still grow if the
+    new server's clock is not behind. After a restart without `appendonly`, no lock is granted for its `ttl`, but at most for 10 s. A
+    `maxmemory-policy` that can evict keys without an expiry time causes `Refused`.
 
     If the server is silent for 2 s, an attempt with `timeout=0` raises `Unavailable`, and a release continues in the background. A release
     that finds the lock deleted raises `LockLost`, unless the request had to be retried. `Election.observe` polls once a second. A read-only
@@ -58,7 +60,7 @@ class RedisBackend(RedisConnector, Backend):
         ```
     """
 
-    caveat = "where a failover can admit two holders and repeat tokens"
+    caveat = "where a failover can admit two holders"
     """A warning, shown in `repr`, about the guarantees that do not survive a Redis failover."""
 
     def __init__(self, redis: "Redis | RedisCluster") -> None:

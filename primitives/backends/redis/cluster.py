@@ -6,6 +6,7 @@ belong to another event loop. Source: the Redis Cluster specification, "Redirect
 
 import asyncio
 from bisect import bisect_right
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -37,7 +38,8 @@ class SlotRange(NamedTuple):
 class ClusterRouter:
     """Routes each request to the primary of its slot. It has the interface of a Pipeline, and belongs to one event loop."""
 
-    def __init__(self, cluster: "RedisCluster", timing: Timing, background: BackgroundTasks) -> None:
+    def __init__(self, cluster: "RedisCluster", timing: Timing, background: BackgroundTasks, on_refused: Callable[[str], None]) -> None:
+        self._on_refused = on_refused
         self._cluster = cluster
         self._timing = timing
         self._background = background
@@ -126,7 +128,7 @@ class ClusterRouter:
 
     def _pipeline(self, address: Address) -> Pipeline:
         if address not in self._pipelines:
-            self._pipelines[address] = Pipeline(partial(self._connection_to, address), self._timing, self._background)
+            self._pipelines[address] = Pipeline(partial(self._connection_to, address), self._timing, self._background, self._on_refused)
         return self._pipelines[address]
 
     def _connection_to(self, address: Address) -> "AbstractConnection":

@@ -40,27 +40,29 @@ class SharedPoolState:
         self._source = source
         self._server = server
         self._is_cluster = is_cluster
-        self._has_warned = False
+        self._warnings: set[str] = set()
 
     def _new_link(self) -> LoopConnections:
         timing, background = LoopTiming(), BackgroundTasks()
         requests = (
-            ClusterRouter(self._source, timing, background)
+            ClusterRouter(self._source, timing, background, self.warn_about_checks)
             if self._is_cluster
-            else Pipeline(self._source.make_connection, timing, background)
+            else Pipeline(self._source.make_connection, timing, background, self.warn_about_checks)
         )
         notifications = Notifications(requests.new_connection, timing, background, self.warn_about_channels, has_list=not self._is_cluster)
         return LoopConnections(requests, notifications, background, WeakSet())
 
     def warn_about_channels(self, reason: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            application_logger().warning(
-                f"the Redis user cannot use the channels {PREFIX}:*, which can delay lock handovers",
-                server=self._server,
-                fix=f"ACL SETUSER <user> &{PREFIX}:* +publish +subscribe",
-                reason=reason,
-            )
+        problem = f"the Redis user cannot use the channels {PREFIX}:*, which can delay lock handovers"
+        self._warn_once(problem, f"&{PREFIX}:* +publish +subscribe", reason)
+
+    def warn_about_checks(self, reason: str) -> None:
+        self._warn_once("the Redis user lacks a command that protects locks from restarts and eviction", "+info +incrby +persist", reason)
+
+    def _warn_once(self, problem: str, rules: str, reason: str) -> None:
+        if problem not in self._warnings:
+            self._warnings.add(problem)
+            application_logger().warning(problem, server=self._server, fix=f"ACL SETUSER <user> {rules}", reason=reason)
 
 
 class RedisConnector:

@@ -11,9 +11,10 @@ from random import SystemRandom
 from typing import NamedTuple
 
 from quorate.clock import Cancellable, sleep, to_ms, unix_ms
-from quorate.errors import Forbidden, Overloaded, QuorateError, Unavailable, recreated
+from quorate.errors import Forbidden, Overloaded, QuorateError, Unavailable, own_refusal, recreated
 from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
 from quorate.primitives.backends.interface import LockHandle, LockRequest
+from quorate.primitives.backends.redis.admission import START_WAIT_MS
 from quorate.primitives.backends.redis.connector import RedisConnector
 from quorate.primitives.backends.redis.pipeline import Priority, Request, text
 from quorate.primitives.backends.redis.scripts import (
@@ -36,11 +37,13 @@ POLL_MS = 25
 """The base polling interval when the server does not allow notifications. The interval is multiplied by the waiter's distance from the head
 of the queue.
 """
+WATCH_MS = START_WAIT_MS // 2
+"""The time after which a holder first renews its entry and starts to watch for a restart. A lock that is released sooner costs neither."""
 REMOVED = "is no longer held by this process: its entry in Redis expired or was removed"
 
 
 class EntryStatus(NamedTuple):
-    """The reply of the JOIN_OR_RENEW script."""
+    """The reply of the JOIN_OR_RENEW script, or the objection of `Admission`."""
 
     state: str
     """The state of the queue entry.
@@ -50,13 +53,15 @@ class EntryStatus(NamedTuple):
     - "busy": the lock is held, and the entry was not added.
     - "gone": the entry has been removed.
     - "full": the queue is full.
+    - "starting": the server has just started, and the request was not sent.
+    - "evicts": the server may evict any key, and the request was not sent.
     """
     number: int = 0
     """The fencing token if the entry holds the lock, and otherwise the number of contenders ahead of the entry."""
     next_ms: int = 0
-    """The time in milliseconds until an earlier contender's entry could expire."""
+    """The time in milliseconds until an earlier contender's entry could expire, or until the server takes contenders."""
     first: str | bytes = ""
-    """The description of the oldest holder."""
+    """The description of the oldest holder, or the eviction policy."""
 
 
 class RedisEntry:
@@ -94,6 +99,7 @@ class RedisEntry:
         arguments = self.id, self._wanted.permits, self.ttl_ms, mode, description
         request = Request.of_script(JOIN_OR_RENEW, self._keys, *arguments, priority=self._priority)
         if mode != "stay":
+            request.joining_ttl_ms = self.ttl_ms
             self._joining = request
         try:
             found = await self.backend._call(request)
@@ -102,7 +108,7 @@ class RedisEntry:
             raise
         status = EntryStatus(text(found[0]), *found[1:])
         self.failure = ""
-        if request is self._joining and request.run_count == 1:
+        if request is self._joining and request.run_count == 1 and status.state not in ("starting", "evicts"):
             self._joining = None
         if status.state in ("in", "waits"):
             assert request.sent_ms is not None, request
@@ -111,6 +117,14 @@ class RedisEntry:
             if self._expiry is None:
                 self._expiry = self.backend.timing.call_later(self.left_ms, self._watch_expiry)
         return status
+
+    async def wait(self, woken: asyncio.Event, delay_ms: int) -> None:
+        """Waits until the event is set, or at most for the delay."""
+        timer = self.backend.timing.call_later(delay_ms, woken.set)
+        try:
+            await woken.wait()
+        finally:
+            timer.cancel()
 
     def _watch_expiry(self) -> None:
         if self.left_ms > 0:
@@ -153,6 +167,7 @@ class RedisWaiter(Waiter):
         self.entry = RedisEntry(backend, wanted)
         self.entry.on_session_lost = self.on_session_lost
         self._leaving: asyncio.Task[None] | None = None
+        self._status = EntryStatus("")
 
     async def acquire(self) -> LockHandle:
         try:
@@ -164,6 +179,11 @@ class RedisWaiter(Waiter):
                 await asyncio.wait([self._leaving], timeout=LEAVE_S)
 
     def failure_error(self) -> QuorateError:
+        if self._status.state == "starting":
+            return Unavailable(
+                f"{self.wanted}: {self.backend!r} has just started and may have lost locks that are still held, so it grants none for up "
+                f"to {self._status.next_ms / 1000:.1f} s; retry then, or set `appendonly yes` to shorten this wait"
+            )
         error = super().failure_error()
         return recreated(error, f"{error}; {self.entry.failure}") if self.entry.failure else error
 
@@ -198,11 +218,7 @@ class RedisWaiter(Waiter):
             notifications.forget(self.entry.id)
 
     async def _renew_after(self, delay_ms: int, woken: asyncio.Event) -> EntryStatus:
-        timer = self.backend.timing.call_later(delay_ms, woken.set)
-        try:
-            await woken.wait()
-        finally:
-            timer.cancel()
+        await self.entry.wait(woken, delay_ms)
         while True:
             woken.clear()
             try:
@@ -213,8 +229,17 @@ class RedisWaiter(Waiter):
                 await sleep(self.backend.timing, RETRY_MS)
 
     async def _join_or_renew(self, mode: str) -> EntryStatus:
-        status = await self.entry.join_or_renew(mode, self.description())
+        while True:
+            status = self._status = await self.entry.join_or_renew(mode, self.description())
+            if status.state != "starting" or (mode == "try" and status.next_ms > START_WAIT_MS):
+                break
+            await sleep(self.backend.timing, status.next_ms)
         match status.state:
+            case "evicts":
+                raise own_refusal(
+                    f"{self.wanted}: {self.backend!r} has maxmemory-policy {text(status.first)}, so it can evict a lock that is held; "
+                    "set maxmemory-policy to volatile-lru or noeviction, or keep the locks on another server"
+                )
             case "full":
                 raise Overloaded(f"{self.wanted}: the wait queue has reached its limit of {CONTENDERS_MAX} contenders")
             case "gone":
@@ -256,19 +281,23 @@ class RedisHandle(LockHandle):
         self.lose(f"was not renewed for {self._waiter.wanted.ttl:g} s{reason}")
 
     async def _renew(self) -> None:
-        timing, delay_ms = self._waiter.backend.timing, self._entry.ttl_ms // RENEWALS_PER_TTL
+        backend, entry = self._waiter.backend, self._entry
+        interval_ms = entry.ttl_ms // RENEWALS_PER_TTL
+        await sleep(backend.timing, min(WATCH_MS, interval_ms))
         while True:
-            await sleep(timing, delay_ms)
+            notifications = backend._notifications
+            woken = notifications.register(entry.id, None)
             try:
-                status = await self._entry.join_or_renew("stay", self._waiter.description())
+                notifications.listen()
+                if (await entry.join_or_renew("stay", self._waiter.description())).state != "in":
+                    entry.stop()
+                    self.lose(REMOVED)
+                    return
+                await entry.wait(woken, interval_ms)
             except QuorateError:
-                delay_ms = RETRY_MS
-                continue
-            delay_ms = self._entry.ttl_ms // RENEWALS_PER_TTL
-            if status.state != "in":
-                self._entry.stop()
-                self.lose(REMOVED)
-                return
+                await sleep(backend.timing, RETRY_MS)
+            finally:
+                notifications.forget(entry.id)
 
     async def release(self) -> None:
         if self._is_released:

@@ -28,7 +28,7 @@ PING_INTERVAL_S = 5
 
 
 class Notifications:
-    """Listens for lock notifications from Redis while any waiter is queued. Each instance belongs to one event loop."""
+    """Listens for lock notifications from Redis while any entry is registered. Each instance belongs to one event loop."""
 
     def __init__(
         self,
@@ -53,13 +53,14 @@ class Notifications:
         self._on_refused = on_refused
         self._has_list = has_list
         self._waiting: dict[str, asyncio.Event] = {}
-        self._wanted: dict[str, LockRequest] = {}
+        self._wanted: dict[str, LockRequest | None] = {}
         self._listening: asyncio.Task[None] | None = None
         self._idle: Cancellable | None = None
 
-    def register(self, id: str, wanted: LockRequest) -> asyncio.Event:
+    def register(self, id: str, wanted: LockRequest | None) -> asyncio.Event:
         """Registers a queue entry, and returns an event that is set whenever the entry may have acquired the lock.
 
+        A holder passes no request. Its event is set whenever the connection is opened, because the server may have restarted.
         The caller must also call `listen` to receive notifications.
         """
         self._wanted[id] = wanted
@@ -139,11 +140,12 @@ class Notifications:
             woken.set()
 
     def _wake_oldest(self) -> None:
-        """Wakes the first `permits` waiters of each queue. The waiters behind them cannot have acquired the lock yet."""
+        """Wakes the holders, and the first `permits` waiters of each queue. The waiters behind them cannot have acquired the lock."""
         counts = Counter[tuple[str, str]]()
         for id, wanted in self._wanted.items():
-            counts[wanted.kind, wanted.name] += 1
-            if counts[wanted.kind, wanted.name] <= wanted.permits:
+            if wanted is not None:
+                counts[wanted.kind, wanted.name] += 1
+            if wanted is None or counts[wanted.kind, wanted.name] <= wanted.permits:
                 self._wake(id)
 
     def _wake_all(self) -> None:

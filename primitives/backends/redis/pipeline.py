@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorate.clock import Cancellable, Timing
 from quorate.errors import Forbidden, QuorateError, Unavailable, own_refusal
+from quorate.primitives.backends.redis.admission import Admission
 from quorate.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
@@ -63,6 +64,8 @@ class Request:
     """The time at which the request was first sent, or None if it has not been sent."""
     run_count: int = 0
     """An upper bound on the number of times that the server has run the command."""
+    joining_ttl_ms: int = 0
+    """The contender's TTL if the command joins a queue. Such a command is sent only if `Admission` has no objection."""
 
     @classmethod
     def of_script(cls, script: str, keys: list[str], *arguments: str | int, priority: Priority = Priority.NEWCOMER) -> "Request":
@@ -81,7 +84,15 @@ class Pipeline:
     A pipeline belongs to one event loop, and runs a background task only while it has work to do.
     """
 
-    def __init__(self, new_connection: "Callable[[], AbstractConnection]", timing: Timing, background: BackgroundTasks) -> None:
+    def __init__(
+        self,
+        new_connection: "Callable[[], AbstractConnection]",
+        timing: Timing,
+        background: BackgroundTasks,
+        on_refused: Callable[[str], None],
+    ) -> None:
+        """Initializes the pipeline. If the server refuses INFO, `on_refused` is called with the reason."""
+        self._on_refused = on_refused
         self.new_connection = new_connection
         self.response_count = 0
         self._timing = timing
@@ -91,6 +102,7 @@ class Pipeline:
         self._sending: asyncio.Task[None] | None = None
         self._open: OpenConnection | None = None
         self._idle: Cancellable | None = None
+        self._admission = Admission()
 
     async def call(self, request: Request) -> Any:
         """Sends a request and returns the reply, or raises the redis-py error. A request that is cancelled while queued is not sent."""
@@ -154,6 +166,7 @@ class Pipeline:
                 if not await _has_input(connection):
                     return await self._exchange(connection)
             await connection.disconnect(nowait=True)
+        self._admission.expires_ms = 0  # The server may have restarted.
         try:
             await connection.connect()  # type: ignore[no-untyped-call]
             await self._exchange(connection)
@@ -162,7 +175,7 @@ class Pipeline:
             await connection.disconnect(nowait=True)
 
     async def _exchange(self, connection: "AbstractConnection") -> None:
-        batch = list(islice(chain(*self._backlog), BATCH_COUNT_MAX))
+        batch = await self._admitted(connection, list(islice(chain(*self._backlog), BATCH_COUNT_MAX)))
         if not batch:
             return
         now_ms, commands = self._timing.now_ms(), list[tuple[str | int, ...]]()
@@ -192,6 +205,21 @@ class Pipeline:
                     self._settle(request, reply)
         if is_replica:
             await connection.disconnect(nowait=True)  # After a failover, the host name may resolve to the new primary.
+
+    async def _admitted(self, connection: "AbstractConnection", batch: list[Request]) -> list[Request]:
+        """Answers the requests to join that the server must not get, and returns the requests that are still to be sent."""
+        joining = [request for request in batch if request.joining_ttl_ms]
+        if joining and self._timing.now_ms() >= self._admission.expires_ms:
+            await connection.send_command("INFO")
+            info = await read_reply(connection)
+            self._admission.update("" if isinstance(info, Exception) else text(info), self._timing.now_ms())
+            if isinstance(info, Exception):
+                self._on_refused(f"INFO was refused: {info}")
+        now_ms = self._timing.now_ms()
+        for request in joining:
+            if objection := self._admission.objection(request.joining_ttl_ms, now_ms):
+                self._settle(request, objection)
+        return [request for request in batch if request in self._backlog[request.priority]]
 
     def _settle(self, request: Request, reply: object) -> None:
         future = self._backlog[request.priority].pop(request, None)

@@ -1,9 +1,10 @@
 """The keys of a lock in Redis, and the Lua scripts that change them.
 
-Each contender has an ID in a sorted set. The ID's score is the contender's fencing token, which comes from a counter that only grows. The
-oldest `permits` IDs hold the lock. Each ID has a deadline on the server's clock, and every script first removes the expired IDs. A script
-looks up an entry only by its ID, so a late renewal or release never affects a later acquisition. Apart from LIST, a script runs a fixed
-number of commands for each entry that it changes.
+Each contender has an ID in a sorted set. The ID's score is the contender's fencing token, which comes from a counter that only grows. A
+token is at least the server's time in microseconds, so it also grows if a restart loses the counter. The oldest `permits` IDs hold the
+lock. Each ID has a deadline on the server's clock, and every script first removes the expired IDs. A script looks up an entry only by its
+ID, so a late renewal or release never affects a later acquisition. Apart from LIST, a script runs a fixed number of commands for each entry
+that it changes.
 
 Clients of other Quorate versions share these keys and channels, so the names and contents must not change.
 """
@@ -58,9 +59,14 @@ local function brief_first_waiter()
   if first and 3 * (earliest_deadline() - now) < deadline_of(first) - now then notify(first) end
 end
 
-local function expire_keys()
-  local last = redis.call('ZRANGE', deadlines, -1, -1, 'WITHSCORES')[2]
-  for _, key in ipairs({{queue, deadlines, descriptions}}) do redis.call('PEXPIREAT', key, last + 1) end
+-- Managed services evict keys that have an expiry time. Releases up to 0.6 set one, which a user without PERSIST can only postpone.
+local function keep_keys()
+  for _, key in ipairs({{queue, deadlines, descriptions}}) do
+    if type(redis.pcall('PERSIST', key)) ~= 'number' then
+      local last = redis.call('ZRANGE', deadlines, -1, -1, 'WITHSCORES')[2] + 1
+      if type(redis.pcall('PEXPIREAT', key, last, 'XX')) ~= 'number' then redis.call('PEXPIREAT', key, last) end
+    end
+  end
 end
 
 for _, dead in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', now)) do remove(dead) end
@@ -68,7 +74,7 @@ for _, dead in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', now)) do re
 """The prologue of all scripts.
 
 The four keys are the queue (ID to token), the deadlines (ID to Unix time in milliseconds), the descriptions (ID to JSON) and the token
-counter. The counter never expires.
+counter. Redis deletes the first three when they are empty. The counter stays, because releases up to 0.6 would start it again at 1.
 """
 
 JOIN_OR_RENEW = f"""{COMMON}
@@ -83,12 +89,15 @@ else
   if count >= {CONTENDERS_MAX} then return {{'full'}} end
   if mode == 'try' and count >= permits then return {{'busy', count, 0, redis.call('HGET', descriptions, at(0))}} end
   token = redis.call('INCR', counter)
+  local behind = time[1] * 1000000 + time[2] - token
+  if behind > 0 and type(redis.pcall('INCRBY', counter, string.format('%.0f', behind))) == 'number' then token = token + behind end
+  token = string.format('%.0f', token)  -- Some versions of Redis pass a large number to a command with an exponent.
 end
 -- The deadline comes first, so that the entry expires even if the user lacks the right to a later command.
 redis.call('ZADD', deadlines, now + ttl, id)
 redis.call('ZADD', queue, token, id)
 redis.call('HSET', descriptions, id, description)
-expire_keys()
+keep_keys()
 local rank = redis.call('ZRANK', queue, id)
 if rank < permits then return {{'in', tonumber(token)}} end
 local next = rank == permits and earliest_deadline() or deadline_of(at(rank - 1))
@@ -104,7 +113,7 @@ local was_there = remove(id) and 1 or 0
 brief_first_waiter()
 if ARGV[4] == 'unsure' then
   redis.call('ZADD', deadlines, now + ttl, id)
-  expire_keys()
+  keep_keys()
 end
 return {{was_there, cannot_publish}}
 """
@@ -130,7 +139,7 @@ if target then
   remove(target)
   brief_first_waiter()
   redis.call('ZADD', deadlines, deadline, target)
-  expire_keys()
+  keep_keys()
 end
 return {{}}
 """

@@ -131,8 +131,8 @@ async def test_a_lock_is_handed_over_while_its_slot_migrates(entered: AsyncExitS
         command(server, "CLUSTER", "SETSLOT", slot, "NODE", node_id(target))
     await asyncio.wait_for(turns, PATIENCE_S)
 
-    assert [1, 2, 3] == [hold.token for hold in holds]
-    assert [3] == [contender.token for contender in await backend.contenders("lock", name)]
+    assert holds[0].token < holds[1].token < holds[2].token
+    assert [holds[2].token] == [contender.token for contender in await backend.contenders("lock", name)]
 
 
 async def test_holder_and_waiter_follow_a_failover(entered: AsyncExitStack, name: str) -> None:
@@ -146,9 +146,10 @@ async def test_holder_and_waiter_follow_a_failover(entered: AsyncExitStack, name
     await asyncio.sleep(0)
     command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
 
-    assert [1, 2] == [contender.token for contender in await trying]
+    held, next_token = [contender.token for contender in await trying]
+    assert hold.token == held
     await hold.release()
-    assert 2 == (await asyncio.wait_for(waiting, PATIENCE_S)).token
+    assert next_token == (await asyncio.wait_for(waiting, PATIENCE_S)).token
 
 
 async def test_holder_and_waiter_follow_a_failover_by_a_sentinel(entered: AsyncExitStack, name: str) -> None:
@@ -160,7 +161,8 @@ async def test_holder_and_waiter_follow_a_failover_by_a_sentinel(entered: AsyncE
     command(sentinel, "SENTINEL", "FAILOVER", SERVICE)
     await until(lambda: str(replica.port) in command(sentinel, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", SERVICE))
     primary.kill()
+    token = grant.token
     await grant.release()
 
-    assert 2 == (await asyncio.wait_for(waiting, PATIENCE_S)).token
+    assert token < (await asyncio.wait_for(waiting, PATIENCE_S)).token
     assert SERVICE in repr(backend)

@@ -134,16 +134,10 @@ async def test_a_waiter_whose_entry_was_removed_does_not_acquire(world: RedisWor
     await (await asyncio.wait_for(last, PATIENCE_S)).release()
 
 
-async def test_nothing_but_the_counter_outlives_a_ttl(world: RedisWorld, name: str) -> None:
-    backend = await world.backend()
-    hold = await backend.acquire(lock(name))
+async def test_nothing_but_the_counter_outlives_a_lock(world: RedisWorld, name: str) -> None:
+    await (await (await world.backend()).acquire(lock(name))).release()
     async with Redis(port=world.server.port, decode_responses=True) as operator:
-        times = {key.split(":")[1]: await operator.pttl(key) for key in await operator.keys(f"*{name}")}
-    await hold.release()
-
-    assert -1 == times.pop("token")
-    assert {"queue", "deadlines", "descriptions"} == times.keys()
-    assert all(0 < left_ms <= LONG_S * 1000 + 1 for left_ms in times.values()), times
+        assert [f"quorate:token:lock/{name}"] == await operator.keys(f"*{name}")
 
 
 async def test_a_late_copy_of_a_request_does_not_change_a_later_job_record(world: RedisWorld, name: str) -> None:

@@ -25,7 +25,7 @@ __all__ = ["entered", "name", "own_redis", "redis_server"]
 
 DOCUMENTED_RULES = (
     "~quorate:* &quorate:* +evalsha +script|load +time +incr +zadd +zrem +zrank +zscore +zcard +zrange +zrangebyscore +hset +hget +hdel "
-    "+hgetall +pexpireat +publish +subscribe +ping"
+    "+hgetall +incrby +persist +info +publish +subscribe +ping"
 )
 
 
@@ -67,7 +67,9 @@ class TestScaling(ScalingContract):
 async def test_many_waiters_acquire_in_order_over_two_connections(world: RedisWorld, name: str) -> None:
     backend = await world.backend()
 
-    assert list(range(1, 301)) == await take_turns(backend, name, 300)
+    tokens = await take_turns(backend, name, 300)
+
+    assert sorted(set(tokens)) == tokens
     assert 2 == len(world.relays[backend][0].connections)
 
 
@@ -162,7 +164,9 @@ def test_an_idle_connection_has_no_task_and_closes_with_its_event_loop(redis_ser
 def test_a_declared_backend_serves_one_event_loop_after_another(redis_server: Server, name: str) -> None:
     backend = RedisBackend(Redis(port=redis_server.port))
 
-    assert [[1, 2, 3], [4, 5, 6]] == [asyncio.run(take_turns(backend, name, 3)) for _ in range(2)]
+    tokens = [token for _ in range(2) for token in asyncio.run(take_turns(backend, name, 3))]
+
+    assert sorted(set(tokens)) == tokens
 
 
 def test_a_holder_that_ends_with_its_event_loop_releases_and_leaves_no_task(redis_server: Server, name: str) -> None:
