@@ -177,6 +177,7 @@ class TlsConfig(Section):
     certificate: Path | None = None
     key: Path | None = None
     authority: Path | None = None
+    identify_by_host: bool = Field(default=False, description="give a node's permissions to any certificate for a member's peer host")
 
     @model_validator(mode="after")
     def _check_files(self) -> "TlsConfig":

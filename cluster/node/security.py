@@ -16,6 +16,7 @@ from quorate.cluster.security.exposure import check_listeners
 from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.security.tls.node import FailedHandshakes, NodeTls
+from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.cluster.wire.tcp import split_address
@@ -24,6 +25,8 @@ from quorate.protocols.core import Member
 
 BARRIER_S, BARRIER_RETRY_S = 5.0, 0.1
 """The timeout for refreshing this node's copy of the users and roles, and the delay between attempts."""
+URI_COMMANDS_VERSION = 7
+"""The command version from which all members have checked at their start that their certificates have the node URI."""
 EXPIRY_ALARM_S = 14 * 86_400
 """The remaining validity of a certificate below which the dashboard raises an alarm. The value matches deploy/alerts.yaml."""
 REMEDY = (
@@ -48,7 +51,7 @@ def check_exposure(config: NodeConfig) -> None:
 def check_start(config: NodeConfig) -> None:
     """Raises ConfigError if the node would be exposed or its TLS files are unusable. The data directory is not opened."""
     check_exposure(config)
-    _tls_of(config, lambda node: _peer_hosts(config, (), node), FailedHandshakes())
+    _tls_of(config, lambda node: _peer_hosts(config, (), node), lambda: config.tls.identify_by_host, FailedHandshakes())
 
 
 class NodeSecurity:
@@ -61,9 +64,10 @@ class NodeSecurity:
     def __init__(self, node: HostingNode, config: NodeConfig, connections_max: int) -> None:
         self._node = node
         self._config = config
+        self._directory: DataDirectory | None = None
         self.failed_handshakes = FailedHandshakes()
         self._service_addresses = [*listeners_of_services(config).values()]
-        self.tls = _tls_of(config, self._peer_hosts, self.failed_handshakes)
+        self.tls = _tls_of(config, self._peer_hosts, self._trusts_hosts, self.failed_handshakes)
         self._audit = Audit(config.node, node.unix_ms)
         self.access: AccessControl | None = None
         if self.tls is not None and config.access.mode != "open":
@@ -104,6 +108,15 @@ class NodeSecurity:
         ]
         in_certificate = self.tls.contexts().own.hosts if self.tls is not None else ()
         return {*(split_address(address)[0].lower() for address in addresses if address), *self._peer_hosts(None), *in_certificate}
+
+    def on_opened(self, directory: DataDirectory) -> None:
+        self._directory = directory
+
+    def _trusts_hosts(self) -> bool:
+        """Until an upgrade is finished, a member of an earlier release may still have a certificate without the node URI."""
+        directory = self._directory
+        is_upgrading = directory is not None and directory.incarnation > 1 and directory.commands_version < URI_COMMANDS_VERSION
+        return is_upgrading or self._config.tls.identify_by_host
 
     def _peer_hosts(self, node: str | None) -> list[str]:
         return _peer_hosts(self._config, self._members(), node)
@@ -203,7 +216,9 @@ def _peer_hosts(config: NodeConfig, members: Sequence[Member], node: str | None)
     return [split_address(address)[0].lower() for name, address in known if address and node in (None, name)]
 
 
-def _tls_of(config: NodeConfig, hosts_of: Callable[[str | None], list[str]], failed: FailedHandshakes) -> NodeTls | None:
+def _tls_of(
+    config: NodeConfig, hosts_of: Callable[[str | None], list[str]], trusts_hosts: Callable[[], bool], failed: FailedHandshakes
+) -> NodeTls | None:
     tls = config.tls
     if tls.mode == "off":
         return None
@@ -215,6 +230,7 @@ def _tls_of(config: NodeConfig, hosts_of: Callable[[str | None], list[str]], fai
             files,
             is_required=tls.mode == "required",
             hosts_of=hosts_of,
+            trusts_hosts=trusts_hosts,
             failed=failed,
             service_ports=[*listeners_of_services(config)],
         )

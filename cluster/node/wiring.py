@@ -163,6 +163,7 @@ class WiredNode(ServingNode):
         upgrade = Upgrade(self, directory, network)
         hosting.connect(network, checks.calls.receive, upgrade.on_version)
         self.space.measure()
+        self.security.on_opened(directory)
         self._opened = OpenParts(
             directory=directory,
             journal=journal,

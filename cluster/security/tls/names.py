@@ -1,5 +1,5 @@
-"""The identity in a certificate. A node is identified by the URI `quorate:node:NAME` or by its host. A user is identified by the URI
-`quorate:user:NAME`.
+"""The identity in a certificate. A node is identified by the URI `quorate:node:NAME`, and a user by the URI `quorate:user:NAME`. A host
+name identifies a node to its clients, but to other nodes only with `tls.identify_by_host`.
 
 A certificate with a user URI never identifies a node, and a certificate with a node URI identifies only that node. In both cases, the hosts
 in the certificate are ignored. Only the etcd port can use the common name. A wildcard matches exactly one label, which must be the first

@@ -71,8 +71,8 @@ class FailedHandshakes:
 class NodeTls:
     """The TLS state of a node. Raises BadRequest if the files cannot be used.
 
-    `hosts_of` returns the known hosts of a node, or of all nodes if it is called with None. `service_ports` has the `Port.name` of each
-    port that a service will open.
+    `hosts_of` returns the known hosts of a node, or of all nodes if it is called with None. A certificate for such a host identifies the
+    node only while `trusts_hosts` returns True. `service_ports` has the `Port.name` of each port that a service will open.
     """
 
     def __init__(
@@ -82,6 +82,7 @@ class NodeTls:
         *,
         is_required: bool,
         hosts_of: Callable[[str | None], Iterable[str]] = lambda node: (),
+        trusts_hosts: Callable[[], bool] = bool,
         failed: FailedHandshakes | None = None,
         unix_s: Callable[[], float] = unix_s,
         service_ports: Sequence[str] = (),
@@ -89,6 +90,7 @@ class NodeTls:
         self.is_required = is_required
         self._node = node
         self._hosts_of = hosts_of
+        self._trusts_hosts = trusts_hosts
         self._failed = failed or FailedHandshakes()
         self._unix_s = unix_s
         self._service_ports = service_ports
@@ -165,7 +167,13 @@ class NodeTls:
         the name is empty, any node is accepted.
         """
         hosts = [*self._hosts_of(peer or None)] or [peer or self._node]
-        connector = Connector(self.contexts().dialing, hosts, peer or None, accepts_plain=not self.is_required, on_connected=self._track)
+
+        def admit(transport: asyncio.Transport) -> None:
+            if (presented := certificate_of(transport)) is not None and not (presented.nodes or self._trusts_hosts()):
+                raise Untrusted(f"the server presented {presented}, but it needs {self._needed_by(peer or 'NAME')}")
+            self._track(transport)
+
+        connector = Connector(self.contexts().dialing, hosts, peer or None, accepts_plain=not self.is_required, on_connected=admit)
         try:
             return await connector.connect(make_protocol, addresses)
         except Untrusted as error:
@@ -174,16 +182,18 @@ class NodeTls:
     def check_peer(self, peer: str, transport: asyncio.BaseTransport) -> None:
         """Raises BadRequest unless the remote end of this connection is allowed to identify itself as the node `peer`."""
         presented = certificate_of(transport)
-        if self.is_required if presented is None else not presented.names_node(peer, self._hosts_of(peer)):
-            needed = (
-                f"the URI {NODE_URI}{peer} or, if it has no URI, must match the host that members.{peer}.peer specifies on {self._node}"
-            )
-            raise BadRequest(
-                f"the peer claiming to be {peer} presented {presented or 'no certificate'}; its certificate must have {needed}"
-            )
+        if self.is_required if presented is None else not self.is_node(presented, peer):
+            raise BadRequest(f"the peer claiming to be {peer} presented {presented or 'no certificate'}; it needs {self._needed_by(peer)}")
 
-    def is_node(self, presented: Certificate) -> bool:
-        return presented.names_node(None, self._hosts_of(None))
+    def is_node(self, presented: Certificate, node: str | None = None) -> bool:
+        """Returns whether the certificate identifies the given node, or any node if `node` is None."""
+        return presented.names_node(node, self._hosts_of(node) if self._trusts_hosts() else ())
+
+    def _needed_by(self, node: str) -> str:
+        needed = f"a certificate with the URI {NODE_URI}{node}"
+        if self._trusts_hosts():
+            return f"{needed} or, if it has no URI, for the host that members.{node}.peer specifies on {self._node}"
+        return f"{needed} (docs/operations/certificates.md). If your CA cannot issue URIs, set tls.identify_by_host = true on all nodes"
 
     async def keep_checking(self) -> None:
         while True:
@@ -246,10 +256,10 @@ class NodeTls:
             raise BadRequest(
                 f"a peer that trusts {files.authority} would reject {files.certificate} as a node certificate: {reason_of(error)}"
             ) from None
-        if not own.names_node(self._node, self._hosts_of(self._node)):
-            needed = f"the URI {NODE_URI}{self._node} or the host of its peer address"
-            wildcards = "; a wildcard matches only the first label of a host name" if "*" in "".join(own.hosts) else ""
-            raise BadRequest(f"{files.certificate} is {own}, but node {self._node} needs a certificate with {needed}{wildcards}")
+        if not self.is_node(own, self._node):
+            has_wildcard = self._trusts_hosts() and "*" in "".join(own.hosts)
+            wildcards = "; a wildcard matches only the first label of a host name" if has_wildcard else ""
+            raise BadRequest(f"{files.certificate} is {own}, but node {self._node} needs {self._needed_by(self._node)}{wildcards}")
         for_clients = files.context(is_server=True, verify=ssl.CERT_OPTIONAL)
         for_services = {name: files.context(is_server=True, verify=ssl.CERT_OPTIONAL) for name in self._service_ports}
         origin = _Origin([own, *issuers], frozenset(map(Certificate.decode, dialing.get_ca_certs())), {})

@@ -21,7 +21,7 @@ def use_certificates(patch: MonkeyPatch, uris: Mapping[str, str]) -> None:
         return _fields(uris[end.remote]) if name == "peercert" and end.remote in uris else plain_info(end, name, default)
 
     patch.setattr(StreamEnd, "get_extra_info", extra_info)
-    patch.setattr(security, "_tls_of", lambda config, hosts_of, failed: _SimulatedTls(config.node, uris[config.node], hosts_of))
+    patch.setattr(security, "_tls_of", lambda config, hosts_of, *_: _SimulatedTls(config.node, uris[config.node], hosts_of))
     for module in (peers, ports):
         patch.setattr(module, "listen", lambda *place, tls, backlog: listen(*place, tls=None, backlog=backlog))
 
@@ -29,6 +29,7 @@ def use_certificates(patch: MonkeyPatch, uris: Mapping[str, str]) -> None:
 class _SimulatedTls(NodeTls):
     def __init__(self, node, uri, hosts_of):
         self._node, self._uri, self._hosts_of = node, uri, hosts_of
+        self._trusts_hosts = bool
         self.is_required, self.problem, self._users_authorities = True, "", {}
 
     def contexts(self):

@@ -57,7 +57,11 @@ async def test_the_leader_reads_from_its_lease_only_if_that_is_configured(tmp_pa
 @pytest.mark.full
 async def test_a_tunnel_needs_the_handshake_of_a_peer(tmp_path):
     async with secured_etcd(tmp_path) as cluster:
-        for field, reason in (("node", "its certificate must have"), ("cluster", "belongs to cluster"), ("storage", "storage id")):
+        for field, reason in (
+            ("node", "a certificate with the URI"),
+            ("cluster", "belongs to cluster"),
+            ("storage", "storage id"),
+        ):
             identity = copy(cluster.node.peers.identity)
             setattr(identity, field, "other")
             with pytest.raises(BadRequest, match=reason):

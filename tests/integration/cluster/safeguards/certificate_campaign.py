@@ -100,6 +100,7 @@ class _Campaign:
             self._paths,
             is_required=self._model.is_required,
             hosts_of=lambda node: [host for name, host in HOSTS.items() if node in (None, name)],
+            trusts_hosts=lambda: True,
             unix_s=lambda: unix_s(self._model.day),
         )
         self._addresses = {port: self._listen(port) for port in ("peer", "client")}

@@ -9,8 +9,9 @@ import ssl
 import subprocess
 import textwrap
 import time
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from datetime import timedelta
+from functools import partial
 
 import aiohttp
 import pytest
@@ -20,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from quorate import BadRequest, QuorateError
 from quorate.cli.main import main
+from quorate.cluster.config.settings import ConfigError
 from quorate.cluster.node.security import check_start
 from quorate.cluster.security.tls import authority
 from quorate.cluster.security.tls.contexts import TlsFiles, handshake_in_memory
@@ -124,7 +126,7 @@ def test_a_wildcard_beside_a_uri_gives_no_further_identity(nodes, users):
 async def test_nodes_with_one_wildcard_certificate_accept_each_other_and_no_node_at_another_host(tmp_path):
     files = save(tmp_path, "all", [issue("all", OURS, ["*.nodes.example"])], [OURS])
     hosts = {"n1": ["n1.nodes.example"], "n2": ["n2.nodes.example"], "n3": ["n3.far.nodes.example"]}
-    n1, n2 = (node_tls(files, name, hosts_of=hosts.get) for name in ("n1", "n2"))
+    n1, n2 = (node_tls(files, name, hosts_of=hosts.get, trusts_hosts=lambda: True) for name in ("n1", "n2"))
     with closing(n1.listen(Port(Echo, lambda _: "", needs_certificate=True), [socket.create_server(("127.0.0.1", 0))])) as listener:
         transport, _ = await n2.connect("n1", Echo, await resolve(*listener.sockets[0].getsockname()))
         await until(lambda: not listener.pending_count)
@@ -133,14 +135,36 @@ async def test_nodes_with_one_wildcard_certificate_accept_each_other_and_no_node
             n2.check_peer("n3", transport)
         transport.abort()
     with pytest.raises(BadRequest, match="a wildcard matches only the first label"):
-        node_tls(files, "n3", hosts_of=hosts.get)
+        node_tls(files, "n3", hosts_of=hosts.get, trusts_hosts=lambda: True)
 
 
-def test_the_start_accepts_a_wildcard_for_the_host_in_members_whatever_the_node_listens_on(tmp_path):
+def test_the_start_accepts_a_certificate_for_the_host_in_members_only_with_identify_by_host(tmp_path):
     files = save(tmp_path, "n1", [issue("n1", OURS, ["*.nodes.example"])], [OURS])
     members = {"n1": {"number": 1, "peer": "n1.nodes.example:7101", "client": "n1.nodes.example:7001"}}
 
-    check_start(alone(tmp_path, tls={"mode": "required", **files._asdict()}, members=members))
+    tls = {"mode": "required", **files._asdict()}
+
+    with pytest.raises(ConfigError, match=r"URI quorate:node:n1 .* tls\.identify_by_host = true on all nodes"):
+        check_start(alone(tmp_path, tls=tls, members=members))
+    check_start(alone(tmp_path, tls=tls | {"identify_by_host": True}, members=members))
+
+
+@pytest.mark.parametrize("trusts_hosts", [False, True])
+async def test_a_host_certificate_identifies_a_node_in_either_direction_only_while_hosts_are_trusted(tmp_path, trusts_hosts):
+    hosts_of = {"n1": ["127.0.0.1"], "n2": ["n2"], None: ["127.0.0.1", "n2"]}.get
+    n1 = node_tls(save(tmp_path, "n1", [N1], [OURS]), hosts_of=hosts_of, trusts_hosts=lambda: trusts_hosts)
+    web = node_tls(save(tmp_path, "web", [issue("web", OURS, ["n2"])], [OURS]), "n2", hosts_of=hosts_of, trusts_hosts=lambda: True)
+    outcome = nullcontext if trusts_hosts else partial(pytest.raises, BadRequest, match="URI quorate:node:n2")
+
+    assert trusts_hosts == n1.is_node(web.contexts().own)
+    with closing(web.listen(Port(Echo, lambda _: "", needs_certificate=True), [socket.create_server(("127.0.0.1", 0))])) as listener:
+        addresses = await resolve(*listener.sockets[0].getsockname())
+        with outcome():
+            (await n1.connect("n2", Echo, addresses))[0].abort()
+        transport, _ = await web.connect("n2", Echo, addresses)
+        with closing(transport), outcome():
+            n1.check_peer("n2", transport)
+        await until(lambda: not listener.pending_count)
 
 
 def test_each_part_of_the_chain_reports_its_expiry_whichever_of_them_is_trusted(tmp_path):
@@ -279,7 +303,7 @@ def create_under(tmp_path, chain, hosts=("n1.nodes.example",), users=("ada.lovel
     save(tmp_path / "issuer", "authority", chain)
     authority.create(made := tmp_path / "made", nodes={"n1": hosts}, users=users, signed_by=tmp_path / "issuer", **options)
     (made / "authority.pem").write_bytes(chain[-1].pem)
-    tls = node_tls(TlsFiles.in_directory(made, "n1"), hosts_of=lambda _: hosts)
+    tls = node_tls(TlsFiles.in_directory(made, "n1"), hosts_of=lambda _: hosts, trusts_hosts=lambda: True)
     for user in users:
         handshake_in_memory(TlsFiles.in_directory(made, user).context(is_server=False), tls.contexts().for_peers)
     return tls
