@@ -22,12 +22,14 @@ from aiohttp import web
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from quorate.cluster.http.application import error_response
+from quorate.cluster.http.caller import current_caller
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.files import decode_text
 from quorate.transactions.administration import UNDO_WAIT_S, OutcomeLookup
 from quorate.transactions.coordinator.callbacks import ACTION, LEADER, CallbackOptions, NodeClients, Votes
 from quorate.transactions.coordinator.settings import TransactionsSettings
+from quorate.transactions.coordinator.shown_errors import ShownErrors
 from quorate.transactions.coordinator.unfinished import SHOWN_MAX, build_report, local_machine
 from quorate.transactions.encoding import ResultTag
 from quorate.transactions.errors import Closed, DuplicateTransaction, Outcome
@@ -126,14 +128,15 @@ class HttpApi:
         is_page = "text/html" in request.headers.get("Accept", "")
         found, stale = await self._report(limit=SHOWN_ON_PAGE if is_page else SHOWN_MAX)
         headers = {"Vary": "Accept", "Cache-Control": "no-store"}
+        errors = ShownErrors(self._node)
         if is_page:
             from quorate.transactions.coordinator.page import render  # Imported lazily, because the templates are slow to load.
 
-            page = render(found, node=self._node.name, stale=stale)
+            page = render(found, node=self._node.name, stale=stale, shown=errors.text)
             return web.Response(
                 text=page, content_type="text/html", headers=headers | {"Content-Security-Policy": "frame-ancestors 'none'"}
             )
-        return web.json_response(found.as_json() | {"stale": stale or None}, headers=headers)
+        return web.json_response(errors.within(found.as_json()) | {"stale": stale or None}, headers=headers)
 
     async def _report(self, *, limit: int) -> tuple[StatusReport, str]:
         """Returns a pair: the leader's report, and an empty string.
@@ -165,6 +168,9 @@ class HttpApi:
                 document |= {name: value for name, value in each.as_json().items() if name in ("deadline_ms", "branches", "awaited")}
         if run is not None:
             document |= {"finished": run.state == RunState.ENDED, "label": run.key, "run": as_json(run)}
+        # The dashboard links here. A program gets what its permissions would give it on the client port, unless this port hides keys.
+        if current_caller().is_navigation or current_caller().keys_hidden_reason:
+            document = ShownErrors(self._node).within(document)
         return web.json_response(document, headers={"Cache-Control": "no-store"})
 
     async def _known(self, gid: str) -> OutcomeLookup:

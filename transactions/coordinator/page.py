@@ -2,6 +2,7 @@
 `quorate verify`.
 """
 
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -31,8 +32,11 @@ class Row(NamedTuple):
     reason: str
 
 
-def render(report: StatusReport, *, node: str, stale: str = "") -> str:
-    """Returns the page as HTML. If the report comes from this node instead of the leader, the `stale` argument gives the reason."""
+def render(report: StatusReport, *, node: str, stale: str = "", shown: Callable[[str], str] = str) -> str:
+    """Returns the page as HTML. If the report comes from this node instead of the leader, the `stale` argument gives the reason.
+
+    `shown` returns the text that stands for an error.
+    """
     style = templating.source("style.css") + templating.source("transactions.css", PACKAGE)
     return (
         templating.environment(PACKAGE)
@@ -43,13 +47,14 @@ def render(report: StatusReport, *, node: str, stale: str = "") -> str:
             node=node,
             stale=stale,
             count=report.total,
-            rows=[_row(each, report.labels.get(each.transaction.gid, ""), report.now_ms) for each in report.shown],
+            rows=[_row(each, report.labels.get(each.transaction.gid, ""), report.now_ms, shown) for each in report.shown],
             now=datetime.fromtimestamp(report.now_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
         )
     )
 
 
-def _row(each: UnfinishedTransaction, label: str, now_ms: int) -> Row:
+def _row(each: UnfinishedTransaction, label: str, now_ms: int, shown: Callable[[str], str]) -> Row:
+    each = each._replace(awaited=tuple(awaited._replace(error=shown(awaited.error)) for awaited in each.awaited))
     transaction = each.transaction
     next_ms = min((awaited.next_ms for awaited in each.awaited if awaited.next_ms), default=0)
     if transaction.state == State.ACTIVE:

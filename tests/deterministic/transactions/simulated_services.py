@@ -18,7 +18,9 @@ from typing import Any
 import pytest
 
 from quorate.cluster.config.settings import TimingConfig
+from quorate.cluster.http.caller import CALLER, HttpCaller
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.security.access.audit import Request
 from quorate.errors import QuorateError, Refused
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
@@ -257,6 +259,7 @@ class Operator(Actor):
         async def read() -> bytes:
             return json.dumps(body).encode()
 
+        CALLER.set(HttpCaller(Request("", "", path)))
         try:
             response = await self._handlers[method, path](SimpleNamespace(match_info={"gid": gid}, headers={}, read=read))
         except QuorateError:

@@ -10,6 +10,7 @@ from quorate.cluster.http.caller import current_caller
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
 from quorate.transactions.coordinator.sagas.summary import PAGE_PATH
+from quorate.transactions.coordinator.shown_errors import ShownErrors
 from quorate.transactions.errors import UnknownRun
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import GROUP
@@ -37,14 +38,15 @@ def route(node: HostingNode, log: Callable[[], CoordinatorLog]) -> web.RouteDef:
         if not (key and current_caller().may(Permission(Verb.READ, GROUP))):
             current_caller().check(OPERATOR)
         sagas = SagaLog(log(), TIMEOUT_S)
+        page = partial(render, report=report, shown=ShownErrors(node).text)
         if not key:
             runs = await report.select_runs(sagas, *report.URGENT, report.UNFINISHED, key_prefix=prefix, limit=SHOWN_MAX + 1)
             summaries = await sagas.summaries()
-            return layout.respond(render("sagas.html", summaries=summaries, runs=runs, limit=SHOWN_MAX, prefix=prefix, report=report))
+            return layout.respond(page("sagas.html", summaries=summaries, runs=runs, limit=SHOWN_MAX, prefix=prefix))
         try:
             run = await sagas.get(key)
         except UnknownRun as error:
             return layout.respond(render("layout.html", problem=error.message), status=404)
-        return layout.respond(render("saga_run.html", run=run, status=status_of(run), report=report))
+        return layout.respond(page("saga_run.html", run=run, status=status_of(run)))
 
     return layout.route(PAGE_PATH, serve, node=node.name)
