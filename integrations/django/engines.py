@@ -149,7 +149,7 @@ def _locate(alias: str, table: str) -> object:
     connection = connections[alias]
     try:
         with connection.cursor() as cursor:
-            if table not in connection.introspection.table_names(cursor):
+            if table not in connection.introspection.table_names(cursor, include_views=True):
                 raise BadRequest(
                     f"Quorate's tables are missing from database {alias!r}; run `manage.py migrate --database {alias}`. If they "
                     f"have been dropped since, first run `manage.py migrate quorate zero --fake --database {alias}`"

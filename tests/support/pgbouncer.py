@@ -12,7 +12,9 @@ from quorate.testkit.databases.lock_servers import PlainServer
 from tests.support.databases import Server, running
 
 
-def pgbouncer_for(postgresql: Server) -> type[Server]:
+def pgbouncer_for(postgresql: Server, settings: str = "server_login_retry = 1") -> type[Server]:
+    """The default `settings` are those that the manual advises."""
+
     class PgBouncer(PlainServer):
         kind = package = binary = "pgbouncer"
 
@@ -26,7 +28,7 @@ def pgbouncer_for(postgresql: Server) -> type[Server]:
                 f"[databases]\n* = host=127.0.0.1 port={postgresql.port}\n"
                 f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\n"
                 "auth_type = trust\nauth_file = users.txt\npool_mode = transaction\nserver_round_robin = 1\n"
-                "pidfile = pid\nserver_login_retry = 1\n"  # By default, it refuses clients for 15 s after its server has restarted.
+                f"pidfile = pid\n{settings}\n"
             )
             return [str(self.program(self.binary)), "pgbouncer.ini"]
 

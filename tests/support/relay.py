@@ -24,6 +24,8 @@ class Relay:
         """The bytes that have been forwarded, in both directions."""
         self.request_count = 0
         """The number of times that clients have sent data. For small requests, this is the number of round trips."""
+        self.requests: list[bytes] | None = None
+        """The data that clients send, once a test has assigned a list."""
         self.ended = asyncio.Event()
         """Connections that are still open end too: a pool may keep some."""
         self.connections: set[asyncio.Task[None] | None] = set()
@@ -70,6 +72,8 @@ class Relay:
             while data := await reader.read(CHUNK_BYTES):
                 sent += data
                 self.request_count += 1
+                if self.requests is not None:
+                    self.requests.append(data)
                 if self._lost is not None and self._lost[1] in data and self._sent_before in sent:
                     what, self._lost = self._lost[0], None
                     if what is Lost.REQUEST:

@@ -8,22 +8,28 @@ Invariants:
 - The rows of a queue are committed in the order of their tokens, because the counter's row stays locked until the commit. A contender that
   has seen its own row has therefore seen every row ahead of it.
 - Every operation can be repeated, and a delayed copy of a request never shortens an entry's life.
+- Every read goes to the primary, also behind a proxy that sends reads to replicas.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, auto
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Protocol, Self
 
-from quorate.primitives.backends.sql.tables import COLUMNS, create_statement, escaped, key_of, unescaped
+from quorate.primitives.backends.sql.tables import COLUMNS, advice, create_statement, escaped, grant_statement, key_of, unescaped
 
 LOCK_WAIT_S = 1
 """How long the server lets a statement wait for a row or table lock. Renewals wait meanwhile."""
+CLOCK_STEP_MS = 1_000
+"""A row that has this much more time left than its TTL shows that the server's clock has stepped back."""
 INSERT_ENTRY = "INSERT INTO quorate_locks (id, queue, token, ttl_ms, expires_ms, name, description)"
 
 Rows = Sequence[Sequence[Any]]
-Open = Callable[[], Awaitable[Any]]
-"""A function that opens a connection of the driver."""
+
+
+class Open(Protocol):
+    async def __call__(self, on_opened: Callable[[Any], None] | None = None) -> Any:
+        """Opens a connection of the driver. `on_opened` gets it before the engine runs its first statements."""
 
 
 class Failure(Enum):
@@ -81,6 +87,12 @@ class Row(NamedTuple):
     """The time until the row expires. It is negative for an expired row."""
     description: str
     """The contender's description in the first row of a queue, and an empty string in the others."""
+    ttl_ms: int
+
+    @property
+    def is_due(self) -> bool:
+        """True if `Database.expire` has to delete or correct the row."""
+        return not 0 <= self.left_ms <= self.ttl_ms + CLOCK_STEP_MS
 
 
 class Database(ABC):
@@ -97,16 +109,25 @@ class Database(ABC):
         self.grantee = ""
         """The current user, as a GRANT statement names it."""
         self.is_listening = False
+        self.is_pooled = False
+        """True if a pooler is known to lend this connection a server connection for each transaction."""
         self._driver, self._open = driver, open
         self._connection: Any = None
+
+    def replacement(self) -> Self:
+        """Returns an unopened connection that takes the place of this one, which has been silent."""
+        return type(self)(self._driver, self._open)
 
     @abstractmethod
     async def connect(self) -> None: ...
 
     @property
     def can_cancel(self) -> bool:
-        """True if the driver can cancel a statement without blocking the event loop."""
+        """True if the driver can cancel a statement without harm. Otherwise the connection is aborted, and `cancel_statement` follows."""
         return True
+
+    async def cancel_statement(self, abandoned: Self) -> None:  # noqa: B027
+        """Cancels the statement of another connection, if the server is still running it."""
 
     @abstractmethod
     def abort(self) -> None:
@@ -160,20 +181,39 @@ class Database(ABC):
         """Ends the subscription."""
 
     async def create_tables(self) -> None:
-        # IF NOT EXISTS is not enough. On PostgreSQL, a new table would hide one in a later schema of the search path.
         missing = [table for table in COLUMNS if not await self._fetch_if_created(f"SELECT COUNT(*) FROM {table} WHERE 1 = 0")]
         if missing:
             await self.change([create_statement(table, self.vendor) for table in missing])
+
+    def remedy(self) -> str:
+        """Returns the advice for missing tables or privileges."""
+        grants = [grant_statement(table, self.grantee) for table in COLUMNS if self.grantee]
+        return advice([*(create_statement(table, self.vendor) for table in COLUMNS), *grants])
 
     async def add_tombstones(self, joins: Iterable[Join]) -> None:
         rows = ", ".join(f"('{each.id}', '{each.queue}', NULL, {each.ttl_ms}, {self.now} + {each.ttl_ms}, '', '')" for each in joins)
         await self.change([f"{INSERT_ENTRY} VALUES {rows} {self.on_conflict.format('id')} token = NULL"])
 
-    async def delete_expired(self, ids: Iterable[str]) -> None:
-        await self.change([f"DELETE FROM quorate_locks WHERE id = {self.literal(id)} AND expires_ms < {self.now}" for id in sorted(ids)])
+    async def expire(self, ids: Iterable[str]) -> None:
+        """Deletes the rows that have expired. Those that were written before the server's clock stepped back get one TTL from now."""
+        statements = []
+        for row in (f"id = {self.literal(id)}" for id in sorted(ids)):
+            statements += [
+                f"DELETE FROM quorate_locks WHERE {row} AND expires_ms < {self.now}",
+                # The row is locked before the clock is read. Otherwise a renewal in between would promise more time than the row gets.
+                f"UPDATE quorate_locks SET ttl_ms = ttl_ms WHERE {row} AND {self._is_ahead}",
+                f"UPDATE quorate_locks SET expires_ms = {self.now} + ttl_ms WHERE {row} AND {self._is_ahead}",
+            ]
+        await self.change(statements)
 
-    async def expired(self, count_max: int) -> list[str]:
-        return [id for (id,) in await self.fetch(f"SELECT id FROM quorate_locks WHERE expires_ms < {self.now} LIMIT {count_max}")]
+    async def due(self, count_max: int) -> list[str]:
+        """Returns the IDs of the rows that `expire` would change."""
+        rows = await self.fetch(f"SELECT id FROM quorate_locks WHERE expires_ms < {self.now} OR {self._is_ahead} LIMIT {count_max}")
+        return [id for (id,) in rows]
+
+    @property
+    def _is_ahead(self) -> str:
+        return f"expires_ms > {self.now} + ttl_ms + {CLOCK_STEP_MS}"
 
     async def contenders(self, queue: str | None, count_max: int) -> Rows:
         """Returns the ID, name, token and description of the live rows of one queue or of all queues, in the order of each queue."""
@@ -209,6 +249,9 @@ class Database(ABC):
         try:
             return await self.fetch(query)
         except Exception as error:
-            if self.failure(error) is not Failure.MISSING:
+            if self.failure(error) is not Failure.MISSING or await self._has_tables_elsewhere():
                 raise
         return []
+
+    async def _has_tables_elsewhere(self) -> bool:
+        return False

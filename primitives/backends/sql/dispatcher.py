@@ -204,7 +204,7 @@ class Dispatcher:
         if limit_s > ATTEMPT_S_MIN and self._entries:  # There must be time for a renewal on another connection.
             limit_s = min(limit_s, max(ATTEMPT_S_MIN, min(entry.left_ms for entry in self._entries.values()) / 3000))
         try:
-            await link.run(send, limit_s)
+            await link.run(send, limit_s, ATTEMPT_S_MAX if lane is self._renewals else 0)
             self.failure = ""
         except Failed as failed:
             self.failure, failure = failed.error.message, failed.failure
@@ -293,7 +293,7 @@ class Dispatcher:
             if tokens.get(entry.id) != entry.token:
                 entry.on_lost(REMOVED)
             else:
-                entry.valid_until_ms = sent_ms + entry.ttl_ms
+                entry.valid_until_ms = max(entry.valid_until_ms, sent_ms + entry.ttl_ms)  # A later renewal may have overtaken this one.
                 entry.is_described = entry.is_described or descriptions[entry.id] == entry.describe()
         if database.is_listening and not self._queues:  # Each notification in the database wakes the server process of every listener.
             await database.stop_listening()
@@ -346,8 +346,8 @@ class Dispatcher:
             rows.sort(key=lambda row: row.token)
             queue.apply(head, rows, now_ms)
             self._forget_if_empty(queue)
-        if expired := {row.id for rows in found for row in rows if row.left_ms < 0}:
-            await database.delete_expired(list(islice(expired, BATCH_MAX)))
+        if due := {row.id for rows in found for row in rows if row.is_due}:
+            await database.expire(islice(due, BATCH_MAX))
         for queue, rows in zip(queues, found):
             if queue:
                 if queue.timer is not None:
@@ -374,7 +374,7 @@ class Dispatcher:
         call.done.set()
 
     async def _sweep(self, database: Database, _: list[None]) -> None:
-        if expired := await database.expired(BATCH_MAX):
-            await database.delete_expired(expired)
-        if len(expired) == BATCH_MAX:
+        if due := await database.due(BATCH_MAX):
+            await database.expire(due)
+        if len(due) == BATCH_MAX:
             self._request(self._sweeps, None)

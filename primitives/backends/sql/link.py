@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from sqlalchemy import Engine
+from sqlalchemy import Engine, event
 from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
@@ -19,7 +19,6 @@ from quorate.primitives.backends.inactivity import CHECK_COUNT
 from quorate.primitives.backends.sql.database import Database, Failure
 from quorate.primitives.backends.sql.postgresql import Asyncpg, Psycopg
 from quorate.primitives.backends.sql.scripts import MySQL, SQLite
-from quorate.primitives.backends.sql.tables import COLUMNS, create_statement
 from quorate.sql_engines import first_line, root
 from quorate.tasks import BackgroundTasks, cancel_all
 
@@ -33,6 +32,13 @@ DATABASES: dict[str, type[Database]] = {
     "aiosqlite": SQLite,
 }
 PRODUCTS = {"postgresql": "PostgreSQL", "mariadb": "MariaDB", "mysql": "MySQL"}
+CAUSES = {
+    "Lock wait timeout exceeded": "if a dump has locked the tables, run mariadb-dump or mysqldump with --single-transaction",
+    "database is locked": "give the locks a file that the application does not write to",
+    "pgbouncer cannot connect": "PgBouncer refuses clients for server_login_retry seconds after its server was down, so set that to 1",
+}
+"""The likely cause and remedy of an outage, by a part of the server's message."""
+EXHAUSTED_POOL = "if its pooler has no free server connection, raise default_pool_size, or give the locks a database user of their own"
 
 Operation = Callable[[Database], Awaitable[None]]
 
@@ -55,14 +61,17 @@ class Source:
         host = url.host or ",".join(url.normalized_query.get("host", url.normalized_query.get("unix_socket", ["localhost"])))
         return f"{PRODUCTS[self.engine.dialect.name]} at {host}{f':{url.port}' if url.port else ''}/{url.database or ''}".removesuffix("/")
 
-    async def open(self) -> Any:
-        """Returns a new connection of the driver, which the caller must close."""
+    async def open(self, on_opened: Callable[[Any], None] | None = None) -> Any:
+        """Returns a new connection of the driver, which the caller must close. See `Open`."""
         engine = self.engine.sync_engine
         is_plain_file = engine.dialect.name == "sqlite" and "uri" not in engine.url.query
         if is_plain_file and not self.creates_tables and not os.path.exists(engine.url.database or ""):  # noqa: ASYNC240
             raise BadRequest(f"{self} does not exist")  # SQLite would create the file, perhaps for the wrong owner.
+        pool = engine.pool.recreate()
+        if on_opened is not None:
+            event.listen(pool, "connect", lambda adapter, _: on_opened(adapter.driver_connection), insert=True)
         try:
-            connection = await AsyncEngine(Engine(engine.pool.recreate(), engine.dialect, engine.url)).connect()
+            connection = await AsyncEngine(Engine(pool, engine.dialect, engine.url)).connect()
         except (TypeError, ProgrammingError) as error:
             if getattr(root(error), "sqlstate", None):
                 raise  # The server has sent it.
@@ -96,13 +105,22 @@ class Link:
         self._source = source
         self._on_connected = on_connected
         self._database: Database | None = None
+        self._proven: Database | None = None
+        """The latest connection that was opened completely, unless an error has followed."""
+        self._overdue: dict[asyncio.Task[None], Database] = {}
+        """The operations that have been replaced, but have not been stopped yet."""
         self._lacks_tables = False
         self._tasks = BackgroundTasks()
 
-    async def run(self, operation: Operation, limit_s: float) -> None:
-        """Runs an operation, and abandons it after `limit_s`. Raises Failed."""
+    async def run(self, operation: Operation, limit_s: float, grace_s: float) -> None:
+        """Runs an operation, and raises Failed if it fails or takes longer than `limit_s`.
+
+        Behind a pooler, it may then continue for `grace_s`, because it would lose its position in the queue for a server connection.
+        """
         is_new, driver = self._database is None, self._source.engine.dialect.driver
-        database = self._database = self._database or DATABASES[driver](driver, self._source.open)
+        if self._database is None:
+            self._database = self._proven.replacement() if self._proven else DATABASES[driver](driver, self._source.open)
+        database = self._database
         task = self._tasks.spawn(self._connect_and_run(database, operation, is_new=is_new))
         try:
             for _ in range(CHECK_COUNT):  # A single timeout would mistake a blocked event loop for a silent server.
@@ -110,20 +128,36 @@ class Link:
                     break
         finally:
             if is_silent := not task.done() or task.cancelled():
-                if database.can_cancel:
-                    task.cancel()  # The driver cancels the statement, which would occupy a server process while it waits for a replica.
-                else:
-                    database.abort()
-                self._discard(task)
+                self._database = None
+                self._overdue[task] = database
         if is_silent:
-            raise Failed(Unavailable(f"{self._source} did not respond"), Failure.SILENT, is_final=False)
+            if database.is_pooled and grace_s:
+                task.add_done_callback(self._stop)
+                asyncio.get_running_loop().call_later(grace_s, self._stop, task)
+            else:
+                self._stop(task)
+            cause = f"; {EXHAUSTED_POOL}" if database.is_pooled else ""
+            raise Failed(Unavailable(f"{self._source} did not respond{cause}"), Failure.SILENT, is_final=False)
         if (error := task.exception()) is not None:
+            self._proven = None
             self._discard(task)
             raise self._explain(database, error, is_new=is_new) from error
 
     async def close(self) -> None:
+        for task in list(self._overdue):
+            self._stop(task)
         self._discard()
         await self._tasks.wait()
+
+    def _stop(self, task: "asyncio.Task[None]") -> None:
+        """Cancels an overdue operation with its statement, which would occupy a server process while it waits for a replica or a table."""
+        if (database := self._overdue.pop(task, None)) is None:
+            return
+        if (task.cancel() or task.cancelled()) and not database.can_cancel:
+            database.abort()
+            if database.grantee:  # It has connected.
+                self._tasks.start(_cancel_statement(database))
+        self._tasks.start(_close(database, [task]))
 
     def _discard(self, *tasks: "asyncio.Task[None]") -> None:
         database, self._database = self._database, None
@@ -133,6 +167,7 @@ class Link:
     async def _connect_and_run(self, database: Database, operation: Operation, *, is_new: bool) -> None:
         if is_new:
             await database.connect()
+            self._proven = database
             if self._lacks_tables:
                 self._lacks_tables = False
                 await database.create_tables()
@@ -143,18 +178,18 @@ class Link:
         if isinstance(error, QuorateError):
             return Failed(error, Failure.OTHER, is_final=True)
         failure, server, text = database.failure(root(error)), self._source, first_line(error)
+        text += "".join(f"; {cause}" for part, cause in CAUSES.items() if part in text)
         explained: QuorateError
         match failure:
             case Failure.CONFLICT:
-                hint = "; give the locks a file that the application does not write to" if database.vendor == "sqlite" else ""
-                return Failed(Unavailable(f"{server} is busy: {text}{hint}"), failure, is_final=False)
+                return Failed(Unavailable(f"{server} is busy: {text}"), failure, is_final=False)
             case Failure.MISSING if server.creates_tables:
                 self._lacks_tables = True
                 return Failed(Unavailable(f"{server} has no tables for locks yet: {text}"), failure, is_final=False)
             case Failure.MISSING:
-                explained = BadRequest(f"{server} has no tables for locks. {server.missing_tables_remedy or _set_up(database)}")
+                explained = BadRequest(f"{server} has no tables for locks. {server.missing_tables_remedy or database.remedy()}")
             case Failure.FORBIDDEN if database.grantee:
-                explained = Forbidden(f"{server} denied a privilege that locks need: {text}. {_set_up(database)}")
+                explained = Forbidden(f"{server} denied a privilege that locks need: {text}. {database.remedy()}")
             case Failure.LOGIN | Failure.FORBIDDEN:
                 explained = Forbidden(f"{server} rejected the login: {text}")
             case Failure.READ_ONLY:
@@ -186,8 +221,16 @@ async def _close(database: Database, tasks: "Sequence[asyncio.Task[None]]") -> N
         await database.close()
 
 
-def _set_up(database: Database) -> str:
-    statements = [create_statement(table, database.vendor) for table in COLUMNS]
-    if database.grantee:
-        statements += [f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {database.grantee}" for table in COLUMNS]
-    return f"As an administrator, run: {'; '.join(statements)};"
+async def _cancel_statement(abandoned: Database) -> None:
+    async def cancel() -> None:
+        await database.connect()
+        await database.cancel_statement(abandoned)
+
+    database = abandoned.replacement()
+    task = asyncio.create_task(cancel())
+    try:
+        await asyncio.wait([task], timeout=CLOSE_S)
+    finally:
+        if task.cancel() or task.cancelled():
+            database.abort()
+        await _close(database, [task])

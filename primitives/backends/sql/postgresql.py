@@ -3,23 +3,26 @@
 A statement has one snapshot, taken before it waits for a counter. A contender can trust that snapshot only if the counter's version shows
 that nobody has joined in between.
 
-Behind a pooler, the connection has no session state: it neither prepares named statements, nor changes settings, nor listens.
+Behind a pooler, the connection has no session state: it neither prepares named statements, nor changes settings, nor listens. It sends
+no cancel request either.
 """
 
 import asyncio
 import json
 import re
-import socket
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
-from typing import Any
+from contextlib import ExitStack, suppress
+from secrets import token_hex
+from typing import Any, Self
 
 from quorate.logs import application_logger
-from quorate.primitives.backends.sql.database import INSERT_ENTRY, LOCK_WAIT_S, Database, Failure, Head, Join, Joined, Leave, Rows
+from quorate.primitives.backends.sql.database import INSERT_ENTRY, LOCK_WAIT_S, Database, Failure, Head, Join, Joined, Leave, Open, Rows
+from quorate.primitives.backends.sql.schemas import SURVEY, Layout
 from quorate.primitives.backends.sql.tables import counter_of
 from quorate.sql_engines import is_behind_pooler
+from quorate.sql_routing import ON_PRIMARY, abort, without_cancel_requests
 
 FAILURES = {
     **dict.fromkeys(("40001", "40P01", "55P03", "57014"), Failure.CONFLICT),
@@ -106,14 +109,11 @@ notifications while that commit waits for the disk.
 """
 HEADS = f"""
     SELECT index, id, token, expires_ms - {NOW},
-        CASE row_number() OVER (PARTITION BY index ORDER BY token) WHEN 1 THEN description ELSE '' END
+        CASE row_number() OVER (PARTITION BY index ORDER BY token) WHEN 1 THEN description ELSE '' END, ttl_ms
     FROM {BATCH} AS batch(index int, queue text, row_count bigint, token_max bigint),
-        LATERAL (SELECT id, token, expires_ms, description {QUEUE} AND token <= token_max ORDER BY token LIMIT row_count) AS head
+        LATERAL (SELECT id, token, ttl_ms, expires_ms, description {QUEUE} AND token <= token_max ORDER BY token LIMIT row_count) AS head
 """
-OTHER_SCHEMAS = """
-    SELECT CAST(CAST(relnamespace AS regnamespace) AS text) FROM pg_class
-    WHERE relname = 'quorate_locks' AND oid <> to_regclass('quorate_locks') ORDER BY 1 LIMIT 10
-"""
+CANCEL = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE state = 'active' AND pid <> pg_backend_pid() AND strpos(query, $1) > 0"
 
 
 class PostgreSQL(Database):
@@ -122,15 +122,55 @@ class PostgreSQL(Database):
     vendor = "postgresql"
     now = NOW
     for_share = "FOR SHARE"
-    _is_pooled = True
     _channel = ""
     _is_unreplicated = False
+    _layout: Layout
 
-    async def _configure(self) -> None:
-        self._is_pooled = await is_behind_pooler(self._driver, self._connection)
-        if not self._is_pooled:
+    def __init__(self, driver: str, open: Open) -> None:
+        super().__init__(driver, open)
+        self._can_cancel = False
+        self._without_cancel_requests = ExitStack()
+        self._prefix = f"{ON_PRIMARY}/* {token_hex(8)} */ "
+        """The start of each statement, by which `cancel_statement` finds it."""
+
+    def replacement(self) -> Self:
+        replacement = super().replacement()
+        if self.is_pooled:  # Each query of `_configure` would wait for a server connection, while the locks run out of time.
+            replacement.is_pooled, replacement.grantee, replacement._layout = True, self.grantee, self._layout
+        return replacement
+
+    def _on_opened(self, connection: Any) -> None:
+        self._connection = connection
+        self._without_cancel_requests.enter_context(without_cancel_requests(self._driver, connection))
+
+    async def _configure(self, *, driver_can_cancel: bool = True) -> None:
+        if self.is_pooled:
+            return
+        self.is_pooled = await is_behind_pooler(self._driver, self._connection)
+        if not self.is_pooled:
+            if driver_can_cancel:
+                self._can_cancel = True
+                self._without_cancel_requests.close()
             await self._execute(SESSION_SETTINGS)
-        [[self.grantee]] = await self.fetch("SELECT quote_ident(current_user)")
+        await self._survey()
+
+    async def _survey(self) -> Layout:
+        [row] = await self.fetch(SURVEY)
+        self._layout = Layout(*row)
+        self.grantee = self._layout.grantee
+        self._layout.check_shared()
+        return self._layout
+
+    @property
+    def can_cancel(self) -> bool:
+        return self._can_cancel
+
+    async def cancel_statement(self, abandoned: Self) -> None:
+        await self._query(CANCEL, abandoned._prefix)
+
+    def abort(self) -> None:
+        if self._connection is not None:
+            abort(self._driver, self._connection)
 
     @abstractmethod
     async def _execute(self, statements: str) -> None:
@@ -165,13 +205,17 @@ class PostgreSQL(Database):
         return await self.fetch(query) if query else []
 
     async def create_tables(self) -> None:
-        await super().create_tables()
-        if others := await self.fetch(OTHER_SCHEMAS):
-            application_logger().warning(
-                "other schemas of this database have tables for locks too, and their locks do not exclude those of this process",
-                schemas=",".join(schema for (schema,) in others),
-                fix="give all users of a lock the same search_path",
-            )
+        if (layout := await self._survey()).missing:
+            await self._execute("; ".join(layout.creation()))
+            if layout.is_elsewhere:
+                application_logger().info("created views of the tables for locks in another schema", views=layout.own, tables=layout.home)
+            await self._survey()
+
+    def remedy(self) -> str:
+        return self._layout.remedy() if self.grantee else super().remedy()
+
+    async def _has_tables_elsewhere(self) -> bool:
+        return (await self._survey()).is_elsewhere
 
     async def join(self, joins: Sequence[Join]) -> dict[str, Joined]:
         batch, counts = [], Counter[str]()
@@ -199,7 +243,7 @@ class PostgreSQL(Database):
         return await self._query(HEADS, json.dumps([{"index": index, **head._asdict()} for index, head in enumerate(heads)]))
 
     async def listen(self, process: str, on_turn: Callable[[str, int, int], None]) -> None:
-        if not (self.is_listening or self._is_pooled):
+        if not (self.is_listening or self.is_pooled):
             self._channel, self._on_turn, self.is_listening = f"quorate_{process}", on_turn, True
             await self._subscribe()
 
@@ -214,30 +258,27 @@ class PostgreSQL(Database):
 
 class Asyncpg(PostgreSQL):
     async def connect(self) -> None:
-        self._connection = await self._open()
+        self._connection = await self._open(self._on_opened)
         if self._connection.is_in_transaction():  # A "connect" listener of the application's engine has begun it.
             await self._execute("COMMIT")
         self._connection.add_log_listener(lambda _, notice: self._on_notice(notice.sqlstate, notice.server_source_function))
         await self._configure()
-
-    def abort(self) -> None:
-        if self._connection is not None:
-            self._connection.terminate()
 
     async def close(self) -> None:
         if self._connection is not None:
             await self._connection.close()  # This first completes the cancellation of a statement.
 
     async def _execute(self, statements: str) -> None:
-        await self._connection.execute(statements)
+        await self._connection.execute(self._prefix + statements)
 
     async def _query(self, query: str, *parameters: str) -> Rows:
-        if parameters and not self._is_pooled:
-            return list(await self._connection.fetch(query, *parameters))
+        if parameters and not self.is_pooled:
+            return list(await self._connection.fetch(self._prefix + query, *parameters))
         # asyncpg sends an unprepared query in two steps, between which a paused client would occupy one of the pooler's connections.
-        # COPY is the only way to get rows with a single message.
+        # COPY is the only way to get rows with a single message. Pgpool-II sends it to the primary only if a second statement follows.
         changes, _, result = query.rpartition(RESULT)
-        query, output = f"{changes} SELECT to_json(result) FROM ({result}) AS result", bytearray()
+        query = f"{self._prefix}{changes} SELECT to_json(result) FROM ({result}) AS result) TO STDOUT; SELECT WHERE false --"
+        output = bytearray()
 
         async def receive(data: bytes) -> None:
             output.extend(data)
@@ -262,23 +303,15 @@ class Psycopg(PostgreSQL):
     """The socket that is being read between statements. psycopg itself receives notifications only during a call."""
 
     async def connect(self) -> None:
-        self._connection = await self._open()
+        import psycopg
+
+        self._connection = await self._open(self._on_opened)
         await self._connection.commit()  # A "connect" listener of the application's engine may have begun a transaction.
         await self._connection.set_autocommit(True)
         self._connection.add_notice_handler(lambda notice: self._on_notice(notice.sqlstate, notice.source_function))
         self._connection.add_notify_handler(lambda notification: self._on_notification(notification.payload))
-        await self._configure()
-
-    @property
-    def can_cancel(self) -> bool:
-        import psycopg
-
-        # Before psycopg 3.2 or libpq 17, a cancellation holds the GIL until the server has responded.
-        return self._connection is None or (hasattr(psycopg, "capabilities") and psycopg.capabilities.has_cancel_safe())
-
-    def abort(self) -> None:
-        with suppress(Exception), socket.socket(fileno=socket.dup(self._connection.fileno())) as copy:
-            copy.shutdown(socket.SHUT_RDWR)
+        # Before libpq 17, a cancellation holds the GIL until the server has responded.
+        await self._configure(driver_can_cancel=psycopg.capabilities.has_cancel_safe())
 
     async def close(self) -> None:
         self._stop_watching()
@@ -294,7 +327,7 @@ class Psycopg(PostgreSQL):
 
     async def _send(self, query: str, parameters: Sequence[str]) -> Any:
         self._stop_watching()
-        cursor = await self._connection.execute(query, parameters or None, prepare=bool(parameters) and not self._is_pooled)
+        cursor = await self._connection.execute(self._prefix + query, parameters or None, prepare=bool(parameters) and not self.is_pooled)
         if self.is_listening:
             self._watched_socket = self._connection.fileno()
             asyncio.get_running_loop().add_reader(self._connection.fileno(), self._on_readable)

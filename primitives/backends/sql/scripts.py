@@ -9,6 +9,7 @@ from typing import Any
 from quorate.forks import after_fork
 from quorate.primitives.backends.sql.database import INSERT_ENTRY, LOCK_WAIT_S, Database, Failure, Head, Join, Joined, Leave, Rows
 from quorate.primitives.backends.sql.tables import counter_of
+from quorate.sql_routing import MYSQL_ON_PRIMARY
 
 MYSQL_FAILURES = {
     **dict.fromkeys((1020, 1205, 1213, 1317, 1412, 1969, 3024), Failure.CONFLICT),
@@ -85,7 +86,7 @@ class ScriptedDatabase(Database):
     async def heads(self, heads: Sequence[Head]) -> Rows:
         queries = [
             f"SELECT {index}, id, token, expires_ms - {self.now}, CASE token WHEN (SELECT MIN(token) {_queue(queue)}) THEN description "
-            f"ELSE '' END FROM (SELECT * {_queue(queue)} AND token <= {token_max} ORDER BY token LIMIT {row_count}) AS head"
+            f"ELSE '' END, ttl_ms FROM (SELECT * {_queue(queue)} AND token <= {token_max} ORDER BY token LIMIT {row_count}) AS head"
             for index, (queue, row_count, token_max) in enumerate(heads)
         ]
         return await self.fetch(" UNION ALL ".join(queries))
@@ -99,12 +100,14 @@ class MySQL(ScriptedDatabase):
 
     async def connect(self) -> None:
         self._connection = await self._open()
-        # READ COMMITTED takes no gap locks, with which the contenders of different locks would deadlock.
-        [[account, self._wait_timeout_s]] = await self.fetch(
+        # READ COMMITTED takes no gap locks, with which the contenders of different locks would deadlock and have to retry.
+        [account, self._wait_timeout_s], *binlog_format = await self.fetch(
             f"SET autocommit = 1, innodb_lock_wait_timeout = {LOCK_WAIT_S}, lock_wait_timeout = {LOCK_WAIT_S}, "
-            f"sql_select_limit = {MYSQL_ROWS_MAX}; "
-            "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT CURRENT_USER(), @@wait_timeout"
+            f"sql_select_limit = {MYSQL_ROWS_MAX}; SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; "
+            "SELECT CURRENT_USER(), @@wait_timeout; SHOW VARIABLES LIKE 'binlog_format'"
         )
+        if any(value == "STATEMENT" for _, value in binlog_format):  # InnoDB cannot log the statements of a lower level.
+            await self.fetch("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         user, _, host = account.rpartition("@")
         self.grantee = f"'{user}'@'{host}'"
 
@@ -129,7 +132,7 @@ class MySQL(ScriptedDatabase):
     async def fetch(self, query: str) -> Rows:
         cursor = self._connection.cursor()
         cursor = await cursor if self._driver == "aiomysql" else cursor
-        await cursor.execute(query)
+        await cursor.execute(MYSQL_ON_PRIMARY + query)
         rows = list(await cursor.fetchall() or ())
         while await cursor.nextset():
             rows += await cursor.fetchall() or ()

@@ -7,6 +7,7 @@
 All text is ASCII, so that neither the database's encoding nor its collation affects which names are equal.
 """
 
+from collections.abc import Iterable
 from hashlib import sha256
 
 from quorate.primitives.backends.interface import prefix_of
@@ -23,12 +24,20 @@ COLUMNS = {
 }
 
 
-def create_statement(table: str, vendor: str) -> str:
+def create_statement(table: str, vendor: str, schema: str = "") -> str:
     """Returns the CREATE TABLE statement for "postgresql", "mysql" or "sqlite"."""
     key = 'VARCHAR(32) COLLATE "C" NOT NULL' if vendor == "postgresql" else "VARCHAR(32) NOT NULL"
     columns = COLUMNS[table].format(key=key, text="MEDIUMTEXT" if vendor == "mysql" else "TEXT")
     options = " ENGINE = InnoDB CHARACTER SET ascii COLLATE ascii_bin" if vendor == "mysql" else ""
-    return f"CREATE TABLE IF NOT EXISTS {table} ({columns}){options}"
+    return f"CREATE TABLE IF NOT EXISTS {schema}{schema and '.'}{table} ({columns}){options}"
+
+
+def grant_statement(table: str, grantee: str) -> str:
+    return f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {grantee}"
+
+
+def advice(statements: Iterable[str]) -> str:
+    return f"As an administrator, run: {'; '.join(statements)};"
 
 
 def key_of(kind: str, name: str) -> str:

@@ -1,7 +1,8 @@
 """The SQL backend on databases as teams have them: with few privileges, unusual settings, and an application that uses them too."""
 
 import asyncio
-from contextlib import AsyncExitStack
+import re
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 from sqlalchemy import BigInteger, Column, MetaData, NullPool, Table, create_engine, event, select, text
@@ -372,12 +373,74 @@ async def test_after_a_move_to_another_backend_the_error_says_how_to_reset_the_s
     await claim(InMemoryBackend())
 
 
-@on(only="^postgresql")
-async def test_tables_in_a_second_schema_are_reported_when_they_are_created(new_sql_world, caplog):
-    await new_sql_world.execute("CREATE SCHEMA billing")
-    async with SqlBackend(new_sql_world.url.update_query_dict({"options": "-csearch_path=billing"})) as backend:
-        await use(backend)
-    assert "other schemas" not in caplog.text
+async def step_clock_back_an_hour(world) -> None:
+    """Leaves the tables as a server whose clock was an hour ahead has written them."""
+    await world.execute(
+        "UPDATE quorate_locks SET expires_ms = expires_ms + 3600000", "UPDATE quorate_lock_tokens SET token = token + 3600000000"
+    )
 
-    await use(await new_sql_world.backend())
-    assert "other schemas" in caplog.text and "billing" in caplog.text
+
+@on("sqlite")
+@pytest.mark.parametrize("timeout", [PATIENCE_S, 0])
+async def test_a_clock_that_steps_back_neither_keeps_the_lock_of_a_dead_holder_nor_lowers_tokens(new_sql_world, timeout):
+    backend = await new_sql_world.backend()
+    dead = await backend.acquire(lock("a"))
+    await new_sql_world.execute(f"UPDATE quorate_locks SET id = 'dead', ttl_ms = 20, expires_ms = expires_ms - {dead.entry.ttl_ms}")
+    await dead.release()
+    await step_clock_back_an_hour(new_sql_world)
+
+    async def acquire():
+        with suppress(Busy):
+            return await backend.acquire(lock("a", timeout=timeout))
+
+    hold = await until(acquire)
+    assert hold.token > dead.token + 3_600_000_000
+    await hold.release()
+
+
+@on("sqlite")
+async def test_a_living_holder_keeps_a_whole_ttl_after_the_clock_has_stepped_back(new_sql_world):
+    hold = await (await new_sql_world.backend()).acquire(lock("a"))
+    [(before_ms,)] = await new_sql_world.execute("SELECT expires_ms FROM quorate_locks")
+    await step_clock_back_an_hour(new_sql_world)
+    await use(await new_sql_world.backend(), "another")  # Its sweep corrects the rows of all locks.
+
+    [(after_ms,)] = await until(
+        lambda: new_sql_world.execute(f"SELECT expires_ms FROM quorate_locks WHERE expires_ms < {before_ms + 3600000}")
+    )
+    assert after_ms >= before_ms
+    await hold.proclaim("renewed")
+    assert hold.is_valid
+    await hold.release()
+
+
+@on(only="^(mariadb|mysql)")
+async def test_the_table_locks_of_a_dump_are_named_as_the_cause_of_a_loss(new_sql_world):
+    backend = await new_sql_world.backend()
+    await use(backend)
+    async with create_async_engine(new_sql_world.url, poolclass=NullPool).connect() as dump:
+        with pytest.raises(LockLost, match="mysqldump with --single-transaction"):
+            async with Lock("backup", on=backend, ttl=4):
+                await dump.exec_driver_sql("LOCK TABLES quorate_locks READ /*!32311 LOCAL */")
+                await until(lambda: False, "the block is cancelled")
+
+
+@on("mariadb-asyncmy", only="^mariadb")
+async def test_no_request_is_one_that_a_read_write_splitter_sends_to_a_replica(sql_world, name):
+    """ProxySQL diverts a request that begins with SELECT, and MaxScale one that is a single query."""
+    backend = await sql_world.backend()
+    await use(backend, name)
+    [relay] = sql_world.relays[backend]
+    relay.requests = []
+    hold = await backend.acquire(lock(name))
+    waiting = await start_waiter(backend, lock(name))
+    await hold.proclaim("renewed")
+    await hold.release()
+    await (await waiting).release()
+    job = OncePerPeriod(name, period="month", timezone="UTC", on=backend)
+    await job(asyncio.sleep)(0)
+    await job.reset()
+
+    queries = [each[5:] for each in relay.requests]  # A packet begins with its length, its number and the command.
+    assert any(b"SELECT name, record" in each for each in queries)
+    assert [] == [each for each in queries if re.match(rb"\s*SELECT", each) or b"; " not in each]
