@@ -148,10 +148,10 @@ def _source_of(database: object, *, create_tables: bool) -> "SharedSource":
     from sqlalchemy.ext.asyncio import AsyncEngine
 
     from quorate.primitives.backends.sql.dispatcher import SharedSource
-    from quorate.sql_engines import check_supported, make_engine, with_async_driver
+    from quorate.sql_engines import adopt_engine, make_engine, with_async_driver
 
     if isinstance(database, AsyncEngine):
-        check_supported(database.dialect.name, database.dialect.driver)
+        adopt_engine(database)
         url = with_async_driver(database.url)  # This refuses an in-memory database.
     elif isinstance(database, str | URL):
         names_driver = "+" in str(database).partition(":")[0]
