@@ -1,6 +1,6 @@
 """Exit codes, and error messages that tell the user what happened and what to do next.
 
-  0  success
+  0  success: all of it was done
   1  negative result: no such key, the swap was not made, or the transaction took its else branch. For `node`: the node could not run
   2  usage error: the command is malformed or invalid
   3  unavailable: no node responded in time, or there is no leader. Nothing was changed
@@ -14,7 +14,7 @@
 
 import os
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from errno import ENOENT
 
@@ -108,6 +108,18 @@ _NEXT: tuple[tuple[type[QuorateError], str], ...] = (
 _NEXT_BY_CODE = {"NotReady": "`quorate status` shows every node, and `quorate logs` shows their logs"}
 
 UNCERTAIN_NEXT = "before retrying, read the key to check whether the operation took effect"
+
+
+def require_complete(omissions: Sequence[str], hint: str, *, has_acted: bool) -> None:
+    """Fails the command if it leaves out part of what was asked for. A warning is only for a command that has done all of it.
+
+    Args:
+        omissions: A clause for each part that is left out. Pass none that the user has accepted with an option.
+        hint: How to get the whole result, or to accept less.
+        has_acted: Whether the rest has been done, which gives exit code 4. Otherwise, the command is refused with exit code 5.
+    """
+    if omissions:
+        raise HintedError((Unfinished if has_acted else QuorateError)("; ".join(omissions)), hint)
 
 
 def run_and_report(command: Callable[[], int]) -> int:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, BinaryIO
@@ -15,11 +16,13 @@ import typer
 from typer.core import TyperGroup
 
 from quorate.cli import output
-from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError, explain
+from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError, explain, require_complete
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import ComposeOption, JsonOption, common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import ACCESS_GROUP
+from quorate.cluster.wire.permissions import Verb
+from quorate.errors import Forbidden
 from quorate.inputs.files import exists
 from quorate.text import counted
 
@@ -41,7 +44,7 @@ NICENESS = 10
 machine that also runs a node.
 """
 SECRETS_NOTICE = "including the hashes of their tokens and passwords. Keep the backup secret."
-NOT_ON_DISK = "this node had not received them"
+NO_SECRETS = "the backup lacks the users' tokens and passwords, because anyone can take one while access control is off"
 COLUMNS = (Column("GROUP"), Column("MACHINE"), Column("INDEX", number=True), Column("TERM", number=True), Column("BYTES", number=True))
 
 
@@ -64,6 +67,13 @@ Examples:
 - `quorate backup verify cluster.backup`
 """
 backup_app = typer.Typer(cls=_DefaultToCreateGroup, no_args_is_help=True, help=BACKUP_HELP, rich_markup_mode="markdown")
+RestoresUsers = Annotated[
+    bool, typer.Option("--with-users", help="Restore the backup's users and roles, with credentials that were revoked since.")
+]
+SkipsUsers = Annotated[
+    bool,
+    typer.Option("--without-users", help="Exclude the backup's users and roles, so that their credentials are not valid in this cluster."),
+]
 FileArgument = Annotated[
     str,
     typer.Argument(
@@ -101,9 +111,13 @@ def create(
             show_default=False,
         ),
     ] = None,
-    with_users: Annotated[bool, typer.Option("--with-users", help="Fail if the caller is not permitted to read users and roles.")] = False,
+    with_users: Annotated[
+        bool, typer.Option("--with-users", help="Also fail if the users' secrets are withheld because access control is off.")
+    ] = False,
     without_users: Annotated[bool, typer.Option("--without-users", help="Exclude users and roles.")] = False,
-    accept_loss: Annotated[bool, typer.Option("--accept-loss", help="With --data, save the readable part of a damaged directory.")] = False,
+    accept_loss: Annotated[
+        bool, typer.Option("--accept-loss", help="Save an incomplete backup, such as the readable part of a damaged directory.")
+    ] = False,
     timeout: Annotated[
         float, typer.Option("--timeout", "-t", min=0.01, max=3600, metavar="SECONDS", help="Fail if no data arrives for this long.")
     ] = CHUNK_TIMEOUT_S,
@@ -115,7 +129,8 @@ def create(
     copy separately.
 
     The backup includes users and roles with the hashes of their tokens and passwords, so keep it secret. Only an administrator may read
-    users and roles. For any other caller, they are omitted with a warning.
+    users and roles. Any other caller must pass `--without-users`. While access control is off, a running node omits the
+    hashes.
 
     `--data` reads a node's files without changing them. For an embedded or single node, this is a complete backup, even while the node
     runs. A stopped member of a larger cluster may lack the last writes, and unacknowledged writes may be included. `quorate recover`
@@ -129,24 +144,28 @@ def create(
     """
     if data is None and config is not None:
         raise UsageError("--config can be used only with --data; omit --config to back up a running cluster")
-    if data is None and accept_loss:
-        raise UsageError("--accept-loss can be used only with --data")
     if data is not None and (node or invocation.endpoints):
         raise UsageError("--data cannot be combined with --node or --endpoints, because it backs up the disk of a stopped node")
     if data is not None:
         invocation.check_options("backup --data", honoured=())
     invocation = replace(invocation, timeout=timeout)
-
-    if with_users and without_users:
-        raise UsageError("--with-users and --without-users are mutually exclusive")
+    users = choice_of_users(with_users, without_users)
 
     def write_to(opened: BinaryIO, before_secrets: Callable[[], None] = lambda: None) -> "BackupContents":
         if data is not None:
-            return _take_from_disk(
+            taken = _take_from_disk(
                 data, config, opened, accept_loss=accept_loss, with_users=not without_users, before_secrets=before_secrets
             )
-        wanted = with_users if with_users or without_users else None
-        return _take(invocation, opened, node, with_users=wanted, before_secrets=before_secrets)
+        else:
+            taken = _take(invocation, opened, node, with_users=not without_users, before_secrets=before_secrets)
+            if ACCESS_GROUP in taken.groups and not taken.has_secrets:
+                require_complete([NO_SECRETS] if users else [], "turn access control on, or omit --with-users", has_acted=False)
+                output.error_line(f"warning: {NO_SECRETS}")
+        missing = [group for group in taken.missing_groups if not (users is False if group == ACCESS_GROUP else accept_loss)]
+        options = dict.fromkeys("--without-users" if group == ACCESS_GROUP else "--accept-loss" for group in missing)
+        omissions = [f"the backup would lack group {group}, which this node does not have" for group in missing]
+        require_complete(omissions, f"back up another node, or add {' '.join(options)}", has_acted=False)
+        return taken
 
     if file == STDIO:
         try:
@@ -161,7 +180,7 @@ def create(
                 "error: standard output was closed before the backup was complete\n  next: check why the reading program exited"
             )
             raise ExitWith(Exit.SYSTEM) from None
-        if ACCESS_GROUP in contents.groups:
+        if contents.has_secrets:
             output.error_line(f"The backup contains users and roles, {SECRETS_NOTICE}")
     else:
         from quorate.cluster.backup.files import new_file
@@ -175,10 +194,28 @@ def create(
             made = verify(new.read, file)
         _show(file, made, json=invocation.json)
         contents = made.contents
-    reason = "--without-users was given" if without_users else "only an administrator may back them up" if data is None else NOT_ON_DISK
-    _warn_of_missing(contents, reason)
+    _warn_of_missing(contents, "--without-users was given")
     if data is None:
         _report_done(invocation, node)
+
+
+def choice_of_users(with_users: bool, without_users: bool) -> bool | None:
+    """Combines --with-users and --without-users. Returns None if neither was given."""
+    if with_users and without_users:
+        raise UsageError("--with-users and --without-users are mutually exclusive")
+    return with_users if with_users or without_users else None
+
+
+def check_users(contents: "BackupContents", users: bool | None) -> None:
+    """Refuses a restore that would revive users, or do without them, although that was not asked for."""
+    if users is None and contents.user_count:
+        raise UsageError(
+            f"the backup contains {_accounts(contents)}, and restoring them revives the tokens, passwords and permissions that were "
+            "revoked after it was taken; add --with-users or --without-users, the same on every node"
+        )
+    is_lacking = users is not False and ACCESS_GROUP in contents.missing_groups
+    omissions = ["nothing was restored, because the backup lacks the cluster's users and roles"] if is_lacking else []
+    require_complete(omissions, "restore an administrator's backup, or pass --without-users on every node", has_acted=False)
 
 
 def _protect_standard_output() -> None:
@@ -278,6 +315,8 @@ def _take_from_disk(
 
 def _report(taken: "DiskBackupResult") -> "BackupContents":
     """Describes a backup of a disk on standard error, because the backup itself may be going to standard output."""
+    omissions = [f"the end of the log of {taken.node} is missing, so the backup would lack its last writes"] if taken.is_incomplete else []
+    require_complete(omissions, "back up another node, or add --accept-loss", has_acted=False)
     if not taken.is_alone:
         for reached in taken.groups:
             output.error_line(f"{taken.node} had reached term {reached.term}, index {reached.index} in group {reached.group}.")
@@ -286,15 +325,13 @@ def _report(taken: "DiskBackupResult") -> "BackupContents":
             "`quorate backup merge OUT FILE...`, and restore OUT.\n"
             "Acknowledged writes that only the lost nodes had are missing, and writes that were never acknowledged may be included."
         )
-    if taken.is_incomplete:
-        output.error_line(f"The end of the log of {taken.node} is missing, so this backup lacks its last writes.")
     for group, left in taken.left_out.items():
         output.error_line(f"Group {group}: omitted {counted(left, 'vote')} after the first gap in its log.")
     return taken.contents
 
 
 def _take(
-    invocation: Invocation, file: BinaryIO, node: str | None, *, with_users: bool | None, before_secrets: Callable[[], None]
+    invocation: Invocation, file: BinaryIO, node: str | None, *, with_users: bool, before_secrets: Callable[[], None]
 ) -> "BackupContents":
     import asyncio
 
@@ -316,7 +353,14 @@ def _take(
             timeout=invocation.timeout,
         )
 
-    return invocation.with_client(work, heavy=True)
+    try:
+        return invocation.with_client(work, heavy=True)
+    except HintedError as hinted:
+        if isinstance(hinted.error, Forbidden) and Verb.ADMINISTER in hinted.error.message:
+            raise HintedError(
+                hinted.error, "only an administrator may back up users and roles; log in as one, or add --without-users"
+            ) from None
+        raise
 
 
 @backup_app.command("merge")
@@ -325,6 +369,9 @@ def merge(
     files: Annotated[
         list[str], typer.Argument(metavar="FILE...", show_default=False, help="The backups to merge, all from the same cluster.")
     ],
+    accept_loss: Annotated[
+        bool, typer.Option("--accept-loss", help="Merge although entries that may have been acknowledged are omitted.")
+    ] = False,
     json: JsonOption = False,
 ) -> None:
     """Merge the backups of several surviving nodes, using the most recent copy of each group.
@@ -347,16 +394,19 @@ def merge(
         )
     with ExitStack() as stack, new_file(Path(out).absolute()) as new:
         choices = merging.merge({file: stack.enter_context(open(file, "rb")) for file in files}, new.write)
+        losses = [
+            f"group {group}: {other.file} (term {other.header.term}, index {other.header.index}) has entries that {choice.taken.file} "
+            "lacks, and that may have been acknowledged"
+            for group, choice in choices.items()
+            for other in choice.diverging
+        ]
+        require_complete([] if accept_loss else losses, "add --accept-loss to omit those entries, and keep the files", has_acted=False)
         new.seek(0)
         made = verification.verify(new.read, out)
     _show(out, made, json=json, choices=choices)
     _warn_of_missing(made.contents)
-    for group, choice in choices.items():
-        for other in choice.diverging:
-            output.error_line(
-                f"warning: group {group}: {other.file} (term {other.header.term}, index {other.header.index}) has entries that "
-                f"{choice.taken.file} lacks. They were omitted but may have been acknowledged, so keep that file"
-            )
+    for loss in losses:
+        output.error_line(f"warning: {loss}")
 
 
 @backup_app.command("verify")
@@ -417,7 +467,8 @@ def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[
     else:
         output.table(COLUMNS, [[*map(str, row)] for row in shown])
     if ACCESS_GROUP in backup.contents.groups:
-        output.line(f"It contains {_accounts(backup.contents)}, {SECRETS_NOTICE}")
+        secrets = SECRETS_NOTICE if backup.contents.has_secrets else "but no tokens or passwords."
+        output.line(f"It contains {_accounts(backup.contents)}, {secrets}")
 
 
 def _source(choice: "MergeChoice") -> dict[str, Json]:
@@ -432,12 +483,8 @@ def restore(
         typer.Option("--config", metavar="FILE", help="The configuration file of this node in the new cluster.", show_default=False),
     ] = None,
     data: Annotated[Path | None, typer.Option("--data", metavar="DIR", help="The data directory to create.", show_default=False)] = None,
-    without_users: Annotated[
-        bool,
-        typer.Option(
-            "--without-users", help="Exclude the backup's users and roles, so that their credentials are not valid in this cluster."
-        ),
-    ] = False,
+    with_users: RestoresUsers = False,
+    without_users: SkipsUsers = False,
     compose: ComposeOption = False,
     replaces: Annotated[bool, typer.Option("--replace", help="With --compose: confirm that the cluster's data is deleted.")] = False,
     json: JsonOption = False,
@@ -450,6 +497,8 @@ def restore(
     Check the clocks of the nodes first. The initial revision, lease ID and fencing token are derived from the time at which the new cluster
     first starts. These numbers are therefore higher than in any earlier cluster, even one that was restored from the same file.
 
+    If the cluster had users, choose --with-users or --without-users.
+
     Without --config, a node's QUORATE_* environment variables are used if QUORATE_NODE is set. Otherwise --data is enough for an embedded
     or single node, which keeps its names and its engine.
 
@@ -459,16 +508,18 @@ def restore(
 
     Examples:
 
-    - `quorate restore cluster.backup --config /etc/quorate/n1.toml`
+    - `quorate restore cluster.backup --config /etc/quorate/n1.toml --with-users`
     - `quorate restore app.backup --data ./.quorate`
     - `quorate --compose restore cluster.backup --replace`
     """
     invocation = replace(context.obj, compose=compose or context.obj.compose, json=json)
+    users = choice_of_users(with_users, without_users)
+    check = partial(check_users, users=users)
     if config or data:
         invocation.check_options(f"restore {'--config' if config else '--data'}", ())
     if invocation.compose:
         with invocation.reporting_waits():
-            _restore_compose(invocation, file, is_confirmed=replaces, with_users=not without_users)
+            _restore_compose(invocation, file, is_confirmed=replaces, with_users=users)
         return
     if replaces:
         raise UsageError("--replace requires --compose; otherwise, the data directory must be empty")
@@ -478,10 +529,10 @@ def restore(
     with nullcontext(sys.stdin.buffer) if file == STDIO else open(file, "rb") as opened:
         name = "standard input" if file == STDIO else file
         if settings is not None:
-            restored = restoring.restore(opened.read, name, settings, with_users=not without_users)
+            restored = restoring.restore(opened.read, name, settings, with_users=not without_users, check=check)
             cluster, node, data = settings.cluster, settings.node, settings.data
         elif data is not None:
-            restored = restoring.restore_as_source(opened.read, name, data, with_users=not without_users)
+            restored = restoring.restore_as_source(opened.read, name, data, with_users=not without_users, check=check)
             cluster, node = restored.header.cluster, restored.header.node
         else:
             raise UsageError("specify the node's configuration with --config FILE, or --data DIR for an embedded or single node")
@@ -503,7 +554,7 @@ def restore(
     output.line(f"Restore it on {', '.join(others)} too, then start all nodes." if others else "Start the node.")
 
 
-def _restore_compose(invocation: Invocation, file: str, *, is_confirmed: bool, with_users: bool) -> None:
+def _restore_compose(invocation: Invocation, file: str, *, is_confirmed: bool, with_users: bool | None) -> None:
     import shutil
     import tempfile
 
@@ -546,7 +597,7 @@ def warn_of_restored(settings: "NodeConfig | None", contents: "BackupContents", 
     if has_users and mode == "open":
         output.error_line(
             'warning: access.mode is "open", so the restored users and roles are not enforced, and backups of the running cluster omit '
-            "them until access control is turned on"
+            "their secrets until access control is turned on"
         )
     elif mode == "required" and ACCESS_GROUP not in contents.groups | contents.created_groups:
         output.error_line(

@@ -21,7 +21,7 @@ import typer
 from quorate.cli import output
 from quorate.cli.cluster import overview
 from quorate.cli.cluster.node_start import parse_settings
-from quorate.cli.exits import UsageError
+from quorate.cli.exits import UsageError, require_complete
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Json
@@ -96,11 +96,13 @@ def up(
             show_default=False,
         ),
     ] = None,
+    with_users: Annotated[bool, typer.Option("--with-users", help="With --from: restore the backup's users, even revoked ones.")] = False,
+    without_users: Annotated[bool, typer.Option("--without-users", help="With --from: exclude users and roles.")] = False,
 ) -> None:
     """Start a cluster on this machine and show its live status.
 
     Ctrl-C stops the cluster. The data is kept, so running `quorate up` again resumes the same cluster. If some nodes are already running
-    and healthy, only the remaining nodes are started.
+    and healthy, only the remaining nodes are started. To change a setting, first stop the cluster with `quorate down`.
 
     Examples:
 
@@ -115,6 +117,8 @@ def up(
     """
     if invocation.json and not detach:
         raise UsageError("--json requires --detach; use `quorate status --watch --json` to monitor a running cluster")
+    if source is None and (with_users or without_users):
+        raise UsageError("--with-users and --without-users require --from")
     if etcd:
         _require_etcd_extra()
     path = invocation.directory()
@@ -126,9 +130,10 @@ def up(
     if source is None:
         cluster = create()
     else:
+        from quorate.cli.cluster.backups import choice_of_users
         from quorate.cli.cluster.seeding import create_from
 
-        cluster = create_from(source, path, create)
+        cluster = create_from(source, path, create, users=choice_of_users(with_users, without_users))
     if detach and cluster.directory.is_up_lock_held():
         cluster.directory.acquire_up_lock()  # This raises an error that names the process holding the lock.
     if not detach:
@@ -220,12 +225,37 @@ def _open_or_create(
         if is_running:
             raise UsageError(f"the cluster in {path} is running without TLS; to enable TLS, first stop the cluster with `quorate down`")
         cluster.secure()
+    elif tls:  # An earlier --set may have turned either of them off.
+        wanted = merged({"tls": {"mode": "required"}, "access": {"mode": "required"}}, wanted)
     if wanted:
         _check(merged(cluster.record.settings, wanted), record.engine)
+        _require_effect(cluster, wanted)
         cluster.configure_all(wanted)
     if etcd:
         cluster.enable_etcd()
     return cluster
+
+
+def _require_effect(cluster: "LocalCluster", wanted: "Settings") -> None:
+    """Refuses settings that a node would not get, because it overrides them or is already running with others."""
+    import tomllib
+
+    for name, node in cluster.record.remaining.items():
+        overridden = [f"{name} has its own value of {each}" for each in _differences(wanted, node.settings, absent_differs=False)]
+        require_complete(overridden, f"omit that setting, or change it in {cluster.directory.record_path}", has_acted=False)
+        if node.running:
+            started = tomllib.loads(cluster.directory.config_path(name).read_text("utf-8"))
+            late = [f"{name} is running without the requested {each}" for each in _differences(wanted, started, absent_differs=True)]
+            require_complete(late, "stop the cluster with `quorate down`, and then run this command again", has_acted=False)
+
+
+def _differences(wanted: Mapping[str, object], found: Mapping[str, object], *, absent_differs: bool) -> Iterator[str]:
+    """Yields the dotted names of the wanted settings that have another value in `found`."""
+    for name, value in wanted.items():
+        if isinstance(value, Mapping) and value:
+            yield from (f"{name}.{inner}" for inner in _differences(value, _mapping(found.get(name)), absent_differs=absent_differs))
+        elif (value not in ({}, found[name])) if name in found else absent_differs:
+            yield name
 
 
 def _check(settings: "Settings", engine: str) -> None:

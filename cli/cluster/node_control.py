@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli import output
-from quorate.cli.exits import HintedError, UsageError
+from quorate.cli.exits import HintedError, UsageError, require_complete
 from quorate.cli.global_options import ONE_GROUP, WHOLE_CLUSTER
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
@@ -69,6 +69,8 @@ def start(
             if nodes
             else f"The cluster is already running ({counted(sum(map(cluster.is_running, cluster.names)), 'node')})."
         )
+    if invocation.compose and not nodes and (absent := invocation.compose_project().warning):
+        require_complete([absent], "the members that have a container are running", has_acted=True)
 
 
 def _wait(cluster: "Target", node: str, timeout_s: float) -> None:

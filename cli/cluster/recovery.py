@@ -60,6 +60,7 @@ def recover(
     """
     from quorate.clock import unix_ms
     from quorate.cluster.backup import files, rescue, restoring, verification
+    from quorate.cluster.backup.contents import UserInclusion
     from quorate.cluster.config.loading import load
     from quorate.cluster.node.services import settings_of_services
 
@@ -81,7 +82,7 @@ def recover(
         verification.verify(backup.read, "the rescued data")
         if not json:
             _show(found)
-        if target and found.losses and not accept_loss:
+        if target and (found.losses or found.contents.missing_groups) and not accept_loss:
             _ask(found, json=json)
         if into:
             backup.seek(0)
@@ -89,9 +90,9 @@ def recover(
     if json:
         output.document(_as_json(found, target))
     elif file:
-        output.line(
-            f"Wrote {file}. On every node, move the data directory away and run `quorate restore {shlex.quote(str(file))} --config FILE`."
-        )
+        users = {UserInclusion.INCLUDED: " --with-users", UserInclusion.OMITTED: " --without-users"}.get(found.contents.users, "")
+        command = f"quorate restore {shlex.quote(str(file))}{users} --config FILE"
+        output.line(f"Wrote {file}. On every node, move the data directory away and run `{command}`.")
     elif into:
         output.line(f"Created {into}. Start the node or the program with this data directory.")
         output.line("Never start the old directory again: both have the same coordinator ID, and would undo each other's transactions.")

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from io import BytesIO
 from pathlib import Path
 
-from quorate.cli.cluster.backups import warn_of_restored
+from quorate.cli.cluster.backups import check_users, warn_of_restored
 from quorate.cli.exits import UsageError
 from quorate.clock import unix_ms
 from quorate.cluster.backup.rescue import Source, take_from_single
@@ -26,7 +26,7 @@ from quorate.cluster.storage.files import RealFiles
 from quorate.inputs.files import exists
 
 
-def create_from(source: Path, path: Path, create: Callable[[], LocalCluster]) -> LocalCluster:
+def create_from(source: Path, path: Path, create: Callable[[], LocalCluster], *, users: bool | None) -> LocalCluster:
     """Calls `create` to make a stopped cluster in `path`, and restores the source on each of its nodes."""
     if exists(Directory(path).record_path):
         raise UsageError(
@@ -38,7 +38,10 @@ def create_from(source: Path, path: Path, create: Callable[[], LocalCluster]) ->
     with ExitStack() as stack:
         directory = stack.enter_context(_open_embedded(source)) if source.is_dir() else None
         backup = take_from_single(Source(str(source)), None, taken_unix_ms=unix_ms())[0] if directory else source.read_bytes()
-        groups = [group.header for group in verify(BytesIO(backup).read, str(source)).groups]
+        verified = verify(BytesIO(backup).read, str(source))
+        if directory is None:  # A directory that is moved has the current users.
+            check_users(verified.contents, users)
+        groups = [group.header for group in verified.groups]
         cluster = create()
         try:
             for group in groups:
@@ -46,8 +49,8 @@ def create_from(source: Path, path: Path, create: Callable[[], LocalCluster]) ->
                     cluster.configure_all({"groups": {group.group: {"machine": group.machine}}})
             for name in cluster.names:
                 config = load(None, node_settings(cluster.record, name, cluster.data_path(name)), settings_of_services())
-                contents = restore(BytesIO(backup).read, str(source), config).contents
-            warn_of_restored(config, contents, has_users=ACCESS_GROUP in contents.groups)
+                contents = restore(BytesIO(backup).read, str(source), config, with_users=users is not False).contents
+            warn_of_restored(config, contents, has_users=ACCESS_GROUP in contents.groups and users is not False)
             if directory:
                 directory.forbid(
                     f"its data has moved to the cluster in {path}. Connect to the endpoints that `quorate up --data {path}` prints. To "

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli import output
-from quorate.cli.exits import HintedError, Unfinished, UsageError
+from quorate.cli.exits import HintedError, Unfinished, UsageError, require_complete
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Json
@@ -26,6 +26,7 @@ TIMEOUT_S = 30.0
 """The default timeout of each request. A page from a large etcd can take seconds."""
 POLICIES = ("fail", "keep", "overwrite", "mirror")
 RESUME = "run the command again to resume the import; add --existing mirror if the keys have changed in etcd meanwhile"
+MIRROR = "stop the programs that write to etcd, and run the command again with --existing mirror"
 PANEL = "Access to etcd"
 
 
@@ -58,6 +59,9 @@ def import_keys(
     skip_oversized: Annotated[
         bool, typer.Option("--skip-oversized", help="Omit the keys that exceed Quorate's limits instead of refusing the import.")
     ] = False,
+    accept_changes: Annotated[
+        bool, typer.Option("--accept-changes", help="Succeed although the keys change in etcd during the import.")
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Read and check everything, but write nothing.")] = False,
     authority: Annotated[Path | None, _etcd_file("--etcd-authority", "Use TLS and trust this CA, like etcdctl's --cacert.")] = None,
     certificate: Annotated[Path | None, _etcd_file("--etcd-certificate", "The client certificate, like etcdctl's --cert.")] = None,
@@ -72,7 +76,8 @@ def import_keys(
     Revisions, versions and the history are not copied, so restart the clients when you move them to the cluster.
 
     The exit code is 0 if the import is complete, 3 if etcd or the cluster is unavailable, and 5 if the import was refused. With code 3 or
-    5, nothing was written. The code is 4 if only some of the keys may have been written. This command needs the `etcd` extra.
+    5, nothing was written. The code is 4 if only some of the keys may have been written, or if they have changed in etcd meanwhile.
+    This command needs the `etcd` extra.
 
     Examples:
 
@@ -98,10 +103,11 @@ def import_keys(
             await _check(plan, target, fails_if_different=existing == "fail", skips_oversized=skip_oversized)
             if not dry_run:
                 await _write(invocation, plan, target)
-            latest_revision = None
-            with suppress(QuorateError):
-                latest_revision = await source.revision()
+            latest_revision, missed = await _missed_changes(source, plan)
             _report(invocation, plan, target.group_name, latest_revision, is_dry_run=dry_run)
+            require_complete([] if dry_run or accept_changes else missed, MIRROR, has_acted=True)
+            for each in missed:
+                output.error_line(f"warning: {each}")
 
     invocation.with_client(work)
 
@@ -210,6 +216,18 @@ async def _write(invocation: Invocation, plan: "Plan", target: "Client") -> None
         raise
 
 
+async def _missed_changes(source: "Source", plan: "Plan") -> tuple[int | None, list[str]]:
+    """Returns etcd's current revision, and a clause if the import has or may have missed writes."""
+    from quorate.cluster.etcd.importing.planning import has_changed
+
+    try:
+        revision = await source.revision()
+        is_missed = await has_changed(source, plan, revision)
+    except QuorateError as error:
+        return None, [f"etcd may have changed after revision {plan.revision}, which was imported: {error.message}"]
+    return revision, [f"etcd is now at revision {revision}, and its changes after revision {plan.revision} were not imported"] * is_missed
+
+
 def _report(invocation: Invocation, plan: "Plan", group: str, latest_revision: int | None, *, is_dry_run: bool) -> None:
     from quorate.cluster.etcd.importing.planning import Fate
 
@@ -242,11 +260,6 @@ def _report(invocation: Invocation, plan: "Plan", group: str, latest_revision: i
     if renumbered:
         output.error_line(
             f"warning: {counted(len(renumbered), 'lease')} got a new ID, which the holders cannot renew; --json lists the IDs"
-        )
-    if latest_revision is not None and latest_revision > plan.revision:
-        output.error_line(
-            f"warning: etcd is now at revision {latest_revision}, and its changes after revision {plan.revision} were not imported; "
-            "to copy them, stop its writers and run the command again with --existing mirror"
         )
 
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli import output
+from quorate.cli.exits import require_complete
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json, json_bytes
@@ -113,7 +114,7 @@ def list_leases(
     invocation: Invocation,
     keys: Annotated[bool, typer.Option("--keys", "-k", help="Show the keys attached to each lease.")] = False,
 ) -> None:
-    """Show the active leases with their TTLs and keys.
+    """Show the active leases with their TTLs and keys. The exit code is 4 if there are more than the 1,000 that are shown.
 
     Example:
 
@@ -137,8 +138,8 @@ def list_leases(
         output.document([_lease_json(lease, keys=keys) for lease in found])
     else:
         _show_leases(found, keys=keys)
-    if more:
-        output.error_line(f"only the first {len(found)} leases are shown")
+    omissions = [f"only the first {len(found):,} leases are shown"] if more else []
+    require_complete(omissions, "`quorate range --json` shows the lease of each key", has_acted=True)
 
 
 def _show_leases(found: "list[LeaseInfo]", *, keys: bool) -> None:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli import output
-from quorate.cli.exits import Exit, ExitWith, UsageError
+from quorate.cli.exits import Exit, ExitWith, UsageError, require_complete
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
@@ -84,8 +84,8 @@ def locks(
     if not invocation.json:
         for cycle in found:
             output.line("deadlock: " + "; ".join(_wait_text(edge) for edge in cycle))
-    if has_more:
-        output.error_line(f"only the first {LISTED_MAX:,} holders and waiters are shown")
+    omissions = [f"only the first {LISTED_MAX:,} holders and waiters are shown"] if has_more else []
+    require_complete(omissions, "--break also works for a lock that is not shown", has_acted=True)
 
 
 def _show(wait_queues: "list[WaitQueue]") -> None:

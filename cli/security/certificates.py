@@ -8,7 +8,7 @@ from typing import Annotated, NamedTuple
 import typer
 
 from quorate.cli import output
-from quorate.cli.exits import Exit, ExitWith, UsageError
+from quorate.cli.exits import Exit, ExitWith, UsageError, require_complete
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import JsonOption, common_options
 from quorate.cli.output import Column
@@ -16,6 +16,7 @@ from quorate.cli.security.access import exit_if_incomplete, query_all_nodes
 from quorate.clock import utc_now
 from quorate.cluster.security.access.changes import NAME
 
+DAYS_DEFAULT = 365
 EXPIRY_WARNING = timedelta(days=30)
 HELP = """Create TLS certificates and show when they expire.
 
@@ -47,7 +48,17 @@ def create(
     users: Annotated[
         list[str] | None, typer.Option("--user", metavar="NAME", help="A user to create a certificate for. May be repeated.")
     ] = None,
-    days: Annotated[int, typer.Option("--days", min=1, max=36_500, metavar="DAYS", help="The validity period of the certificates.")] = 365,
+    days: Annotated[
+        int | None,
+        typer.Option(
+            "--days",
+            min=1,
+            max=36_500,
+            metavar="DAYS",
+            help="The validity period of the certificates. Default: 365, or until the authority expires.",
+            show_default=False,
+        ),
+    ] = None,
     signed_by: Annotated[
         Path | None, typer.Option("--signed-by", metavar="DIR", help="Sign with the certificate authority in this directory.")
     ] = None,
@@ -77,16 +88,17 @@ def create(
         raise UsageError("specify at least one --node NAME=HOST or --user NAME")
     if wrong := [name for name in (*hosts, *(users or [])) if not NAME.fullmatch(name)]:
         raise UsageError(f"a name must consist of 1 to 64 ASCII letters, digits, '_', '.', '@' or '-', got {wrong[0]!r}")
-    made = authority.create(directory, nodes=hosts, users=users or [], life=timedelta(days=days), signed_by=signed_by)
+    life = timedelta(days=days or DAYS_DEFAULT)
+    made = authority.create(directory, nodes=hosts, users=users or [], life=life, signed_by=signed_by)
     ends = min(ends for path in made if path.suffix == ".pem" for _, ends in authority.read(path))
-    if ends < utc_now() + timedelta(days=days) - authority.CLOCK_SKEW:
-        output.error_line(
-            f"The new certificates expire together with their authority on {ends:%F}, which is sooner than the requested {days} days."
-        )
     if json:
         output.document({"files": list(map(str, made))})
     else:
         output.line(f"Created in {directory}: {' '.join(path.name for path in made)}")
+    if ends < utc_now() + life - authority.CLOCK_SKEW:
+        early = f"the new certificates expire together with their authority on {ends:%F}, which is sooner than in {life.days} days"
+        require_complete([early] if days else [], "use them until then, or create a new authority in an empty directory", has_acted=True)
+        output.error_line(f"warning: {early}")
 
 
 def _checked_host(host: str) -> str:

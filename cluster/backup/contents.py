@@ -29,6 +29,8 @@ class BackupContents:
     created_groups: set[str] = field(default_factory=set)
     user_count: int = 0
     role_count: int = 0
+    has_secrets: bool = False
+    """Whether there are hashes of tokens or passwords. While a backup is taken from a running node: whether there may be any."""
     revisions: dict[str, int] = field(default_factory=dict)
     """The revision of each key-value group."""
     restore_warnings: list[str] = field(default_factory=list)
@@ -42,6 +44,7 @@ class BackupContents:
             self.restore_warnings.append(warning)
         if isinstance(machine.inner, Accounts):
             self.user_count, self.role_count = len(machine.inner.users), len(machine.inner.roles)
+            self.has_secrets = any(user.tokens or user.password for user in machine.inner.users.values())
 
     @property
     def missing_groups(self) -> list[str]:

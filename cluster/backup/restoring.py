@@ -28,6 +28,9 @@ from quorate.cluster.storage.backups import BackupHeader, BackupReader, BackupWr
 from quorate.cluster.storage.directory import DataDirectory, Identity
 from quorate.cluster.storage.files import Files
 
+Check = Callable[[BackupContents], None]
+"""A function that can refuse a backup by raising an error. It is called while the data directory is still empty."""
+
 
 @dataclass(frozen=True, slots=True)
 class RestoredBackup:
@@ -43,6 +46,7 @@ def restore(
     config: NodeConfig,
     *,
     with_users: bool = True,
+    check: Check = lambda contents: None,
     files: Files | None = None,
     rng: Random | None = None,
 ) -> RestoredBackup:
@@ -54,17 +58,26 @@ def restore(
             "`members` on every node, or start this node empty and add it afterwards"
         )
     return _prepare(
-        backup, config.data, Identity(config.cluster, config.engine, config.node), config, files, with_users=with_users, rng=rng
+        backup,
+        config.data,
+        Identity(config.cluster, config.engine, config.node),
+        config,
+        files,
+        with_users=with_users,
+        check=check,
+        rng=rng,
     )
 
 
-def restore_as_source(read: Callable[[int], bytes], name: str, data: Path, *, with_users: bool = True) -> RestoredBackup:
+def restore_as_source(
+    read: Callable[[int], bytes], name: str, data: Path, *, with_users: bool = True, check: Check = lambda contents: None
+) -> RestoredBackup:
     """Works like `restore` without a configuration. The directory gets the names and the engine of the node that was backed up."""
     backup = BackupReader(read, name)
     header = backup.header
     if "," in header.node:
         raise ConfigError(f"{name} was merged from the nodes {header.node}; specify this node's configuration with --config")
-    return _prepare(backup, data, Identity(header.cluster, header.engine, header.node), None, None, with_users=with_users)
+    return _prepare(backup, data, Identity(header.cluster, header.engine, header.node), None, None, with_users=with_users, check=check)
 
 
 def _prepare(
@@ -75,6 +88,7 @@ def _prepare(
     files: Files | None,
     *,
     with_users: bool,
+    check: Check,
     rng: Random | None = None,
 ) -> RestoredBackup:
     if identity.engine in UNSAFE:
@@ -87,6 +101,7 @@ def _prepare(
                 restored = BackupWriter(lambda part: file.write((part,), file.size()), backup.header)
                 origin = _copy_groups(backup, config, restored, contents, with_users=with_users)
                 file.sync()
+            check(contents)
             directory.record_restored(partial, origin, **identity._asdict())
         finally:
             if directory.files.exists(partial):

@@ -15,7 +15,7 @@ from quorate.cluster.config.settings import UNSAFE
 from quorate.cluster.replica.group_machine import created_groups_in
 from quorate.cluster.replicated_log import ACCESS_GROUP, BUILT_IN_GROUPS, DEFAULT_GROUP
 from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
-from quorate.errors import Forbidden, NotLeader, ProtocolError, QuorateError, Unavailable, Uncertain
+from quorate.errors import NotLeader, ProtocolError, QuorateError, Unavailable, Uncertain
 
 PROBE_TIMEOUT_S = 1.0
 """How long to wait for a follower to respond before trying the next follower."""
@@ -42,7 +42,7 @@ async def take(
     *,
     node: str | None,
     taken_unix_ms: int,
-    with_users: bool | None = None,
+    with_users: bool = True,
     before_secrets: Callable[[], None] = lambda: None,
     timeout: float,
 ) -> BackupContents:
@@ -50,9 +50,8 @@ async def take(
 
     `timeout` is in seconds. It applies separately to each chunk and to the wait for each group's leader.
 
-    Users and roles are included if `with_users` is True. If `with_users` is None, they are included only if the caller has permission to
-    read them. If the backup might include users and roles, `before_secrets` is called before anything is written. The result does not
-    report how many users and roles the backup contains.
+    Unless `with_users` is False, users and roles are included, and a caller who may not read them gets `Forbidden`. If the backup might
+    include them, `before_secrets` is called before anything is written. The result does not report how many there are.
     """
     status = await client.status(node or await _choose_source(client))
     if missing := ", ".join(await _missing_groups(client, status)):
@@ -71,20 +70,17 @@ async def take(
 
     contents, groups = BackupContents(), list(status.groups)
     for group in groups:
-        if group == ACCESS_GROUP and with_users is False:
+        if group == ACCESS_GROUP and not with_users:
             continue
-        try:
-            backup.begin(await _freeze(client, status.node, group, timeout))
-        except Forbidden:
-            if group == ACCESS_GROUP and with_users is None:
-                continue
-            raise
+        frozen, omits_secrets = await _freeze(client, status.node, group, timeout)
+        backup.begin(frozen)
+        contents.has_secrets |= group == ACCESS_GROUP and not omits_secrets
         while isinstance(piece := await client.ask(status.node, "backup_piece", timeout=timeout, keep_connection=True), bytes):
             if group == DEFAULT_GROUP and group not in contents.groups:
                 contents.created_groups.update(created_groups_in(piece))
                 # If the node still does not host one of these groups by the time that group is requested, the backup fails.
                 groups += [name for name in BUILT_IN_GROUPS if name in contents.created_groups and name not in groups]
-                if ACCESS_GROUP in groups and with_users is not False:
+                if ACCESS_GROUP in groups and with_users:
                     before_secrets()
             contents.groups.add(group)
             backup.add(piece)
@@ -146,8 +142,8 @@ async def _choose_source(client: Client) -> str:
     return leading.node
 
 
-async def _freeze(client: Client, node: str, group: str, timeout: float) -> GroupHeader:
-    """Freezes the group's state on the node, so that the state can be read in chunks.
+async def _freeze(client: Client, node: str, group: str, timeout: float) -> tuple[GroupHeader, bool]:
+    """Freezes the group's state on the node, so that the state can be read in chunks. Also returns whether the node omits secrets.
 
     A leader must confirm that the state is current. The request is retried for up to `timeout` seconds until a leader does so.
     """
@@ -164,10 +160,10 @@ async def _freeze(client: Client, node: str, group: str, timeout: float) -> Grou
         await asyncio.sleep(ELECTION_RETRY_S)
 
 
-def _header(group: str, frozen: object) -> GroupHeader:
+def _header(group: str, frozen: object) -> tuple[GroupHeader, bool]:
     match frozen:
-        case {"machine": str(machine), "index": int(index), "term": int(term)}:
-            return GroupHeader(group, machine, index, term)
+        case {"machine": str(machine), "index": int(index), "term": int(term), **rest}:
+            return GroupHeader(group, machine, index, term), bool(rest.get("omits_secrets"))
         case _:
             raise ProtocolError(
                 f"the node sent an invalid response when the backup of group {group} started: expected a backup header, got {frozen!r:.200}"

@@ -222,7 +222,9 @@ class WiredNode(ServingNode):
 
         Raises `BadRequest` if two methods have the same name, or if a method is declared wrongly.
         """
-        backups = BackupService(self, lambda group: self.config.for_group(group).machine, self._record_backup)
+        backups = BackupService(
+            self, lambda group: self.config.for_group(group).machine, self._record_backup, is_open=self.config.access.mode == "open"
+        )
         methods = ClientService(self, self.opened.network).methods() | backups.methods() | self.opened.checks.methods()
         methods |= self.security.methods() | self.opened.upgrade.methods() | self.activity.methods()
         methods |= self.ports.relay.methods() | self.ports.relayed.methods()

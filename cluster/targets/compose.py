@@ -221,7 +221,7 @@ class ComposeCluster(Target):
                     deadline = min(deadline, monotonic() + SETTLE_S)
                 sleep_blocking(POLL_S)
 
-    def restore(self, backup: IO[bytes], *, with_users: bool = True) -> str:
+    def restore(self, backup: IO[bytes], *, with_users: bool | None = None) -> str:
         """Replaces the data of the current engine with a backup, and starts the nodes without waiting for them.
 
         The containers are kept, and with them the engine, the size and the ports. The backup is first restored in a temporary container,
@@ -229,7 +229,8 @@ class ComposeCluster(Target):
 
         Args:
             backup: The backup, as an unbuffered file that can seek.
-            with_users: Whether to restore the backup's users and roles.
+            with_users: Whether to restore the backup's users and roles. It is required if the cluster had any, because tokens and
+                passwords that were revoked after the backup become valid again.
 
         Returns:
             The warnings of the restore, one on each line.
@@ -249,7 +250,7 @@ class ComposeCluster(Target):
                 raise LocalError(f"cannot restore the backup: {reason}{advice}")
             return done.stderr
 
-        restore = "exec quorate restore -" + ("" if with_users else " --without-users")
+        restore = "exec quorate restore -" + {None: "", True: " --with-users", False: " --without-users"}[with_users]
         warnings = run("a trial restore", self._first, restore)
         self.stop()
         volumes = docker.volumes(self._first.project)

@@ -128,6 +128,7 @@ class Plan:
     def __init__(self, revision: int) -> None:
         self.revision = revision
         self.source_key_count = 0
+        self.source_unleased_count = 0
         self.counts: Counter[Fate] = Counter()
         self.examples: dict[Fate, list[str]] = {fate: [] for fate in (Fate.DIFFERENT, Fate.ONLY_IN_TARGET, Fate.OVERSIZED)}
         self.added_bytes = 0
@@ -179,6 +180,18 @@ async def make_plan(source: Source, target: Client, existing: Existing, report_p
     return await _Planner(source, target, existing, Plan(await source.revision())).run(report_progress)
 
 
+async def has_changed(source: Source, plan: Plan, revision: int) -> bool:
+    """Returns whether the source's keys at a later revision differ from the plan's. Keys that vanish with their leases do not count."""
+    if revision == plan.revision:
+        return False
+    unleased_count = 0
+    async for page in source.pages(revision, keys_only=True):
+        if any(item.mod_revision > plan.revision for item in page.kvs):
+            return True
+        unleased_count += sum(not item.lease for item in page.kvs)
+    return unleased_count != plan.source_unleased_count
+
+
 class _Planner:
     """Walks through the keys of etcd and of the target side by side, in key order."""
 
@@ -202,6 +215,7 @@ class _Planner:
                     if self._admit(item):
                         self._compare(item, await self._find(item.key))
                 plan.source_key_count += len(page.kvs)
+                plan.source_unleased_count += sum(not item.lease for item in page.kvs)
                 report_progress(plan.source_key_count, total)
             await self._find(None)
         except BaseException:

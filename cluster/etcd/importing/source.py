@@ -59,9 +59,9 @@ class Source:
         response = await self._call("Range", pb.RangeRequest(key=self._start, count_only=True))
         return int(response.header.revision)
 
-    async def pages(self, revision: int) -> AsyncIterator[Message]:
+    async def pages(self, revision: int, *, keys_only: bool = False) -> AsyncIterator[Message]:
         """Yields the keys at a revision as RangeResponse messages, in key order."""
-        request = pb.RangeRequest(key=self._start, range_end=self._end, revision=revision, limit=PAGE_KEYS_FIRST)
+        request = pb.RangeRequest(key=self._start, range_end=self._end, revision=revision, limit=PAGE_KEYS_FIRST, keys_only=keys_only)
         while True:
             try:
                 page = await self._call("Range", request)

@@ -12,9 +12,11 @@ from xxhash import xxh3_128
 
 from quorate.clock import thread_time
 from quorate.cluster.node.services import HostingNode
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.scheduler import Scheduler
+from quorate.cluster.security.access.accounts import Accounts
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded, Unavailable
@@ -92,13 +94,15 @@ class BackupService:
     `backup` starts reading a group and returns the group's `machine`, `index` and `term`. `backup_piece` returns the next chunk.
     """
 
-    def __init__(self, node: HostingNode, machine_of: Callable[[str], str], record: Callable[[int], None]) -> None:
+    def __init__(self, node: HostingNode, machine_of: Callable[[str], str], record: Callable[[int], None], *, is_open: bool) -> None:
         """Creates the service.
 
         `machine_of` returns the name of a group's state machine. `record` stores the time at which a client called `backup_done`.
+        `is_open` means that access control is off, so that anyone can take a backup. It then has the users without their secrets.
         """
         self._node = node
         self._record = record
+        self._is_open = is_open
         self._machine_of = machine_of
         self._reading: dict[ServerConnection, FrozenState | None] = {}
         """The state that each backup connection is reading. The value is None if the connection has finished one group and not begun the
@@ -129,12 +133,15 @@ class BackupService:
             )
         async with replica.applier.paused():
             index, term, encode = replica.applier.index, replica.applier.term, replica.applier.machine.freeze()
+        omits_secrets = self._is_open and replica.group == ACCESS_GROUP
+        if omits_secrets:
+            encode = _without_secrets(encode())
         if connection.is_open:
             if connection not in self._reading:
                 connection.at_end.append(lambda: self._forget(connection))
             parts = _unless_diverged(replica, replica.suspension_count, encode())
             self._reading[connection] = FrozenState(parts, lambda: sum(each.applier.index for each in self._node.replicas))
-        return {"machine": self._machine_of(replica.group), "index": index, "term": term}
+        return {"machine": self._machine_of(replica.group), "index": index, "term": term, "omits_secrets": omits_secrets}
 
     def _piece(self, connection: ServerConnection, id: int) -> None:
         state = self._reading.get(connection)
@@ -150,6 +157,14 @@ class BackupService:
 
     def _forget(self, connection: ServerConnection) -> None:
         del self._reading[connection]
+
+
+def _without_secrets(state: Iterator[bytes]) -> Callable[[], Iterator[bytes]]:
+    copy = GroupMachine(accounts := Accounts())
+    for _ in copy.restore(state):
+        pass
+    accounts.drop_secrets()
+    return copy.freeze()
 
 
 def _unless_diverged(replica: Replica, suspension_count: int, parts: Iterator[bytes]) -> Iterator[bytes]:

@@ -77,6 +77,12 @@ class Accounts(ExtendedMachine):
         """Drops the signing keys, so that a restored cluster and the original do not accept each other's tokens."""
         self.signing_keys = ()
 
+    def drop_secrets(self) -> None:
+        """Removes all tokens, passwords and signing keys. Call it only on a copy of the replicated state."""
+        self.users = {name: user._replace(tokens=(), password=b"") for name, user in self.users.items()}
+        self.users_by_token = {}
+        self.signing_keys = ()
+
     def grants_of(self, user: User) -> list[Grant]:
         return [grant for role in user.roles for grant in self.roles[role]]
 

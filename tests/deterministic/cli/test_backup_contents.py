@@ -4,27 +4,14 @@ import json
 from pathlib import Path
 
 import pytest
-from msgpack import packb
 
 from quorate.cli.cluster.seeding import create_from
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.node.services import groups_of_services, make_machine
-from quorate.cluster.replica.group_machine import GroupMachine, create_group_envelope, version_mark
-from quorate.cluster.replicated_log import ACCESS_GROUP, COMMANDS_VERSION
-from quorate.cluster.security.access.changes import Change
-from quorate.cluster.storage.backups import BackupHeader, BackupReader, BackupWriter, GroupHeader
-from quorate.protocols.core import Configuration, Entry, Kind
-from quorate.protocols.shared.sessions import plain
+from quorate.cluster.replicated_log import ACCESS_GROUP
+from quorate.cluster.storage.backups import BackupReader
 from tests.support.cli.command import Command
+from tests.support.cluster.backup.backup_files import CONFIG, write_backup
 
-CONFIG = """
-cluster = "new"
-node = "n1"
-data = "{data}"
-peer.listen = "127.0.0.1:7101"
-client.listen = "127.0.0.1:7001"
-members.n1 = {{ number = 1, peer = "127.0.0.1:7101", client = "127.0.0.1:7001" }}
-"""
 RESTORE = ("restore", "file", "--config", "n1.toml")
 READERS = pytest.mark.parametrize("command", [("backup", "verify", "file"), ("backup", "merge", "out", "file"), RESTORE], ids=" ".join)
 
@@ -36,27 +23,11 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         Path(f"{name}.toml").write_text(CONFIG.format(data=tmp_path / name))
 
 
-def write_backup(*, created_groups: tuple[str, ...], held: tuple[str, ...]) -> None:
-    logs = {"default": [version_mark(COMMANDS_VERSION, 0), *(create_group_envelope(group, Configuration()) for group in created_groups)]}
-    logs |= {group: [plain(packb([Change.ADD_USER, "shop", []]))] if group == ACCESS_GROUP else [] for group in held}
-    with open("file", "wb") as file:
-        writer = BackupWriter(file.write, BackupHeader("shop", "raft", "n1", "1.0", 0, is_of_disk=False))
-        for group, log in logs.items():
-            name = groups_of_services().get(group, "keyvalue")
-            machine = GroupMachine(make_machine(name))
-            for index, envelope in enumerate(log, 1):
-                machine.apply(Entry(index, 1, 0, Kind.COMMAND, envelope))
-            writer.begin(GroupHeader(group, name, len(log), 1))
-            writer.add(b"".join(machine.freeze()()))
-            writer.end()
-        writer.finish()
-
-
 @READERS
 def test_omitted_users_and_groups_are_reported(quorate: Command, command: tuple[str, ...]) -> None:
     write_backup(created_groups=(ACCESS_GROUP, "_topics", "_transactions"), held=("_topics",))
 
-    ran = quorate(*command, "--json")
+    ran = quorate(*command, "--json", *["--without-users"] * (command == RESTORE))
 
     assert ("omitted", [ACCESS_GROUP, "_transactions"]) == (json.loads(ran.out)["users"], json.loads(ran.out)["missing_groups"])
     assert "lacks the cluster's users and roles" in ran.err and "lacks the cluster's group _transactions" in ran.err
@@ -66,7 +37,7 @@ def test_omitted_users_and_groups_are_reported(quorate: Command, command: tuple[
 def test_included_users_are_counted(quorate: Command, command: tuple[str, ...]) -> None:
     write_backup(created_groups=(ACCESS_GROUP,), held=(ACCESS_GROUP,))
 
-    ran = quorate(*command)
+    ran = quorate(*command, *["--with-users"] * (command == RESTORE))
 
     assert "1 user and 0 roles" in ran.out and "lacks" not in ran.err
     assert (command == RESTORE) == ('access.mode is "open"' in ran.err)
@@ -76,7 +47,7 @@ def test_a_local_cluster_from_a_backup_warns_that_its_users_are_not_enforced(tmp
     monkeypatch.setattr("quorate.cluster.local.cluster.free_ports", lambda count, _: list(range(7001, 7001 + count)))
     write_backup(created_groups=(ACCESS_GROUP,), held=(ACCESS_GROUP,))
 
-    create_from(Path("file"), tmp_path / "new", lambda: LocalCluster.create(tmp_path / "new", nodes=1))
+    create_from(Path("file"), tmp_path / "new", lambda: LocalCluster.create(tmp_path / "new", nodes=1), users=True)
 
     assert 'access.mode is "open"' in capsys.readouterr().err
 
@@ -94,7 +65,7 @@ def test_a_restore_can_leave_users_out_and_then_differs_from_one_that_does_not(q
     write_backup(created_groups=(ACCESS_GROUP,), held=(ACCESS_GROUP,))
 
     assert not json.loads(quorate(*RESTORE, "--without-users", "--json").out)["users_restored"]
-    assert json.loads(quorate("restore", "file", "--config", "other.toml", "--json").out)["users_restored"]
+    assert json.loads(quorate("restore", "file", "--config", "other.toml", "--with-users", "--json").out)["users_restored"]
 
     with open("n1/restored.backup", "rb") as file:
         backup = BackupReader(file.read, "restored")

@@ -9,36 +9,20 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.backup.verification import verify
-from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import commands
-from quorate.cluster.replica.group_machine import GroupMachine
-from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHeader
+from quorate.cluster.storage.backups import BackupHeader
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.protocols.core import Effects, Entry, Kind
 from quorate.protocols.shared.sessions import plain
 from tests.support.cli.command import Command
+from tests.support.cluster.backup.backup_files import HEADER, survivor
 
-HEADER = BackupHeader("shop", "raft", "", "1.0", 0, is_of_disk=True, cluster_id="a")
 MERGE = ("backup", "merge", "out", "n1", "n2")
 
 
 @pytest.fixture(autouse=True)
 def in_an_empty_folder(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path_factory.mktemp("backups"))
-
-
-def survivor(node: str, header: BackupHeader = HEADER, machine: str = "keyvalue", value: str = "v", **groups: tuple[int, int]) -> None:
-    """Writes the file `node`, whose groups are at these terms and indices."""
-    with open(node, "wb") as file:
-        writer = BackupWriter(file.write, replace(header, node=node))
-        for group, (term, last) in groups.items():
-            state = GroupMachine(KeyValueMachine())
-            for index in range(1, last + 1):
-                state.apply(Entry(index, term, 0, Kind.COMMAND, plain(commands.encode(commands.put(group, value)))))
-            writer.begin(GroupHeader(group, machine, last, term))
-            writer.add(b"".join(state.freeze()()))
-            writer.end()
-        writer.finish()
 
 
 def digests(name: str) -> dict[str, str]:
@@ -63,7 +47,7 @@ def test_a_log_with_another_end_is_left_out_and_named(quorate: Command, passed_o
     survivor("n1", default=(2, 3))
     survivor("n2", value="other", default=passed_over)
 
-    ran = quorate(*MERGE, "--json")
+    ran = quorate(*MERGE, "--json", "--accept-loss")
 
     assert [("n1", ["n2"])] == [(group["from"], group["diverging"]) for group in json.loads(ran.out)["groups"]]
     assert "warning: group default: n2 " in ran.err

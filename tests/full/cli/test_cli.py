@@ -244,6 +244,27 @@ def test_endpoints_take_precedence_over_the_local_cluster(started: Terminal) -> 
     assert (0, True) == (status.code, "3 of 3 voters are up" in status.out)
 
 
+def test_up_applies_each_option_or_refuses_it(own: Terminal) -> None:
+    first = ["--set", "timing.lease_ms=150"]
+    changes = [["--set", "timing.lease_ms=160"], ["--faults"], ["--groups", "orders"], ["--tls"], ["--etcd"]]
+    succeeded(own.up("--nodes", "1", *first))
+    before = (own.directory / "cluster.json").read_text()
+    for words in changes:
+        ran = own("up", "--detach", *words)
+        assert (True, True) == (ran.code != 0, "down`" in ran.err), ran
+    succeeded(own("up", "--detach", *first))
+    assert before == (own.directory / "cluster.json").read_text()
+
+    succeeded(own("down"))
+    for _ in range(2):
+        succeeded(own("up", "--detach", *(word for words in changes for word in words)))
+    succeeded(own("--group", "orders", "put", "a", "1"))
+    succeeded(own("down"))
+    assert "n1 has its own value of services.etcd.listen" in own("up", "--detach", "--set", "services.etcd.listen=127.0.0.1:1").err
+    succeeded(own("up", "--detach", "--set", "access.mode=open"))
+    assert "running without the requested access.mode" in own("up", "--detach", "--tls").err
+
+
 def test_data_survives_down_and_up(own: Terminal) -> None:
     assert 0 == own.up("--nodes", "1", "--set", "timing.lease_ms=150").code
     own("put", "kept", "yes")

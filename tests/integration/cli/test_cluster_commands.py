@@ -23,6 +23,17 @@ def test_a_lease_is_granted_listed_renewed_and_revoked(typed: Command) -> None:
     assert "no leases\n" == typed("lease", "list").out
 
 
+def test_a_list_that_omits_leases_does_not_exit_with_0(typed: Command, monkeypatch) -> None:
+    monkeypatch.setattr("quorate.cli.keys.leases.LISTED_MAX", 1)
+    typed("lease", "grant", "30")
+    assert 0 == typed("lease", "list").code
+    typed("lease", "grant", "30")
+
+    ran = typed("lease", "list", "--json")
+
+    assert (4, 1) == (ran.code, len(json.loads(ran.out)))
+
+
 def test_an_expired_lease_exits_with_1(typed: Command) -> None:
     ran = typed("lease", "keep-alive", "77")
 

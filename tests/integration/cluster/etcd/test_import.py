@@ -162,11 +162,35 @@ def test_writes_to_etcd_during_the_import_are_left_out_and_reported(
     revision = etcd.put(MANY)
     before_call(monkeypatch, Source, "_call", lambda number: number == 3 and etcd.put({b"key/0500": b"later", b"later": b"1"}))
 
-    ran = run_import("--json")
+    ran = run_import("--json", "--accept-changes")
 
     assert MANY == contents(served)
     assert (revision, revision + 1) == (report(ran)["source_revision"], report(ran)["latest_source_revision"])
     assert f"changes after revision {revision} were not imported" in ran.err
+
+
+@pytest.mark.full(keep=1)
+@pytest.mark.parametrize(
+    ("change", "option", "code"),
+    [
+        pytest.param(lambda etcd, _: etcd.put({b"key/a": b"2"}), "--json", Exit.UNCERTAIN, id="update"),
+        pytest.param(lambda etcd, _: etcd.delete(b"key/a"), "--json", Exit.UNCERTAIN, id="delete"),
+        pytest.param(lambda etcd, _: etcd.put({b"other": b"2"}), "--json", Exit.OK, id="outside the prefix"),
+        pytest.param(lambda etcd, lease: etcd.revoke(lease), "--json", Exit.OK, id="end of a lease"),
+        pytest.param(lambda etcd, _: etcd.put({b"key/a": b"2"}), "--dry-run", Exit.OK, id="rehearsal"),
+    ],
+)
+def test_an_import_that_missed_a_write_fails(
+    etcd: Filler, run_import: Command, monkeypatch: pytest.MonkeyPatch, change: Callable[[Filler, int], object], option: str, code: Exit
+) -> None:
+    etcd.put({b"key/a": b"1"})
+    etcd.put({b"key/leased": b"1"}, lease=(lease := etcd.grant(600)))
+    before_call(monkeypatch, Source, "revision", lambda number: number == 2 and change(etcd, lease))
+
+    ran = run_import("--prefix", "key/", option)
+
+    assert (code, code != Exit.OK) == (ran.code, "run the command again with --existing mirror" in ran.err)
+    assert Exit.OK == run_import("--prefix", "key/", "--existing", "mirror").code
 
 
 def test_a_compaction_restarts_the_import_at_a_newer_revision(
