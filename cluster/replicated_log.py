@@ -54,7 +54,8 @@ A release that adds commands or groups, or changes the effect of a command, must
   of stored results.
 - Version 5 added long batches and durable sagas, and lets idle groups sleep.
 - Version 6 added restarts, repeated signals, handled failures and concurrency limits to durable sagas.
-- Version 7 changed how the coordinator and the topics tell a repeated request from a new one, and how signals reach durable sagas.
+- Version 7 changed how the coordinator and the topics tell a repeated request from a new one, and how signals reach durable sagas. It
+  also lets the etcd port hide the keys of the primitives.
 """
 
 COMMANDS_VERSION = max(FORMATS)

@@ -25,12 +25,12 @@ from quorate.cluster.client.writes import LOCKED_BACKOFF_MS
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call, Caller
 from quorate.cluster.etcd.messages import Message, pb
-from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
 from quorate.cluster.etcd.responses import respond_later
 from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.etcd.tasks import Work, ending, fail, stop_with
 from quorate.cluster.etcd.transport.resources import response_dropped
 from quorate.cluster.kv.decoder import with_leases
+from quorate.cluster.kv.named_leases import leases_in, random_lease_id
 from quorate.cluster.kv.permissions import redacted, required_permissions
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import commands

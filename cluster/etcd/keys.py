@@ -84,14 +84,16 @@ class Keys:
                 advice = "nothing was deleted; omit prev_kv, or delete smaller ranges"
                 raise RpcError(Code.INVALID_ARGUMENT, f"the previous pairs exceed {self._response_bytes_max} bytes; {advice}") from None
             with _keeping_changes(group.machine) as segments:
-                _, revision, count, *_ = await group.write_keys(commands.encode(commands.delete_range(start, end)), call.caller)
+                deletion = codes.DELETE_RANGE, start, end, 0, translation.hiding_flag(start, end)
+                _, revision, count, *_ = await group.write_keys(commands.encode(deletion), call.caller)
             pairs = await group.replica.scheduler.run(_deleted_pairs(segments, revision), call.peer) if count else []
         if len(pairs) != count:  # This node has skipped the deletion by installing a snapshot.
             raise RpcError(Code.DATA_LOSS, f"{count} keys were deleted, but their previous values are no longer available")
         respond_to_read(group.replica.scheduler, call, partial(self._recalled, revision, pairs))
 
     def _check_size(self, start: bytes, end: bytes) -> Steps[None]:
-        yield from read_in_slices(self._group.machine.store, (codes.SELECT, start, end, 0, 0, 0, 0, 0, 0, 0, 0), self._response_bytes_max)
+        selection = codes.SELECT, start, end, 0, 0, translation.hiding_flag(start, end), 0, 0, 0, 0, 0
+        yield from read_in_slices(self._group.machine.store, selection, self._response_bytes_max)
 
     def _recalled(self, revision: int, pairs: list[tuple[bytes, bytes]]) -> Steps[Draft]:
         response = pb.DeleteRangeResponse(header=self._group.header(revision), deleted=len(pairs))

@@ -10,12 +10,12 @@ from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.group import Group, require
 from quorate.cluster.etcd.messages import Message, pb
-from quorate.cluster.etcd.named_leases import random_lease_id
 from quorate.cluster.etcd.responses import ITEM_BYTES, Draft, each_in_steps, respond_to_read
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import room, stop_with
 from quorate.cluster.kv.forwarding import HOLD_MS_MAX, Forwarder, Result
 from quorate.cluster.kv.leases import Lease
+from quorate.cluster.kv.named_leases import random_lease_id
 from quorate.cluster.kv.permissions import check_lease_count, permissions_to_use_lease
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import LEASE_TTL_MS_MAX

@@ -33,6 +33,14 @@ def bounds(key: bytes, range_end: bytes) -> Bounds:
     return key[: KEY_BYTES_MAX + 1], end[: KEY_BYTES_MAX + 1]
 
 
+def hiding_flag(start: bytes, end: bytes) -> int:
+    """Returns HIDES_OWN for a range that includes the keys of Quorate's primitives without asking for them by their prefix.
+
+    An etcd client takes the whole store for its own, and would otherwise delete, copy or fail to parse them.
+    """
+    return codes.HIDES_OWN if start < codes.OWN_START and (not end or end > codes.OWN_START) else 0
+
+
 def select(request: Message) -> Operation:
     """Translates a RangeRequest."""
     start, end = bounds(_key(request), request.range_end)
@@ -40,7 +48,7 @@ def select(request: Message) -> Operation:
     if not (0 <= order <= DESCEND and 0 <= target <= SORT_TARGET_MAX):
         raise RpcError(*status.INVALID_SORT)
     flags = codes.AFTER_COMPACTED | (codes.KEYS_ONLY if request.keys_only else 0) | (codes.COUNT_ONLY if request.count_only else 0)
-    flags |= codes.DESCENDING if order == DESCEND else 0
+    flags |= (codes.DESCENDING if order == DESCEND else 0) | hiding_flag(start, end)
     modified = _filter(request.min_mod_revision, request.max_mod_revision)
     created = _filter(request.min_create_revision, request.max_create_revision)
     return codes.SELECT, start, end, max(0, request.limit), max(0, request.revision), flags, target, *modified, *created
@@ -66,7 +74,8 @@ def delete(request: Message) -> Operation:
     """Translates a DeleteRangeRequest."""
     key, flags = _key(request), codes.PREVIOUS if request.prev_kv else 0
     if request.range_end or len(key) > KEY_BYTES_MAX:
-        return codes.DELETE_RANGE, *bounds(key, request.range_end), 0, flags
+        start, end = bounds(key, request.range_end)
+        return codes.DELETE_RANGE, start, end, 0, flags | hiding_flag(start, end)
     return (codes.DELETE, key, flags) if flags else (codes.DELETE, key)
 
 

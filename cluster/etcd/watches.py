@@ -22,10 +22,11 @@ from quorate.cluster.etcd.keys import set_pair
 from quorate.cluster.etcd.messages import ONEOF, Message, pb
 from quorate.cluster.etcd.status import from_error
 from quorate.cluster.etcd.tasks import room, stop_with
-from quorate.cluster.etcd.translation import Bounds, bounds
+from quorate.cluster.etcd.translation import Bounds, bounds, hiding_flag
 from quorate.cluster.kv.history import Event, event_size
 from quorate.cluster.kv.watch_rpc import SMALL_BATCH_BYTES, new_hub
 from quorate.cluster.kv.watches import BYTES_PER_SCANNED_CHANGE, VISITS_MAX, Batch, Sink, Watcher, WatchHub
+from quorate.cluster.kv_api.codes import OWN_START
 from quorate.cluster.kv_api.limits import WATCH_EVENTS_MAX, WATCH_SCAN_MAX
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.cluster.wire.permissions import Permission, Verb
@@ -111,14 +112,18 @@ class _Change(Sink):
 class _Watch(Watcher):
     """A watcher with the options of etcd's request."""
 
-    __slots__ = ("allows_fragments", "dropped_types", "wants_progress", "was_idle")
+    __slots__ = ("allows_fragments", "dropped_types", "hides_own", "wants_progress", "was_idle")
 
     def __init__(self, id: int, keys: Bounds, request: Message, user: bytes) -> None:
         super().__init__(id, *keys, previous=request.prev_kv, user=user)
         self.wants_progress: bool = request.progress_notify
         self.allows_fragments: bool = request.fragment
         self.dropped_types = tuple({0, DELETE}.intersection(request.filters))
+        self.hides_own = bool(hiding_flag(*keys))
         self.was_idle = True
+
+    def drops(self, key: bytes, record: bytes | None) -> bool:
+        return (record is None) in self.dropped_types or (self.hides_own and key.startswith(OWN_START))
 
 
 class _JoinedResponse(NamedTuple):
@@ -257,7 +262,7 @@ class _Stream(Sink):
             return False
         if self.exclusive or batch.events[-1][0] > batch.revision:
             return self._continue_revision(watcher, batch)
-        if (options := (watcher.with_previous, watcher.dropped_types)) not in batch.encodings:
+        if (options := (watcher.with_previous, watcher.dropped_types, watcher.hides_own)) not in batch.encodings:
             batch.encodings[options] = self._converted(watcher, batch.events)
         self.cost += MESSAGE_COST + batch.size // BYTES_PER_SCANNED_CHANGE
         if (response := batch.encodings[options]).events:
@@ -274,7 +279,7 @@ class _Stream(Sink):
     def _continue_revision(self, watch: _Watch, batch: Batch) -> bool:
         """Delivers a batch that begins, continues or completes a revision that does not fit into one batch."""
         self.exclusive, joiners = watch, self.service.joiners
-        events = self._held + [event for event in batch.events if (event[2] is None) not in watch.dropped_types]
+        events = self._held + [event for event in batch.events if not watch.drops(event[1], event[2])]
         self.cost += WATCH_SCAN_MAX  # Ending the step also lets requests be handled between two such revisions.
         while (count := _part_length(events)) < len(events):
             if watch.allows_fragments:
@@ -314,7 +319,7 @@ class _Stream(Sink):
     def _converted(self, watch: _Watch, events: Iterable[Event]) -> Message:
         response = pb.WatchResponse()
         for revision, key, record, previous in events:
-            if (record is None) in watch.dropped_types:
+            if watch.drops(key, record):
                 continue
             event = response.events.add()
             if record is None:

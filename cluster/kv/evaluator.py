@@ -198,6 +198,8 @@ class Evaluator:
             draft.changes[start] = None
             return self._counted(range_result(1, False, [pack_pair(start, old)]) if delete.flags & codes.PREVIOUS else _DELETED[1])
         keys, changed_count = yield from draft.keys(start, end)
+        if hides_own := bool(delete.flags & codes.HIDES_OWN) and self._store.version >= limits.HIDING_VERSION:
+            keys.cut(codes.OWN_START, codes.OWN_END)
         total = count = len(keys)
         if self._store.version < limits.BULK_VERSION:
             count = min(count, limits.DELETED_KEYS_MAX - self._deleted_count + 1)
@@ -215,7 +217,11 @@ class Evaluator:
             previous.append(pair := pack_pair(key, draft.record(key)))
             self._check_result_size(size := size + len(pair))
             yield 2 + len(pair) // BYTES_PER_EFFORT
-        if count:
+        if count and hides_own:
+            for bounds in (start, min(end or codes.OWN_START, codes.OWN_START)), (max(start, codes.OWN_END), end):
+                if part := keys.slice(*bounds):
+                    yield from draft.delete(part, bounds)
+        elif count:
             yield from draft.delete(keys, (start, end))
         return self._counted(range_result(count, count < total, previous))
 

@@ -16,6 +16,7 @@ from quorate.cluster.kv.history import HistoryLimits
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.locks import Branch
+from quorate.cluster.kv.named_leases import leases_in, random_lease_id
 from quorate.cluster.kv.store import pack
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.decoding import error_of
@@ -52,8 +53,8 @@ def required_permissions(replica: "Replica", encoded: bytes) -> Iterable[Permiss
 
 
 def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
-    """Rewrites a lease grant so that it records the lease's owner. Returns None for any other command. It always returns None if
-    the log's command version predates lease owners.
+    """Rewrites a lease grant so that it records the lease's owner, and replaces each lease that does not exist by one that never will
+    (named_leases.py). Returns None if the command needs no change.
     """
     if not isinstance(machine := replica.machine, KeyValueMachine):
         return None
@@ -61,6 +62,8 @@ def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
         case op.GrantLease(codes.LEASE_GRANT, ttl_ms, id) if (machine.version or 0) >= codes.VERSIONS[codes.LEASE_GRANT_TO]:
             check_lease_count(machine, owner)
             return commands.encode(commands.lease_grant_to(owner, ttl_ms, id=id))
+    if missing := [id for id in leases_in(encoded) if machine.leases.get(id) is None]:
+        return commands.encode(decoder.with_leases(unpackb(encoded), lambda id: random_lease_id() if id in missing else id))
     return None
 
 
@@ -95,6 +98,8 @@ def redacted(group: str, result: bytes, caller: Reader) -> bytes:
     Such an error can occur when deleting a range or revoking a lease. The state machine itself cannot omit the name, because its results
     must be identical on all replicas. Before command version 4 an error has no fields, so only a reader of all keys sees its text.
     """
+    if len(result) > 1 and result[1] == codes.LEASE_NOT_FOUND:  # The ID in the error may be the one that `claim` has substituted.
+        return codes.refusal(codes.LEASE_NOT_FOUND, "the lease has expired, was revoked, or was never granted")
     if len(result) < 2 or result[1] != codes.LOCKED:
         return result
     _, _, began, *coded = unpackb(result)
@@ -163,12 +168,13 @@ def _write_permissions(group: str, bounds: tuple[bytes, bytes], flags: int) -> I
 def _lease_key_permissions(lease: Lease | None, verb: Verb, group: str) -> Iterable[Permission]:
     """Returns the permissions that a user other than the lease's owner needs on the lease's keys.
 
-    If another user's lease has no keys yet, any key could be attached to it, so permission on all keys is required.
+    The owner can attach any key before a revocation is applied, so that requires permission on all keys. So does reading a lease that has
+    no keys yet.
     """
     if lease is None or not (lease.keys or lease.owner):
         return (Permission(verb, group, None),)
     need = LeaseKeyPermission(verb, group, owner=lease.owner)
-    need.keys = lease.keys
+    need.keys = () if lease.owner and verb is WRITE else lease.keys
     return (need,)
 
 
@@ -177,8 +183,8 @@ def _lease(replica: "Replica", id: int) -> Lease | None:
 
     If the lease no longer exists, the state machine either rejects the request or, for a retry, returns the result of the first attempt. A
     lease that does not exist yet could be granted before the request is applied. The permissions for such a lease cannot be checked in
-    advance, so this function rejects the request. An etcd client can choose any ID, so a new leader cannot tell from the ID whether a grant
-    is among the entries that it has yet to apply.
+    advance, so this function rejects the request, or `claim` rewrites it. An etcd client can choose any ID, so a new leader
+    cannot tell from the ID whether a grant is among the entries that it has yet to apply.
     """
     if not isinstance(replica.machine, KeyValueMachine):
         return None

@@ -105,6 +105,8 @@ class Reader:
             return Selected(int(record is not None), False, pairs)
         keys, changed_count = yield from state.keys(start, end)
         self.count_scan(changed_count)
+        if flags & codes.HIDES_OWN and self._view.store.version >= limits.HIDING_VERSION:
+            keys.cut(codes.OWN_START, codes.OWN_END)
         if flags & COUNT_ONLY or not keys:
             return Selected(len(keys), False, [])
         limit = min(selection.limit or len(keys), len(keys))

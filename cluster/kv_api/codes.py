@@ -95,6 +95,11 @@ AFTER_COMPACTED: Final = 16
 """SELECT flag: also refuse the oldest readable revision. A compaction at revision R through etcd's API is a compaction at R - 1 here,
 because a watch from R must still work.
 """
+HIDES_OWN: Final = 32
+"""SELECT and DELETE_RANGE flag, from HIDING_VERSION: omit the keys from OWN_START to OWN_END. The etcd port sets it."""
+OWN_START: Final = b"_quorate/"
+OWN_END: Final = b"_quorate0"
+"""The range in which Quorate's locks, queues and other primitives keep their state."""
 
 
 def version_of(command: bytes) -> int | None:

@@ -29,7 +29,8 @@ OLDER_VALUE_BYTES_MAX = 1_048_576
 
 QUEUE_ENDS_VERSION: Final = 2
 LARGE_VALUES_VERSION: Final = 3
-NEWEST_VERSION = BULK_VERSION = CODED_ERRORS_VERSION = COMPACT_ONCE_VERSION = 4
+BULK_VERSION = CODED_ERRORS_VERSION = COMPACT_ONCE_VERSION = 4
+NEWEST_VERSION = HIDING_VERSION = 5
 
 TXN_OPERATIONS_MAX = 512
 """The maximum total number of comparisons and operations in a transaction, including both the `then` and the `otherwise` operations. It is

@@ -11,6 +11,7 @@ from msgpack import packb
 
 from quorate import BadRequest, Client, Credentials, Forbidden, LeaseNotFound, Overloaded, Unavailable, Uncertain
 from quorate.cluster.kv_api import codes, commands, decoding
+from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.secrets import new_token, password_digest
 from quorate.cluster.wire.rpc import ServerConnection
@@ -154,7 +155,8 @@ async def test_a_lease_keeps_its_owner_after_a_snapshot_and_a_restart(tmp_path):
         await shop.delete("app/b")
 
         assert 60_000 == await shop.keep_alive(id)
-        assert 1 == (await other.revoke_lease(id)).deleted
+        assert (b"app/a",) == tuple((await other.lease_info(id, keys=True)).keys)
+        assert 1 == (await shop.revoke_lease(id)).deleted
 
 
 async def test_a_malformed_branch_of_a_transaction_does_not_hide_the_lease_in_the_other(tmp_path):
@@ -196,6 +198,36 @@ async def test_a_session_or_lease_that_is_being_created_cannot_be_accessed_by_gu
             *(sessions.plain(commands.encode(each)) for each in (commands.lease_grant(60_000), commands.lease_revoke(next_id)))
         )
         assert (next_id, LeaseNotFound) == (decoding.decode_lease_grant(granted[1:]).id, type(revoked))
+
+
+CHOSEN = CHOSEN_LEASE_ID_MIN + 1
+USES = {
+    "put": commands.put("app/k", "", lease=CHOSEN),
+    "transaction": commands.transaction([], [commands.put("app/k", "", lease=CHOSEN)], []),
+    "revocation": commands.lease_revoke(CHOSEN),
+}
+
+
+@pytest.mark.parametrize("use", USES.values(), ids=USES)
+async def test_a_lease_with_a_chosen_id_cannot_be_used_while_its_grant_is_in_flight(tmp_path, use):
+    async with secured(tmp_path) as n1:
+        call = await n1.line(await n1.add("shop", APP))
+        envelopes = [sessions.plain(commands.encode(each)) for each in (commands.lease_grant(60_000, id=CHOSEN), use)]
+        granted, used = await asyncio.gather(*(call("propose", "default", each) for each in envelopes))
+
+        assert CHOSEN == decoding.decode_lease_grant(granted[1:]).id
+        assert "the lease has expired, was revoked, or was never granted" == decoding.error_of(used[1:]).message
+
+
+async def test_revoking_the_lease_of_another_user_needs_all_keys_that_it_could_get(tmp_path):
+    async with secured(tmp_path) as n1:
+        owner, neighbour, janitor = await n1.user("shop", APP), await n1.user("other", APP), await n1.user("janitor", may("write"))
+        lease = await owner.lease(ttl=60)
+        await owner.put("app/k", "", lease=lease)
+
+        with pytest.raises(Forbidden):
+            await neighbour.revoke_lease(lease.id)
+        assert 1 == (await janitor.revoke_lease(lease.id)).deleted
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,8 @@ to check, but another user could be granted its ID before the operation is appli
 import secrets
 
 from quorate.cluster.kv.decoder import decode_request
-from quorate.cluster.kv.operations import EndLease, Put, parts_of
+from quorate.cluster.kv.locks import Branch
+from quorate.cluster.kv.operations import EndLease, Prepare, Put, parts_of
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MAX, CHOSEN_LEASE_ID_MIN
 
 
@@ -18,4 +19,7 @@ def random_lease_id() -> int:
 
 def leases_in(command: bytes) -> list[int]:
     """Returns the IDs of the leases that a command uses, in any branch."""
-    return [part.lease for part in parts_of(decode_request(command)) if isinstance(part, (Put, EndLease)) and part.lease]
+    request = decode_request(command)
+    if isinstance(request, Prepare) and isinstance(request.branch, Branch):
+        return [lease for _, _, lease in request.branch.writes if lease]
+    return [part.lease for part in parts_of(request) if isinstance(part, (Put, EndLease)) and part.lease]
