@@ -47,7 +47,7 @@ If the cluster has several groups, a change is applied to each of them, with the
 """
 member_app = typer.Typer(no_args_is_help=True, help=MEMBER_HELP, rich_markup_mode="markdown")
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The name of the node, as set in its configuration.")]
-ForceOption = Annotated[bool, typer.Option("--force", help="Skip the check that the change does not stop writes.")]
+ForceOption = Annotated[bool, typer.Option("--force", help="Skip the checks that the change is safe.")]
 
 
 def _force_by_group(force: bool) -> Iterator[bool]:
@@ -145,6 +145,9 @@ def add(
     First start the node with `join = true` in its configuration and a name that no member uses. This command queries the node for its peer
     address and storage id. The node then replicates all data and becomes a voter once it has caught up. `quorate member list` shows its
     progress. For a local cluster, `quorate start --new` performs all of these steps.
+
+    Before a cluster reaches twice its initial size, its initial members need `join = true` too. Otherwise they would create a second
+    cluster if they lost their disks.
 
     Examples:
 

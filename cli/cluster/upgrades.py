@@ -10,6 +10,7 @@ from quorate.cli.exits import HintedError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
+from quorate.cluster.founding import founding_problem
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import ChangeRefused, Unavailable
 
@@ -155,6 +156,10 @@ def finish(invocation: Invocation) -> None:
             raise ChangeRefused(advise(members).text)
         if older := [name for name, identity in members.items() if _state(identity) == OLDER]:
             raise ChangeRefused(f"an older release is still running on {', '.join(older)}; upgrade every member to this release first")
+        # Earlier releases let a cluster outgrow its founders.
+        for name in (name for name, identity in members.items() if _state(identity) == NEWER):
+            if problem := founding_problem(name, (await client.status(name)).founder_count, len(members)):
+                raise ChangeRefused(f"cannot finish the upgrade: {problem}")
         await client.group(DEFAULT_GROUP).call("finish_upgrade")
 
     try:

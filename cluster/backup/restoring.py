@@ -3,7 +3,7 @@
 These rules keep the new cluster from being mistaken for the old one:
 
 - The new cluster's disks get new storage ids, which gives the cluster a new cluster id. Nodes with different cluster ids reject each other,
-  even if the cluster names match.
+  even if the cluster names match. The new id names the old one, so that running clients can follow (client/affiliation.py).
 - The new cluster's log indexes start above those of every earlier cluster. The same therefore holds for its revisions, lease ids and
   fencing tokens. The members agree on the starting index when they first start (node/restored.py). Watches of earlier revisions fail with
   `Compacted`, and client sessions are dropped.
@@ -20,6 +20,7 @@ from zlib import crc32
 
 from quorate.cluster.backup.contents import BackupContents
 from quorate.cluster.config.settings import UNSAFE, ConfigError, NodeConfig
+from quorate.cluster.founding import ORIGIN_SEPARATOR, origin_of
 from quorate.cluster.node.restored import renumbered_state
 from quorate.cluster.node.services import make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -102,6 +103,8 @@ def _prepare(
                 origin = _copy_groups(backup, config, restored, contents, with_users=with_users)
                 file.sync()
             check(contents)
+            if backup.header.cluster_id:
+                origin += ORIGIN_SEPARATOR + origin_of(backup.header.cluster_id)
             directory.record_restored(partial, origin, **identity._asdict())
         finally:
             if directory.files.exists(partial):

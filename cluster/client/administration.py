@@ -133,14 +133,12 @@ class Administration:
             ) from None
 
     async def check(self, change: VoterChange, deadline_ms: int) -> None:
-        """Raises `ChangeRefused` if the change would stop writes."""
+        """Raises `ChangeRefused` if the change would stop writes, or risk a second cluster."""
         if await self._objection_to(change, deadline_ms):
             await sleep(self._requests.timing, self._check_wait_ms(deadline_ms))
             if objection := await self._objection_to(change, deadline_ms):
                 action = {AddLearner: "adding", PromoteLearner: "promoting", RemoveMember: "removing"}[type(change)]
-                raise ChangeRefused(
-                    f"{action} {subject_of(change)} would stop writes: {objection} (to proceed anyway, use --force or force=True)"
-                )
+                raise ChangeRefused(f"{action} {subject_of(change)} {objection} (to proceed anyway, use --force or force=True)")
 
     async def _objection_to(self, change: VoterChange, deadline_ms: int) -> str:
         group = await self._group(deadline_ms)
@@ -174,7 +172,7 @@ class Administration:
         if not member.number:
             member = replace(member, number=_free_number(group))
         member = await self._with_storage(member, deadline_ms)
-        if member.promote and not force:
+        if not force:
             await self.check(AddLearner(member), deadline_ms)
         await self.reconfigure(AddLearner(member), deadline_ms)
         return member
@@ -281,7 +279,7 @@ class Administration:
                 if member in self._relays.problems:
                     self._relays.explore()
             if endpoint is not None:
-                if endpoint.connection is not None and not (member and self._relays.is_worth_waiting(member, endpoint)):
+                if endpoint.connection and endpoint.has_answered and not (member and self._relays.is_worth_waiting(member, endpoint)):
                     return endpoint.connection
                 self._network.open(endpoint)
             if self._requests.timing.now_ms() >= deadline_ms:

@@ -1,4 +1,4 @@
-"""Finds the reason why a membership change would stop writes, from the statuses of the members and of the new node.
+"""Finds the reason why a membership change would stop writes or risk a second cluster, from the statuses of the members and the new node.
 
 The leader refuses a change that leaves too few responding voters (node/rpc/client.py), but it knows neither a new node's capacity nor the
 links between its followers. Invariant: only what a node reports counts against a change, and a faulty member can always be removed.
@@ -8,6 +8,7 @@ from collections.abc import Mapping
 
 from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.client.tolerance import LOG_SHIPPING, Voters, broken_links, is_stalled, tolerance
+from quorate.cluster.founding import founding_problem
 from quorate.protocols.core import AddLearner, PromoteLearner, RemoveMember
 
 VoterChange = AddLearner | PromoteLearner | RemoveMember
@@ -20,7 +21,18 @@ def subject_of(change: VoterChange) -> str:
 
 
 def objection_to(change: VoterChange, group: GroupStatus, statuses: Mapping[str, NodeStatus]) -> str:
-    """Returns the reason and the remedy, or an empty string. `group` is the leader's report, and `statuses` omits the silent nodes."""
+    """Returns the harm and the remedy, or an empty string. `group` is the leader's report, and `statuses` omits the silent nodes."""
+    if isinstance(change, AddLearner):
+        for name, status in sorted(statuses.items()):
+            if problem := founding_problem(name, status.founder_count, len(group.members) + 1):
+                return f"is unsafe: {problem}"
+        if not change.member.promote:
+            return ""
+    problem = _write_problem(change, group, statuses)
+    return problem and f"would stop writes: {problem}"
+
+
+def _write_problem(change: VoterChange, group: GroupStatus, statuses: Mapping[str, NodeStatus]) -> str:
     name, before = subject_of(change), {member.name for member in group.members if member.voter}
     after = before - {name} if isinstance(change, RemoveMember) else before | {name}
     faults = {member.name: SILENT for member in group.members if member.active is False}

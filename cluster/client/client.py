@@ -13,6 +13,7 @@ from random import Random, SystemRandom
 from types import TracebackType
 
 from quorate.clock import LoopTiming, Timing, in_whole_ms, to_ms
+from quorate.cluster.client.affiliation import Affiliation
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Network, parse
 from quorate.cluster.client.operations.base import SharedState
@@ -69,6 +70,9 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
     Creating a client does not need an event loop. The client connects on first use, or when it is awaited or entered, and is then bound to
     that event loop and process. After `close`, and in a forked child, it rejects requests until it is awaited or entered again. If its
     event loop is closed first, the client reconnects automatically.
+
+    Until `close`, the client stays with the cluster that it first found at `endpoints`. It ignores other clusters, even at the same
+    addresses, unless they were restored from a backup of that cluster.
 
     The client finds the leader and retries each request across failovers until the timeout expires. Keys and values are `bytes`, and a
     `str` is encoded as UTF-8. In addition to the errors that each method lists, any request can raise these errors:
@@ -217,6 +221,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
     def _reopen_if_closed(self) -> None:
         if self._network.is_closed:
             network = self._new_network()
+            network.affiliation = self._network.affiliation
             shared = replace(self._shared, network=network, relays=Relays(network))
             shared.network.is_shared = len(self._groups) > 1
             for client in self._groups.values():
@@ -229,6 +234,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
     def _reset(self, disconnect: Callable[[asyncio.AbstractEventLoop | None], None]) -> None:
         """Prepares the client for the next test. If it may hold anything, `disconnect` has to call `_start_over` on the given loop."""
         network = self._network
+        network.affiliation = Affiliation()
         if network.loop is not None and network.is_closed:  # The loop might be that of a parent process.
             self._reopen_if_closed()
         elif network.loop is not None or (network.is_closed and type(self) is Client):
@@ -238,6 +244,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
         """Fails all operations with `reason`, and drops the connections and background tasks. The client connects again on its next use."""
         self._network.closed_because = reason
         self.abort()
+        self._network.affiliation = Affiliation()
         for task in list(self._network.tasks.running):
             with suppress(RuntimeError):  # The loop is closed.
                 task.cancel()
@@ -255,8 +262,12 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
             # If the caller holds a lock of this client, the end of the sessions cancels the caller.
             await run_to_completion(self._end_sessions())
         except asyncio.CancelledError:
-            await self._disconnect()
+            await self._leave_cluster()
             raise
+        await self._leave_cluster()
+
+    async def _leave_cluster(self) -> None:
+        self._network.affiliation = Affiliation()
         await self._disconnect()
 
     async def _disconnect(self) -> None:

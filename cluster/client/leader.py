@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from quorate.clock import sleep
+from quorate.cluster.client.attempts import DeadlinePassed
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Endpoint, Network
 from quorate.cluster.client.relays import Relays
@@ -59,8 +60,6 @@ class Leader:
         """
         self._leading_term = 0
         """The term in which the current leader was found, or a lower bound for that term."""
-        self.cluster = ""
-        """The cluster name, as reported by the first node that responded. Nodes of other clusters are rejected."""
         self._cluster_id = ""
         """The ID of the cluster that `term` and `_leading_term` belong to."""
         self._network = network
@@ -79,7 +78,8 @@ class Leader:
         self._not_hosted_reasons: dict[str, str] = {}
         """Maps each queried node to the reason why it does not host the group. The reason is empty for a node that hosts the group."""
         relays.senders.append(self)
-        network.on_open.append(self._on_open)
+        network.request_status = self._request_status
+        network.on_open.append(self._request_status)
         network.on_lost.append(self._on_lost)
         network.on_silent.append(self._on_silent)
         network.on_sweep.append(lambda now_ms: self._leader_waiters.sweep(now_ms, self.no_leader_error))
@@ -175,7 +175,7 @@ class Leader:
         source = next((each.name for each in self._network.endpoints if each.connection is connection), "")
         self._report = _Report(source, error.leader, 0) if isinstance(error, NotLeader) and error.leader else None
         hint = self._network.find(error.leader, error.address) if isinstance(error, NotLeader) else None
-        if hint is not None and hint.connection is not None and hint.connection is not connection and self._redirect_count < REDIRECTS_MAX:
+        if hint and hint.is_responsive and hint.connection and hint.connection is not connection and self._redirect_count < REDIRECTS_MAX:
             self._redirect_count += 1
             self._set_leader(hint.connection)
             # Fetch the new leader's term. Until that term is known, a status response from the old leader could make the client switch
@@ -236,9 +236,6 @@ class Leader:
         if self.connection is None and (self._leader_waiters or self._node_waiters):
             self.search()
 
-    def _on_open(self, endpoint: Endpoint) -> None:
-        self._request_status(endpoint)
-
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
         # A leader whose connection has closed has probably failed. A silent one may only be out of this client's reach.
         has_failed = connection is self.connection and not connection.is_silent
@@ -275,25 +272,23 @@ class Leader:
             status = decode_status(response.result())
         except QuorateError as error:
             endpoint.problem = f"{type(error).__name__}: {error.message}"
+            endpoint.has_answered |= not isinstance(error, DeadlinePassed)
             return
         self.learn(endpoint, connection, status)
 
     def learn(self, endpoint: Endpoint, connection: Connection, status: NodeStatus) -> None:
         """Updates the client's view of the cluster from a node's status."""
-        self.cluster = self.cluster or status.cluster
-        if status.cluster != self.cluster:
-            self._network.reject(endpoint, f"belongs to cluster {status.cluster}, not {self.cluster}")
-            return
+        endpoint.has_answered = True
         connection.protocol = status.protocol
         connection.accepts_batches = status.protocol >= BATCH_PROTOCOL_VERSION
         if status.protocol >= LONG_PROTOCOL_VERSION and status.upgrade_finished:  # Until then, the node would split a long batch.
             connection.batch_count_max = LONG_COUNT_MAX
         group = status.groups.get(self._group)
-        if not self._network.admits(endpoint, status.cluster_id, knows_leader=bool(group and group.leader)):
+        if not self._network.admits(endpoint, status, knows_leader=bool(group and group.leader)):
             return
-        if self._cluster_id not in ("", self._network.cluster_id):
+        if self._cluster_id not in ("", status.cluster_id):
             self.term = self._leading_term = 0
-        self._cluster_id = self._network.cluster_id
+        self._cluster_id = status.cluster_id
         self._network.identify(endpoint, status.node)
         if endpoint.is_responsive:
             self._node_waiters.resolve(None)

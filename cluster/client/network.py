@@ -12,9 +12,11 @@ from random import Random
 
 from quorate import isolation
 from quorate.clock import Cancellable, Timing, sleep
+from quorate.cluster.client.affiliation import OTHER_CLUSTER, Affiliation
 from quorate.cluster.client.attempts import ConnectionLost
 from quorate.cluster.client.connection import Connection, ExtraConnection
 from quorate.cluster.client.scheduling import backoff_ms
+from quorate.cluster.client.status import NodeIdentity, NodeStatus, decode
 from quorate.cluster.security.tls.connecting import CLOSED_AFTER_HANDSHAKE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.security.tls.names import is_encrypted
@@ -49,7 +51,6 @@ LOGIN_MS_MAX = 5000
 """The time added to the connection timeout for the TLS handshake and the login. A busy node queues handshakes and logins, and timing out
 early would only add to its load.
 """
-OTHER_CLUSTER = "belongs to another cluster with the same name: its ID is {}, expected {}"
 CANNOT_RELAY = "runs an earlier release, which cannot relay"
 AVOID_MS = 1000
 """How long the client avoids a node that appears to be partitioned. This applies only to reads that any node can serve."""
@@ -74,9 +75,11 @@ class Endpoint:
     """The node's name. Until the node itself responds, this is the name that other nodes report for it."""
     connection: Connection | None = None
     is_responsive: bool = False
-    """True once the node has identified itself on this connection. An open connection is not enough, because the other end could be a
-    paused process or a different program.
+    """True once the node has shown on this connection that it belongs to the client's cluster. An open connection is not enough, because
+    the other end could be a paused process, a different program or a node of another cluster.
     """
+    has_answered: bool = False
+    """True once the node has answered a status request on this connection, even if it belongs to no cluster or has refused the request."""
     connecting: bool = False
     is_handshaking: bool = False
     """True while a connection attempt waits for the TCP or TLS handshake, and therefore has no sign that a node is at the other end."""
@@ -131,10 +134,7 @@ class Network:
         """True if the client may contact nodes other than the given endpoints."""
         self.is_known_down: Callable[[], bool] = lambda: False
         """Returns True if the transport knows that no retry can succeed. TCP never knows that."""
-        self.cluster_id = ""
-        """The cluster ID that the responsive nodes report."""
-        self._has_known_leader = False
-        """True if a node of the cluster with `cluster_id` has reported a leader."""
+        self.affiliation = Affiliation()
         self.is_shared = False
         """True if several groups share these connections. In that case, a node that is not a member of one group may still be needed for
         another group.
@@ -153,6 +153,8 @@ class Network:
         requests that it tracks is still waiting. They stop once none does, so `begin_sweeping` must be called for each new waiter.
         """
         self._may_have_waiters = False
+        self.request_status: Callable[[Endpoint], None] = lambda endpoint: None
+        """Queries a connected node again, which may have joined the cluster since its last answer."""
 
         self.tunnel_to: Callable[[str], Callable[[Connection], Awaitable[None]] | None] = lambda name: None
         """In a node's own client, returns a function that connects to the named member without using its client address."""
@@ -295,30 +297,34 @@ class Network:
             if endpoint.connection is not None:
                 endpoint.connection.close("no longer a member")
 
-    def admits(self, endpoint: Endpoint, cluster_id: str, *, knows_leader: bool) -> bool:
-        """Returns True if the client is allowed to use the node at `endpoint`.
-
-        A cluster that was restored from a backup can have the same name as the original, and the client uses only one of the two clusters.
-        The client switches clusters when no node of its current cluster responds. It also switches if it has never found a leader in its
-        current cluster and finds one in the other cluster. In that case, the client probably chose its current cluster because a leftover
-        node of an abandoned cluster responded first.
-        """
-        if cluster_id and self.cluster_id not in ("", cluster_id):
+    def admits(self, endpoint: Endpoint, status: NodeStatus, *, knows_leader: bool) -> bool:
+        """Returns True if requests may be sent to the node that has reported this status. Disconnects from a node of another cluster."""
+        affiliation, id = self.affiliation, status.cluster_id
+        if (status.cluster, id) != (affiliation.name, affiliation.id):
             others = [each for each in self.endpoints if each.is_responsive and each is not endpoint]
-            if others and (self._has_known_leader or not knows_leader):
-                self.reject(endpoint, OTHER_CLUSTER.format(cluster_id, self.cluster_id))
+            is_given = any(each.given and (each.host, each.port) == (endpoint.host, endpoint.port) for each in self.endpoints)
+            facts = {"is_given": is_given, "knows_leader": knows_leader, "has_alternative": bool(others)}
+            if objection := affiliation.objection_to(status.cluster, id, **facts):
+                self.reject(endpoint, objection)
                 return False
-            for other in others:
-                self.reject(other, OTHER_CLUSTER.format(self.cluster_id, cluster_id))
-            self._has_known_leader = False
-        self.cluster_id = cluster_id or self.cluster_id
-        self._has_known_leader |= knows_leader
+            if affiliation.id and not id:
+                # The connection stays open for `quorate member add`. The node might still create a cluster of its own.
+                endpoint.name, endpoint.is_responsive = status.node, False
+                endpoint.problem = f"is not a member yet: {status.ready_detail}"
+                return False
+            for other in others if id else ():
+                if affiliation.id:
+                    self.reject(other, OTHER_CLUSTER.format(affiliation.id, id))
+                else:
+                    other.is_responsive, other.problem = False, "is not a member yet"
+        affiliation.record(status.cluster, id, knows_leader=knows_leader)
         return True
 
     def reject(self, endpoint: Endpoint, problem: str) -> None:
         """Closes the connection to a node of another cluster, and backs off before reconnecting."""
         if endpoint.connection is not None:
             endpoint.connection.close(problem)
+        endpoint.is_responsive = endpoint.has_answered = False  # The connection reports its end only later.
         self._on_unreachable(endpoint, problem)
 
     def describe(self, advice: str = "start the others or check the endpoints") -> str:
@@ -418,6 +424,10 @@ class Network:
             await self._relay(connection, endpoint.relayed_to, login or ("", ""))
         if login is not None:
             await connection.call("login", login, self.timing.now_ms() + LOGIN_MS_MAX)
+        if endpoint.is_spare and self.affiliation.id:  # No status is requested on a spare, and a load balancer chooses its node anew.
+            id = decode(NodeIdentity, await connection.call("identity", (), self.timing.now_ms() + LOGIN_MS_MAX)).cluster_id
+            if id != self.affiliation.id:
+                raise Unavailable(OTHER_CLUSTER.format(id, self.affiliation.id))
 
     async def _relay(self, connection: Connection, member: str, login: tuple[str, str]) -> None:
         try:
@@ -450,7 +460,8 @@ class Network:
                 self._on_unreachable(endpoint, reason, connection.closing_error)
             elif endpoint.is_responsive and connection.is_silent:
                 self._on_gone_silent(endpoint)
-            endpoint.connection, endpoint.is_responsive = None, False
+            endpoint.connection = None
+            endpoint.is_responsive = endpoint.has_answered = False
             if endpoint.spare is not None and endpoint.spare.connection is not None:
                 endpoint.spare.connection.abort(reason)
             for call in () if endpoint.is_spare else self.on_lost:
@@ -506,6 +517,8 @@ class Network:
             self._sweep_count += 1
             if self._sweep_count % REOPEN_SWEEPS == 0:
                 self.open_all()
+                for endpoint in [each for each in self.endpoints if each.has_answered and not each.is_responsive]:
+                    self.request_status(endpoint)
             self._sweep_after(now_ms, SWEEP_MS)
 
     # Shutdown

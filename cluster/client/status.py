@@ -196,6 +196,8 @@ class NodeStatus:
     """The part of `store_bytes` that is not history, or `None` if the node's release does not report it."""
     build: str = ""
     """The build that the node runs, `"compiled"` or `"interpreted"`. It is empty if the node's release does not report it."""
+    founder_count: int = 0
+    """The number of nodes, including this one, that would create a new cluster if they lost their disks. It is 0 with `join = true`."""
 
 
 @dataclass(frozen=True, slots=True)

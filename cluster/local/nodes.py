@@ -71,8 +71,9 @@ class NodeProcesses:
         config = self._directory.config_path(name)
         head = "# Generated from cluster.json on every start. Do not edit.\n"
         settings = node_settings(record, name, self._directory.data_path(name))
+        # These are not settings, because the node might run an earlier release, which would reject them.
+        environment = {**environment, "_QUORATE_SUPERVISED": "1"}
         if not record.nodes[name].pid:
-            # This is not a setting, because the node might run an earlier release, which would reject it.
             environment = {**environment, "_QUORATE_FIRST_START": "1"}
         elif self._has_only_later_disks(record):
             settings = {**settings, "join": True}

@@ -125,12 +125,10 @@ class Node(WiredNode):
         options = JournalOptions(segment_bytes=self.config.log.segment_mib << 20, threads=on_put is None, on_put=on_put)
         journal = directory.open_journal(asyncio.get_running_loop(), options)
         try:
-            warning = directory.begin_run(journal)
+            directory.begin_run(journal)
         except Exception:
             journal.close()
             raise
-        if warning:
-            self._log.warning("check the data directory", what=warning)
         if not directory.suspension:
             self._log.info("log opened", batches=journal.recovery.batch_count, syncs_with=directory.sync_method)
         if (torn := journal.recovery.torn) is not None:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import cycle, islice
+from statistics import mode
 from typing import TYPE_CHECKING
 
 from quorate.clock import monotonic, sleep_blocking
@@ -29,24 +30,31 @@ ENDPOINTS_MAX = 64
 RELAY_ATTEMPT_COUNT = 3
 """The number of concurrent attempts to query a member through other nodes. Behind a load balancer, they reach different nodes."""
 WRONG_NODE = "address leads to another node"
+WRONG_CLUSTER = "address leads to another cluster"
 
 
 def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" = None) -> View:
     """Returns a `View` built by querying the nodes at `endpoints`, and then any other members that those nodes report.
 
-    Nodes are identified by name. From here, the address that a member advertises may lead nowhere, or to a different node.
+    Nodes are identified by name. From here, the address that a member advertises may lead nowhere, or to a different node. The view shows
+    the cluster that most of the endpoints belong to.
     """
     queried: dict[str, NodeView] = {}
     nodes: dict[str, NodeView] = {}
     members: dict[str, MemberStatus] = {}
     waiting = list(dict.fromkeys(endpoints))
+    cluster_id = ""
     while waiting and len(queried) < ENDPOINTS_MAX:
-        cluster_ids = {view.reported.cluster_id for view in nodes.values() if view.reported} - {""}
         with ThreadPoolExecutor(max_workers=len(waiting)) as pool:
-            for view in pool.map(partial(_query_node, credentials), waiting):
-                queried[view.client] = view
-                if view.reported and (not cluster_ids or view.reported.cluster_id in ("", *cluster_ids)):
-                    nodes.setdefault(view.name, view)
+            views = list(pool.map(partial(_query_node, credentials), waiting))
+        cluster_id = cluster_id or mode([view.reported.cluster_id for view in views if view.reported and view.reported.cluster_id] or [""])
+        for view in views:
+            if view.reported and view.reported.cluster_id not in ("", cluster_id):
+                queried[view.client] = NodeView("?", view.client, None, WRONG_CLUSTER)
+                continue
+            queried[view.client] = view
+            if view.reported:
+                nodes.setdefault(view.name, view)
         members = {member.name: member for view in nodes.values() if view.group for member in view.group.members}
         waiting = sorted({member.client_address for name, member in members.items() if name not in nodes} - {"", *queried})
     failed = {address: queried[address] for address in endpoints if queried[address].reported is None}

@@ -4,7 +4,7 @@
     identity.json     the format, cluster, engine, node and storage id, which is durable before it is sent to any peer; also the
                       original addresses and, on a node that joined later, the cluster id
     state.json        the incarnation, which is incremented durably at each start, whether the log and bootstrap.json exist,
-                      where in the log the recent runs began, and the inode of bootstrap.json, by which a copy is recognized
+                      and where in the log the recent runs began
     bootstrap.json    the cluster's initial configuration; absent if the node has not bootstrapped a cluster
     groups.json       the groups that were created through the default group's log, and the initial members of each
     restored.backup   the state from a backup, kept until the restored cluster first starts. Until the node is started, identity.json
@@ -31,6 +31,7 @@ from hashlib import blake2b
 from random import Random, SystemRandom
 from typing import NamedTuple
 
+from quorate.cluster.founding import ORIGIN_SEPARATOR
 from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS, REBUILD_COMMANDS_VERSION
 from quorate.cluster.security.file_modes import SYSTEM_ENTRIES
 from quorate.cluster.storage.errors import DamagedDirectory, DamagedLog, DirectoryInUse, StorageError, WrongDirectory
@@ -89,8 +90,6 @@ class DataDirectory:
         """The reason why the files in `damaged_path` were given up, or an empty string if there were none at the start."""
         self.suspension = ""
         """The reason why the node must not use the log in this run (node/suspension.py), or an empty string."""
-        self._place = ""
-        """The value of `_current_place` when the log was last found complete, or an empty string."""
         self.bootstrap: Configuration | None = None
         self.created_groups: dict[str, Configuration] = {}
         """The initial members of each service group that this node knows of."""
@@ -242,7 +241,7 @@ class DataDirectory:
         if self.bootstrap is not None and self.bootstrap != configuration:
             raise WrongDirectory(f"{self.path} was already bootstrapped with a different configuration: {self.bootstrap}")
         self.metadata.write("bootstrap.json", {"members": configuration.encode().decode(), "index": configuration.index})
-        self.bootstrap, self._place = configuration, self._current_place()
+        self.bootstrap = configuration
         self._write_state(self.incarnation)
 
     def record_cluster_id(self, cluster_id: str) -> None:
@@ -354,35 +353,13 @@ class DataDirectory:
         if not self.high_water.is_stored and self.runs and not self.files.exists(self._path("clean.json")):
             raise DamagedDirectory(self._path("high-water"), "the file is missing or corrupt, so the log might be incomplete")
 
-    def begin_run(self, journal: WriteAheadLog) -> str:
-        """Durably records where this run begins in the log. Raises StorageError unless the log is complete. Returns a warning, if any."""
-        warning, place, recovery = "", self._current_place(), journal.recovery
-        is_copy = "" not in (place, self._place) and place != self._place
-        if is_copy and self.is_alone and not (recovery.torn or recovery.cut_off) and self.missing_end(journal):
-            # An archiver can read the log of a running node before the marks. That equals an earlier copy, and no peer relies on it.
-            warning = (
-                f"{self.path} is a copy of a running node. Writes during and after the copy are missing, and their revisions are reused"
-            )
-            self.high_water.marks = {self.storage: self.runs[-1]._replace(sequence=journal.sequence)}
-            self.high_water.save(self.high_water.marks)
-        try:
-            self.check_complete(journal)
-        except StorageError:
-            self._place = ""  # Copying a directory that has been refused must not make it acceptable.
-            self._write_state(self.incarnation)
-            raise
+    def begin_run(self, journal: WriteAheadLog) -> None:
+        """Durably records where this run begins in the log. Raises StorageError unless the log is complete."""
+        self.check_complete(journal)
         if not self.high_water.is_stored:
             self.high_water.save({})
         self.runs = [*self.runs, Mark(self.incarnation, self._rng.getrandbits(64), journal.sequence)][-RUNS_MAX:]
-        self._place = place
         self._write_state(self.incarnation)
-        return warning
-
-    def _current_place(self) -> str:
-        """Returns a value that changes when the directory's files are copied, or an empty string if it is unknown."""
-        path = self._path("bootstrap.json")
-        stamp = self.files.stamp(path) if self.files.exists(path) else None
-        return f"{stamp.identity[1]} {stamp.modified_ns}" if stamp else ""
 
     def forbid(self, reason: str) -> None:
         """Makes every later `open` raise WrongDirectory."""
@@ -511,7 +488,6 @@ class DataDirectory:
         if state is not None:
             self.incarnation = integer_field(state, "incarnation", path)
             self._has_journal = bool(integer_field(state, "journal", path))
-            self._place = str(state.get("place", ""))
             if "runs" in state:
                 self.runs = decode_marks(bytes.fromhex(text_field(state, "runs", path)), "")
         elif self.files.exists(self._path("wal")):
@@ -543,7 +519,7 @@ class DataDirectory:
             self.bootstrap = configuration_field(bootstrap, "members", where, integer_field(bootstrap, "index", where))
 
     def _write_state(self, incarnation: int) -> None:
-        runs = {"runs": encode_marks(self.runs, "").hex(), "place": self._place} if self.runs else {}
+        runs = {"runs": encode_marks(self.runs, "").hex()} if self.runs else {}
         self.metadata.write(
             "state.json", {"incarnation": incarnation, "journal": int(self._has_journal), "bootstrap": bool(self.bootstrap), **runs}
         )
@@ -556,18 +532,17 @@ class DataDirectory:
         """Replaces a metadata file with what this process stored."""
         with self.metadata.lock:
             self.metadata.rewrite(name)
-            if name == "bootstrap.json":
-                self._place = self._current_place()
-                self._write_state(self.incarnation)
 
 
 def cluster_id_of(first: Configuration) -> str:
-    """Returns the cluster id, which is a hash of the initial members and their random storage ids.
+    """Returns the cluster id, which is a hash of the initial members and their random storage ids, after the origin of a restored cluster.
 
     Addresses are excluded from the hash, because different nodes can spell the same address differently.
     """
     members = [(member.name, member.number, member.storage) for member in first.members]
-    return blake2b(json.dumps(members).encode(), digest_size=8).hexdigest()
+    own = blake2b(json.dumps(members).encode(), digest_size=8).hexdigest()
+    origin = next((member.storage.partition(ORIGIN_SEPARATOR)[2] for member in first.members), "")
+    return f"{origin}{ORIGIN_SEPARATOR}{own}" if origin else own
 
 
 def lock_directory(files: Files, path: str) -> Callable[[], None]:

@@ -1,7 +1,7 @@
 """Storage ids, each of which names one history of a data directory. Votes and acknowledgements count only for the id that made them.
 
     RANDOM                      a directory that started empty
-    RANDOM+UNIX_MS@BACKUP       a directory that was restored from a backup
+    RANDOM+UNIX_MS@BACKUP       a directory that was restored from a backup; BACKUP ends with /ORIGIN (cluster/founding.py)
     RANDOM~GENERATION~ORIGINAL  a directory that started again after it had lost writes, where ORIGINAL is its first RANDOM
 
 A configuration appends `RETIRED` to the id of a member whose successor is about to take its place.

@@ -95,7 +95,7 @@ class RemoteCluster(Target):
     @cached_property
     def _discovered(self) -> tuple[dict[str, str], str]:
         """The members' addresses and the engine. They are found on first use, because healing may first have to restore client links."""
-        responding = self._ask_given()
+        responding = self._ask(self._given)
         if not responding:
             raise Unavailable(f"no node of {self.description} is responding; start the nodes, or check the endpoints")
         if len({each.cluster_id for each in responding.values()} - {""}) > 1:
@@ -104,10 +104,16 @@ class RemoteCluster(Target):
         found = {member.name: member.client_address for group in groups for member in group.members}
         # An advertised address might work only on another network, so a given one takes precedence.
         found |= {each.node: address for address, each in responding.items()}
+        ours = {"", *(each.cluster_id for each in responding.values())}
+        for address, each in self._ask([address for address in found.values() if address not in self._given]).items():
+            if each.cluster_id not in ours:
+                raise BadRequest(
+                    f"a member advertises {address}, but from here that leads to another cluster; specify an endpoint for each member"
+                )
         return dict(sorted(found.items())), next(iter(responding.values())).engine
 
-    def _ask_given(self) -> dict[str, NodeStatus]:
-        """Returns the status of each given endpoint that responds, keyed by address."""
+    def _ask(self, addresses: list[str]) -> dict[str, NodeStatus]:
+        """Returns the status of each node that responds, keyed by address."""
 
         def ask(address: str) -> NodeStatus | None:
             try:
@@ -115,8 +121,8 @@ class RemoteCluster(Target):
             except Unavailable:
                 return None
 
-        with ThreadPoolExecutor(max_workers=len(self._given)) as pool:
-            return {address: reply for address, reply in zip(self._given, pool.map(ask, self._given)) if reply is not None}
+        with ThreadPoolExecutor(max_workers=max(1, len(addresses))) as pool:
+            return {address: reply for address, reply in zip(addresses, pool.map(ask, addresses)) if reply is not None}
 
     def _check_proxy(self) -> None:
         """Refuses the proxy of another cluster, whose nodes would receive the faults while these nodes passed the checks."""
@@ -125,7 +131,7 @@ class RemoteCluster(Target):
         except ValueError:
             raise BadRequest(f"the proxy's address must have the form HOST:PORT, such as 127.0.0.1:8474, got {self._proxy!r}") from None
         storages = {node["node"]: node["storage"] for node in self._ask_proxy("/nodes")}
-        for address, reply in self._ask_given().items():
+        for address, reply in self._ask(self._given).items():
             if storages.get(reply.node) not in ("", reply.storage):
                 raise BadRequest(
                     f"the fault proxy at {self._proxy} belongs to another cluster, because it does not lead to {reply.node} at {address}; "

@@ -3,7 +3,7 @@
 A run depends only on the seed, the settings and the caller's actions.
 """
 
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
 from random import Random
@@ -19,6 +19,7 @@ from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
+from quorate.cluster.wire.tcp import Resolve
 from quorate.protocols.core import NodeId
 from quorate.protocols.shared.session_table import NONCE_BYTES
 from quorate.testkit.engine_simulator.faults.shapes import Pair
@@ -139,15 +140,16 @@ class SimulatedCluster:
             if not host.is_up:
                 host.start()
 
-    def client(self, name: str, *, exactly_once: bool = True) -> tuple[Client, Process]:
-        """Creates a client on its own machine, with lossless links to the nodes."""
+    def client(
+        self, name: str, *, exactly_once: bool = True, endpoints: Sequence[str] = (), resolve: Resolve = resolve
+    ) -> tuple[Client, Process]:
+        """Creates a client on its own machine, with lossless links to the nodes. By default, it is given the addresses of all hosts."""
         rng = Random(f"{self.seed}/{name}")
         for host in self.hosts:
             self.streams.network.set([(name, host), (host, name)], QUIET)
         process = self.loop.process(name)
-        addresses = [host.address for host in self.hosts.values()]
         client = Client(
-            addresses,
+            endpoints or [host.address for host in self.hosts.values()],
             timing=SimulatedTiming(self.loop),
             rng=rng,
             resolve=resolve,

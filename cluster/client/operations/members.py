@@ -63,15 +63,15 @@ class MemberOperations(Operations):
             number: The member number. With 0, the next unused number is assigned.
             storage: The storage ID of the node's data directory. By default, it is requested from the node.
             promote: Whether the learner is automatically promoted to a voter once it has caught up.
-            force: Whether to skip the check that the change does not stop writes. The leader's own checks still apply.
+            force: Whether to skip the checks that the change is safe. The leader's own checks still apply.
             timeout: The timeout in seconds. Defaults to the client's timeout.
 
         Returns:
             The member that was added.
 
         Raises:
-            ChangeRefused: The node is already a member, it has data from another cluster, it has too little room for the data, or the
-                leader rejected the change.
+            ChangeRefused: The node is already a member, it has data from another cluster, it has too little room for the data, the
+                cluster would reach twice the number of its initial members while they lack `join = true`, or the leader rejected it.
             Uncertain: No response arrived. Check the member list before retrying.
         """
         check_flags(promote=promote, force=force)

@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Iterator
 
 from quorate.cluster.alarms import AlarmKind
+from quorate.cluster.founding import founding_problem
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.monitoring import metrics
 from quorate.cluster.node.monitoring.health import is_ignored, ready, unready_reason
+from quorate.cluster.node.services import StatusLine
 from quorate.cluster.node.wiring import VERSION, WiredNode
 from quorate.cluster.peers.hello import PROTOCOL_VERSION
 from quorate.cluster.replica.life_cycle import ReplicaState
@@ -32,11 +34,15 @@ def identity(node: WiredNode) -> dict[str, object]:
 
 def status(node: WiredNode) -> dict[str, object]:
     is_ready, detail = ready(node)
-    member = node.opened.hosting.configuration().get(node.config.node)
+    configuration = node.opened.hosting.configuration()
+    member = configuration.get(node.config.node)
     facts = [*node.security.facts(), *(fact for service in node.services for fact in service._shared_facts())]
+    if problem := founding_problem(node.name, _founder_count(node), len(configuration.members)):
+        facts.append(StatusLine("bootstrap", problem, is_alarming=True))
     return identity(node) | {
         "build": node.environment.build,
         "number": member.number if member is not None else 0,
+        "founder_count": _founder_count(node),
         "incarnation": node.opened.network.identity.incarnation,
         "uptime_ms": node.environment.clock.now_ms() - node.started_ms,
         "election_timeout_ms": node.config.timing.election_timeout_ms,
@@ -57,6 +63,13 @@ def status(node: WiredNode) -> dict[str, object]:
         "reports_faults": bool(node.config.faults.admin or node.fault_proxy),
         **node.quota.status(),
     }
+
+
+def _founder_count(node: WiredNode) -> int:
+    config, initial = node.config, node.opened.directory.bootstrap
+    if config.join or node.environment.is_supervised:
+        return 0
+    return len(config.members) or config.discover.expect or (len(initial.members) if initial else 0)
 
 
 def status_of(node: WiredNode, group: str) -> dict[str, object]:

@@ -5,15 +5,14 @@ nodes that know no better.
 """
 
 from collections.abc import Callable
-from io import BytesIO
 from random import Random
 
-from quorate.cluster.backup.taking import take
 from quorate.cluster.config.settings import Listener
+from quorate.errors import ChangeRefused
 from quorate.testkit.engine_simulator.swarm import SLOWNESSES, Slowness
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.lost_writes import clone
-from quorate.testkit.node_simulator.operations import checks
+from quorate.testkit.node_simulator.operations import checks, neighbour
 from quorate.testkit.node_simulator.operations.deployment import MARKS_SAVED_NS, Copy, Deployment, Machine, names
 from quorate.testkit.node_simulator.operations.files import DATA, LOG, disk_with, value_of
 
@@ -252,21 +251,37 @@ class Operator:
         self._cluster.run_for(checks.UNATTENDED_NS)
         twin.crash(power_loss=False)
 
+    def wipe(self) -> None:
+        """Grows the cluster to three nodes, and then starts its oldest member with an empty disk long before the others."""
+        self.heal()
+        deployment = self._deployment
+        for _ in range(3 - len(self._members)):
+            self.add()
+        self._write_everywhere()
+        first, *others = self._members
+        self._tell(f"power off all nodes, start {first.name} with an empty disk, and the others later")
+        for machine in self._members:
+            machine.host.crash(power_loss=True)
+        first.install(Copy({}, frozenset()))
+        first.copies.clear()
+        first.start()
+        self._cluster.run_for(checks.LISTEN_NS + checks.UNATTENDED_NS)
+        checks.check_no_cluster(first)
+        for machine in others:
+            machine.start()
+        self._tell(f"replace {first.name}")
+        deployment.write()
+        deployment.request(f"replacing {first.name}", lambda: deployment.client.replace_member(first.name))
+
+    def drop_tunnel(self) -> None:
+        self.heal()
+        neighbour.drop_tunnel(self._deployment, self._rng)
+
     def restore(self) -> None:
         self.heal()
         deployment = self._deployment
         self._tell("take a backup, write, stop all nodes, and restore the backup")
-
-        async def back_up() -> bytes:
-            file = BytesIO()
-
-            async def write(data: bytes) -> None:
-                file.write(data)
-
-            await take(deployment.client, write, node=None, taken_unix_ms=self._members[0].host.unix_ms(), timeout=5)
-            return file.getvalue()
-
-        backup, writes = deployment.request("a backup", back_up), set(deployment.acknowledged)
+        backup, writes = deployment.backup(), set(deployment.acknowledged)
         deployment.write()
         deployment.stop(self._members)
         checks.check_restore(deployment, backup, writes)
@@ -294,12 +309,29 @@ class Operator:
         host.config = host.config.model_copy(update={"members": {}})
         machine.start()
 
-        async def add() -> None:
-            if all(member.name != host.name for member in await deployment.client.members()):
-                await deployment.client.add_member(host.name, peer_address=host.config.peer.listen, client_address=host.address)
+        async def add() -> bool:
+            """Returns False if the refusal asks for `join = true`."""
+            try:
+                if all(member.name != host.name for member in await deployment.client.members()):
+                    await deployment.client.add_member(host.name, peer_address=host.config.peer.listen, client_address=host.address)
+            except ChangeRefused as refusal:
+                if "join = true" not in refusal.message:
+                    raise
+                return False
+            return True
 
-        deployment.request(f"adding {machine.name}", add)
+        if not deployment.request(f"adding {machine.name}", add):
+            self._set_join()
+            assert deployment.request(f"adding {machine.name}", add), "the advice has not helped"
         self._members.append(machine)
+
+    def _set_join(self) -> None:
+        for machine in [machine for machine in self._members if not machine.host.config.join]:
+            self._tell(f"restart {machine.name} with join = true, as advised")
+            self._deployment.stop([machine])
+            machine.host.config = machine.host.config.model_copy(update={"join": True})
+            machine.start()
+            self._deployment.await_members([machine])
 
     def remove(self) -> None:
         self.heal()
@@ -331,7 +363,7 @@ ACTIONS: dict[str, Callable[[Operator], None]] = {
     for action in (
         *(Operator.stop, Operator.start, Operator.cut, Operator.stall, Operator.trust_status, Operator.slow, Operator.slow_one),
         *(Operator.copy, Operator.copy_twice, Operator.revert, Operator.revert_all, Operator.damage, Operator.start_old_copy),
-        *(Operator.restore, Operator.move, Operator.add, Operator.remove, Operator.transfer),
+        *(Operator.restore, Operator.move, Operator.add, Operator.remove, Operator.transfer, Operator.wipe, Operator.drop_tunnel),
     )
 }
 """The actions by name."""

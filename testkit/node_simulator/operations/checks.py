@@ -7,6 +7,8 @@
   reported, and the inputs are unchanged.
 - The stated fault tolerance is real. After `cut`, `stall` and `trust-status`, as many nodes as the status allows are killed, and a write
   must succeed.
+- An accident creates no second cluster. After `wipe`, the node with the empty disk waits to be replaced.
+- A client stays with its cluster. It writes nothing to a neighbour while its tunnel is down, but follows a restore at its own endpoints.
 """
 
 from io import BytesIO
@@ -17,17 +19,20 @@ from quorate.cluster.backup.rescue import Source, rescue
 from quorate.cluster.backup.restoring import restore
 from quorate.cluster.config.settings import MemberConfig
 from quorate.cluster.overview.diagnosis import describe_state, spare
+from quorate.cluster.peers.bootstrap import LISTEN_S
 from quorate.errors import QuorateError
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.operations.deployment import (
     LAST_COPY,
     NO_ERROR,
+    ONE_CLUSTER,
     PREFIX,
     RECOVERY,
     SERVICE,
     TOLERANCE,
     Copy,
     Deployment,
+    Machine,
     Violation,
     names,
 )
@@ -37,6 +42,7 @@ NOTICE_S = 8
 """The time that nodes get to notice a fault before their status must show it."""
 UNATTENDED_NS = 3 * SECOND
 """How long nodes without a quorum are left running, so that they have the opportunity to do harm."""
+LISTEN_NS = round(LISTEN_S * SECOND)
 
 
 def check(deployment: Deployment) -> None:
@@ -61,6 +67,11 @@ def check_errors(deployment: Deployment) -> None:
     exits = [machine.host.failure for machine in deployment.members if machine.is_intact and machine.host.failure]
     for problem in (*deployment.cluster.loop.problems, *exits):
         raise Violation(NO_ERROR, str(problem))
+
+
+def check_no_cluster(wiped: Machine) -> None:
+    if wiped.host.node is not None and wiped.host.node.cluster_id:
+        raise Violation(ONE_CLUSTER, f"{wiped.name} has founded the cluster {wiped.host.node.cluster_id}")
 
 
 def check_service(deployment: Deployment, rule: str = SERVICE) -> None:
@@ -125,5 +136,4 @@ def check_restore(deployment: Deployment, backup: bytes, writes: set[int]) -> No
         restore(BytesIO(backup).read, "backup", host.config, files=host.disk.durable, rng=host.rng)
     deployment.acknowledged = writes
     deployment.heal()
-    deployment.reconnect()
     check_service(deployment, RECOVERY)

@@ -1,16 +1,20 @@
 """A simulated cluster as its operator knows it: the members, the faults that are in effect, and the writes that each disk must hold."""
 
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
+from io import BytesIO
 from itertools import combinations
 
+from quorate.cluster.backup.taking import take
 from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.wire.tcp import Resolve
 from quorate.errors import QuorateError
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.operations.files import contents, disk_with, value_of
+from quorate.testkit.node_simulator.streams import resolve
 
 LIMIT_S = 20
 """The time within which a cluster must do what it owes. It covers TCP timeouts, the redial backoff and a failed snapshot transfer."""
@@ -22,6 +26,8 @@ LAST_COPY = "no last copy of an acknowledged write is deleted"
 SERVICE = "the cluster serves whenever an intact majority is connected"
 RECOVERY = "recover succeeds if no intact majority is left"
 TOLERANCE = "the stated fault tolerance is real"
+ONE_CLUSTER = "an accident creates no second cluster"
+SAME_CLUSTER = "a client stays with its cluster"
 NO_ERROR = "no exception escapes, and no intact node exits"
 
 
@@ -102,11 +108,11 @@ class Deployment:
 
     # Requests
 
-    def reconnect(self) -> None:
-        """Replaces the client, as an application must after a restore or after all addresses have changed."""
+    def reconnect(self, endpoints: Sequence[str] = (), resolve: Resolve = resolve) -> None:
+        """Replaces the client, as an application must after all addresses have changed."""
         self._process.kill()
         self.cluster.streams.died(self._process, power_loss=False)
-        self.client, self._process = self.cluster.client(f"c{len(self.cluster.clients) + 1}")
+        self.client, self._process = self.cluster.client(f"c{len(self.cluster.clients) + 1}", endpoints=endpoints, resolve=resolve)
 
     def request[T](
         self, what: str, call: Callable[[], Coroutine[object, object, T]], *, rule: str = SERVICE, limit_s: float = LIMIT_S
@@ -122,6 +128,18 @@ class Deployment:
                 if self.cluster.loop.now_ns >= deadline_ns:
                     raise Violation(rule, f"{what} still fails after {limit_s:g} s: {error}") from None
             self.cluster.run_for(SECOND // 4)
+
+    def backup(self) -> bytes:
+        async def back_up() -> bytes:
+            file = BytesIO()
+
+            async def write(data: bytes) -> None:
+                file.write(data)
+
+            await take(self.client, write, node=None, taken_unix_ms=self.members[0].host.unix_ms(), timeout=5)
+            return file.getvalue()
+
+        return self.request("a backup", back_up)
 
     def wait(self, what: str, is_done: Callable[[], bool], *, rule: str = SERVICE) -> None:
         if not self.cluster.run_until(is_done, LIMIT_S * SECOND):

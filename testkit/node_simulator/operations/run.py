@@ -70,9 +70,8 @@ def generate(seed: int) -> Plan:
 
 def run(plan: Plan, *, trace: bool = False) -> Result:
     """Runs a plan, checking the rules after each action and after a final repair of all faults."""
-    settings = RunSettings(
-        plan.engine, plan.nodes, joining=plan.actions.count("add"), timing=TIMING, timer_rests=True, timeout_ms=REQUEST_TIMEOUT_MS
-    )
+    joining = plan.actions.count("add") + 2 * plan.actions.count("wipe")
+    settings = RunSettings(plan.engine, plan.nodes, joining=joining, timing=TIMING, timer_rests=True, timeout_ms=REQUEST_TIMEOUT_MS)
     options = SMALL_WINDOWS.get(plan.engine, {}) if plan.seed % DEFAULT_WINDOW_INTERVAL else {}
     with SimulatedCluster(plan.seed, settings, core=partial(make_core, **options), trace=trace) as cluster:
         deployment, violation = Deployment(cluster), ""

@@ -55,6 +55,13 @@ def do(cluster: SimulatedCluster, work) -> object:
     return task.result()
 
 
+def allow_growth(cluster: SimulatedCluster) -> None:
+    """Sets `join = true` on the running nodes, as the operator of a small cluster must before adding to it."""
+    for host in cluster.hosts.values():
+        host.config = host.config.model_copy(update={"join": True})
+        host.node.config = host.node.config.model_copy(update={"join": True})
+
+
 def is_quiet(cluster: SimulatedCluster) -> bool:
     """Returns whether all logs are marked, all groups are created and all entries are applied."""
     return cluster.has_converged() and all(

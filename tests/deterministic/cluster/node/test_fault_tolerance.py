@@ -20,7 +20,7 @@ from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
-from tests.deterministic.cluster.node.steps import LIMIT, do, is_quiet
+from tests.deterministic.cluster.node.steps import LIMIT, allow_growth, do, is_quiet
 from tests.support.seeds import first_in_gate
 
 STALLED = {"alarms": (NodeAlarm("disk_stalled"),)}
@@ -174,6 +174,7 @@ def test_only_the_open_link_whose_probes_go_unanswered_is_broken() -> None:
 def test_a_node_that_is_too_small_for_the_data_votes_only_by_force() -> None:
     small = {"store": StoreConfig.model_construct(quota_mib=1), "priority": 0}
     with running(RunSettings(nodes=1, joining=1), n2=small) as (cluster, client):
+        allow_growth(cluster)
         for key in "abc":
             do(cluster, client.put(key, bytes(400_000)))
         addresses = {"peer_address": "n2:7000", "client_address": "n2:7001"}

@@ -12,7 +12,7 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.disk import SimulatedDisk
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
-from tests.deterministic.cluster.node.steps import LIMIT, do
+from tests.deterministic.cluster.node.steps import LIMIT, allow_growth, do
 from tests.support.seeds import first_in_gate
 
 
@@ -21,13 +21,14 @@ def become_ready(cluster: SimulatedCluster) -> bool:
 
 
 @pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
-def test_the_only_initial_member_of_a_grown_cluster_forms_no_second_cluster_on_an_empty_disk(engine: str) -> None:
+def test_the_only_initial_member_of_a_cluster_that_was_grown_by_force_waits_for_the_running_others(engine: str) -> None:
     with quiet_cluster(1, RunSettings(engine=engine, nodes=1, joining=2)) as cluster:
         client, _ = cluster.client("c1")
         for name in ("n2", "n3"):
-            do(cluster, client.add_member(name, peer_address=f"{name}:7000", client_address=f"{name}:7001", promote=True))
+            do(cluster, client.add_member(name, peer_address=f"{name}:7000", client_address=f"{name}:7001", force=True))
             cluster.run_for(SECOND)
         assert become_ready(cluster)
+        assert ("bootstrap", True) in [(fact.what, fact.is_alarming) for fact in do(cluster, client.status("n1")).facts]
         first = cluster.hosts["n1"]
         first.crash(power_loss=True)
         first.disk = SimulatedDisk(first.rng, lambda: None)
@@ -40,8 +41,33 @@ def test_the_only_initial_member_of_a_grown_cluster_forms_no_second_cluster_on_a
         assert become_ready(cluster)
 
 
+@pytest.mark.parametrize(
+    ("initial_count", "largest_count", "promote"),
+    [(1, 1, True), (1, 1, False), (2, 3, True), pytest.param(3, 5, True, marks=pytest.mark.full)],
+)
+def test_a_cluster_outgrows_its_initial_members_only_once_they_have_join(initial_count: int, largest_count: int, promote: bool) -> None:
+    with quiet_cluster(1, RunSettings(nodes=initial_count, joining=largest_count + 1 - initial_count)) as cluster:
+        client, _ = cluster.client("c1")
+
+        def add(name: str) -> None:
+            do(cluster, client.add_member(name, peer_address=f"{name}:7000", client_address=f"{name}:7001", promote=promote))
+            cluster.run_for(SECOND)
+
+        *allowed, last = list(cluster.hosts)[initial_count:]
+        for name in allowed:
+            add(name)
+        with pytest.raises(ChangeRefused, match=r"n1 would create a second cluster .* set join = true"):
+            add(last)
+        assert largest_count == len(do(cluster, client.members()))
+
+        allow_growth(cluster)
+        add(last)
+        assert largest_count + 1 == len(do(cluster, client.members()))
+
+
 def test_a_learner_whose_disk_is_replaced_does_not_become_a_voter() -> None:
     with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
+        allow_growth(cluster)
         client, _ = cluster.client("c1")
         do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001", promote=False))
         assert become_ready(cluster)
@@ -81,6 +107,7 @@ def test_a_member_that_the_quorum_needs_is_not_removed(engine: str, is_paused: b
 @pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
 def test_a_learner_that_died_after_catching_up_is_not_promoted_into_the_quorum(engine: str) -> None:
     with quiet_cluster(1, RunSettings(engine=engine, nodes=1, joining=1)) as cluster:
+        allow_growth(cluster)
         client, _ = cluster.client("c1")
         do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001", promote=False))
         assert become_ready(cluster)
@@ -199,6 +226,7 @@ def test_a_node_that_has_never_heard_of_a_group_gives_no_backup() -> None:
         pass
 
     with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
+        allow_growth(cluster)
         client, _ = cluster.client("c1")
         do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001"))
         add_group(cluster, "n1")
@@ -211,6 +239,7 @@ def test_a_node_that_has_never_heard_of_a_group_gives_no_backup() -> None:
 
 def test_a_member_that_is_removed_soon_after_it_joined_does_not_return_to_a_service_group() -> None:
     with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
+        allow_growth(cluster)
         client, _ = cluster.client("c1")
         do(cluster, client.group("_topics").start())
         for group in ("_topics", "_transactions", "default"):
@@ -223,6 +252,7 @@ def test_a_member_that_is_removed_soon_after_it_joined_does_not_return_to_a_serv
 
 def test_the_only_voter_can_be_removed_right_after_its_successor_is_promoted() -> None:
     with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
+        allow_growth(cluster)
         client, _ = cluster.client("c1")
         do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001", promote=False))
         assert become_ready(cluster)

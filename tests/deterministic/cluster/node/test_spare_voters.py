@@ -9,12 +9,13 @@ from quorate.cluster.overview.view import NodeView, View
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
-from tests.deterministic.cluster.node.steps import LIMIT, do
+from tests.deterministic.cluster.node.steps import LIMIT, allow_growth, do
 
 
 @pytest.mark.full
 def test_status_and_metric_reach_0_before_the_last_of_three_old_nodes_is_switched_off() -> None:
     with quiet_cluster(1, RunSettings(joining=3)) as cluster:
+        allow_growth(cluster)
         client = do(cluster, cluster.client("c1")[0].start())
         for name in ("n4", "n5", "n6"):
             do(cluster, client.add_member(name, peer_address=f"{name}:7000", client_address=f"{name}:7001", promote=True))

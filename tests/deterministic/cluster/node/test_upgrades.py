@@ -17,6 +17,7 @@ from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 from tests.deterministic.cluster.node.steps import (
     GROUP,
     LIMIT,
+    allow_growth,
     do,
     install_words,  # noqa: F401
     is_quiet,
@@ -71,6 +72,7 @@ def test_nothing_new_is_written_until_the_upgrade_is_finished_with_all_members(i
 def test_a_cluster_keeps_its_version_and_its_features_until_the_finish(install_words, earlier: int, oldest_protocol: int) -> None:  # noqa: F811
     install_words()
     with unfinished_cluster(RunSettings(nodes=1, joining=1), earlier) as cluster:
+        allow_growth(cluster)
         client, _ = cluster.client("c1")
         do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001"))
         do(cluster, client.group(GROUP).propose(b"word", timeout=20))
@@ -128,6 +130,7 @@ def test_the_writes_of_a_connected_client_are_batched_only_after_an_upgrade_from
 
 def test_a_new_cluster_is_fully_upgraded_and_a_joiner_persists_that_and_the_cluster_id() -> None:
     with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
+        allow_growth(cluster)
         client, _ = cluster.client("c1")
         [cluster_id] = reported(cluster, "cluster_id") - {""}
         do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001"))
@@ -140,6 +143,7 @@ def test_a_new_cluster_is_fully_upgraded_and_a_joiner_persists_that_and_the_clus
 
 def test_a_cluster_whose_first_members_left_under_the_older_release_gets_an_id_at_the_end() -> None:
     with unfinished_cluster(RunSettings(nodes=1, joining=2)) as cluster:
+        allow_growth(cluster)
         client, _ = cluster.client("c1")
         cluster.hosts["n1"].node.opened.network.identity.cluster_id = ""  # the older release reports none
         for name in ("n2", "n3"):
@@ -147,6 +151,7 @@ def test_a_cluster_whose_first_members_left_under_the_older_release_gets_an_id_a
         assert cluster.run_until(lambda: all(3 == len(replica.core.configuration.voters) for replica in cluster.replicas()), LIMIT)
         do(cluster, removed(client, "n1"))
         cluster.hosts["n1"].crash(power_loss=False)
+        client, _ = cluster.client("c2")  # The first one has seen the id of n1, which the older release would not have reported.
         do(cluster, client.put("x", "1", timeout=20))
         assert {""} == reported(cluster, "cluster_id")
 

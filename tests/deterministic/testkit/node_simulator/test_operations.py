@@ -5,13 +5,14 @@ from dataclasses import asdict, replace
 import pytest
 
 from quorate.cluster.backup.rescue import rescue
+from quorate.cluster.client import affiliation, change_checks
 from quorate.cluster.node.disk.stalls import StallDetector
 from quorate.cluster.peers import peers
 from quorate.protocols.shared import election_timer
 from quorate.testkit.engine_simulator.swarm import Slowness
 from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.operations import actions, checks
-from quorate.testkit.node_simulator.operations.deployment import LAST_COPY, RECOVERY, SERVICE, TOLERANCE
+from quorate.testkit.node_simulator.operations.deployment import LAST_COPY, ONE_CLUSTER, RECOVERY, SAME_CLUSTER, SERVICE, TOLERANCE
 from quorate.testkit.node_simulator.operations.files import LOG
 from quorate.testkit.node_simulator.operations.generator import Operators
 from quorate.testkit.node_simulator.operations.run import PROGRAM, Plan, generate, run, shrink
@@ -25,6 +26,8 @@ PLANS = {
     "a slow node is needed after another has frozen": Plan(0, "raft", 3, ("slow-one",)),
     "a single node is damaged": Plan(0, "zab", 1, ("damage",)),
     "members change": Plan(0, "kraft", 2, ("add", "move", "transfer", "remove", "restore")),
+    "the first node of a grown cluster is wiped": Plan(0, "raft", 1, ("wipe",)),
+    "a tunnel drops beside another cluster": Plan(0, "raft", 3, ("drop-tunnel",)),
 }
 
 
@@ -57,6 +60,24 @@ def test_a_node_that_deletes_its_damaged_log_is_found(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(Host, "start", start_without_log)
     assert LAST_COPY == run(Plan(0, "raft", 1, ("damage",))).rule
+
+
+def test_a_cluster_that_has_outgrown_its_founder_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(change_checks, "founding_problem", lambda *_: "")
+    assert ONE_CLUSTER == run(Plan(0, "raft", 1, ("wipe",))).rule
+
+
+def test_a_client_that_follows_any_cluster_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    def object_while_ours_responds(self, name: str, id: str, *, has_alternative: bool, **_: bool) -> str:
+        return "another cluster" if has_alternative and id != self.id else ""
+
+    monkeypatch.setattr(affiliation.Affiliation, "objection_to", object_while_ours_responds)
+    assert SAME_CLUSTER == run(Plan(0, "raft", 3, ("drop-tunnel",))).rule
+
+
+def test_a_client_that_does_not_follow_a_restore_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(affiliation, "origin_of", lambda id: id)
+    assert RECOVERY == run(Plan(0, "raft", 1, ("restore",))).rule
 
 
 def test_a_loss_that_recover_conceals_is_found_and_shrunk(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -36,24 +36,24 @@ def contents(folder: Path) -> dict[Path, tuple[bytes, int]]:
     return {path: (path.read_bytes(), path.stat().st_mtime_ns) for path in folder.rglob("*") if path.is_file()}
 
 
-async def test_a_copy_whose_log_was_read_first_opens_but_the_same_log_is_refused_in_place(tmp_path: Path, caplog) -> None:
+async def test_a_copy_whose_log_was_read_first_is_refused_and_recovers_with_higher_revisions(tmp_path: Path) -> None:
     live, copy = tmp_path / "live", tmp_path / "copy"
     async with embedded(live) as client:
         await client.put("before", "1")
         shutil.copytree(live / "wal", copy / "wal", copy_function=copy_if_present)
-        await client.put("later", "1")
+        later = await client.put("later", "1")
         end = client._node.opened.journal.sequence
         await until(lambda: any(mark.sequence >= end for mark in HighWaterFile(RealFiles(), f"{live}/high-water").marks.values()), "saved")
         shutil.copytree(live, copy, ignore=shutil.ignore_patterns("wal"), copy_function=copy_if_present, dirs_exist_ok=True)
-    shutil.copytree(copy / "wal", live / "wal", dirs_exist_ok=True)
-    (live / "clean.json").unlink()
 
-    assert [b"before"] == await keys_in(copy)
-    assert "is a copy of a running node" in caplog.text
     with pytest.raises(DamagedLog, match="quorate recover"):
-        await keys_in(live)
-    with pytest.raises(DamagedLog):
-        await keys_in(shutil.copytree(live, tmp_path / "refused"))
+        await keys_in(copy)
+    backup = BytesIO()
+    assert rescue([Source(str(copy))], backup.write, None, taken_unix_ms=unix_ms()).losses
+    restore_as_source(BytesIO(backup.getvalue()).read, "backup", tmp_path / "recovered")
+    async with embedded(tmp_path / "recovered") as client:
+        assert later.revision < (await client.put("new", "1")).revision
+    assert [b"before", b"new"] == await keys_in(tmp_path / "recovered")
 
 
 async def test_a_running_node_is_backed_up_and_a_leftover_backup_is_not_installed_again(tmp_path: Path) -> None:

@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 
 from quorate import ChangeRefused, Client, Unavailable, Uncertain, connect
-from quorate.cluster.client.network import OTHER_CLUSTER
 from quorate.cluster.kv_api.commands import encode, put
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.node import Node
@@ -200,30 +199,3 @@ async def test_connections_beyond_the_file_limit_are_refused_and_the_log_keeps_w
                             break
             async with connect(address, timeout=PATIENCE_S) as later:
                 assert b"1" == (await later.get("x")).value
-
-
-async def test_a_client_uses_one_of_two_clusters_with_one_name_until_it_is_gone(tmp_path: Path) -> None:
-    for name in ("old", "new"):
-        (tmp_path / name).mkdir()
-    old, new = alone(tmp_path / "old"), alone(tmp_path / "new")
-    async with running(old):
-        pass  # so that its term is the higher one
-    async with running(old) as first, connect([old.client_address, new.client_address], spread_reads=True, exactly_once=False) as client:
-
-        async def is_refused() -> bool:
-            try:
-                await client.identity(new.client_address, timeout=0.2)
-            except Unavailable:
-                return OTHER_CLUSTER.format(second.node.cluster_id, first.node.cluster_id) in client._network.describe()
-            return False
-
-        async def has_moved() -> bool:
-            return await client.get("key", timeout=PATIENCE_S) is None
-
-        await client.put("key", "old")
-        async with running(new) as second:
-            await until(is_refused, "the client knows that the new node is of another cluster")
-            assert all([await client.get("key") for _ in range(4)])
-            first.node.stop()
-            await until(has_moved, "the client reads from the new cluster")
-            assert 1 == (await client.put("key", "new")).revision
