@@ -174,7 +174,7 @@ class SchemaReader(ABC):
         """Reads the definition of a locked table. Raises BadRequest if changes to the table cannot be undone."""
 
     @abstractmethod
-    def references(self, sql: SqlExecutor, table: Table) -> list[ForeignKey]:
+    def references(self, sql: SqlExecutor, table: Table, *, is_update: bool = False) -> list[ForeignKey]:
         """Reads the foreign keys that reference the table and have an ON DELETE or ON UPDATE action.
 
         Raises BadRequest if the database user might lack the privileges to see all such foreign keys.
@@ -199,7 +199,7 @@ class Catalog:
         self._sql = sql
         self._tables: dict[tuple[QualifiedName, bool], Table] = {}
         self._versions: dict[Table, SchemaVersion] = {}
-        self._references: dict[Table, list[ForeignKey]] = {}
+        self._references: dict[tuple[Table, bool], list[ForeignKey]] = {}
 
     def table(self, qualified_name: QualifiedName, *, is_written: bool = True, lock: Callable[[], SchemaVersion] | None = None) -> Table:
         """Returns the current definition of a table. The schema part of `qualified_name` can be an empty string.
@@ -225,14 +225,15 @@ class Catalog:
         self._versions[table] = version
         return table
 
-    def references(self, table: Table) -> list[ForeignKey]:
+    def references(self, table: Table, *, is_update: bool = False) -> list[ForeignKey]:
         """Returns the foreign keys that reference the table and have an ON DELETE or ON UPDATE action.
 
-        These foreign keys belong to other tables, so they are not cached with this table's definition.
+        These foreign keys belong to other tables, so they are not cached with this table's definition. Raises BadRequest if the server
+        hides one that a DELETE would follow, or an UPDATE with `is_update`.
         """
-        if table not in self._references:
-            self._references[table] = self._reader.references(self._sql, table) if table.referenced else []
-        return self._references[table]
+        if (table, is_update) not in self._references:
+            self._references[table, is_update] = self._reader.references(self._sql, table, is_update=is_update) if table.referenced else []
+        return self._references[table, is_update]
 
     def settings(self, table: Table) -> Settings:
         """Returns the session settings that would be needed later to undo a change made at this moment."""

@@ -100,6 +100,6 @@ def _cascades(capture: CaptureContext, table: Table, assigned: dict[str, str] | 
     if assigned is None:
         found = [each for each in capture.catalog.references(table) if each.on_delete is not ReferentialAction.NONE]
     else:
-        references = capture.catalog.references(table) if table.referenced & assigned.keys() else []
+        references = capture.catalog.references(table, is_update=True) if table.referenced & assigned.keys() else []
         found = [each for each in references if each.on_update is not ReferentialAction.NONE and assigned.keys() & set(each.referenced)]
     return tuple(dict.fromkeys(each.table[1] for each in found))

@@ -57,7 +57,7 @@ class CaptureContext:
         """
         others = table.referenced.difference(followed)
         changed = {name for before, after in changes if before and after for name in others if before[name] != after[name]}
-        for reference in self.catalog.references(table) if changed else ():
+        for reference in self.catalog.references(table, is_update=True) if changed else ():
             if reference.on_update is not ReferentialAction.NONE and not changed.isdisjoint(reference.referenced):
                 reason = (
                     f"an upsert, a trigger or a generated column changed a value that {reference.table[1]} references with an ON "

@@ -35,7 +35,7 @@ def children(catalog: Catalog, rows: RowAccess, parent: AffectedRows) -> Iterato
     """
     if not parent.rows or (parent.written is not None and not parent.written & parent.table.referenced):
         return
-    for reference in catalog.references(parent.table):
+    for reference in catalog.references(parent.table, is_update=parent.written is not None):
         action = reference.on_delete if parent.written is None else reference.on_update
         if action is ReferentialAction.NONE or (parent.written is not None and parent.written.isdisjoint(reference.referenced)):
             continue

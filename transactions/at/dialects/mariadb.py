@@ -14,6 +14,7 @@ from decimal import Decimal
 from itertools import groupby
 from typing import Any
 
+from quorate.errors import BadRequest
 from quorate.transactions.at.catalog import (
     Column,
     ForeignKey,
@@ -83,6 +84,9 @@ OPENED_TABLES = "SHOW SESSION STATUS WHERE variable_name IN ('Table_open_cache_h
 _GRANT = re.compile(r"GRANT (?P<privileges>.+?) ON (?:\*|[`\"](?P<schema>.+?)[`\"])\.\* TO ")
 _REVEALS_FOREIGN_KEYS = {"ALL PRIVILEGES", "INSERT", "UPDATE", "DELETE", "CREATE", "DROP", "REFERENCES", "INDEX", "ALTER", "TRIGGER"}
 _NEXT_AUTO_INCREMENT = re.compile(r" AUTO_INCREMENT=\d+")
+
+_Keys = dict[QualifiedName, list[tuple[Any, ...]]]
+"""For each referenced table, the schema, table, name, delete rule and update rule of its foreign keys."""
 
 
 def _timestamp(text: str) -> datetime | str:
@@ -175,20 +179,22 @@ class MariaDBImageDialect(ImageDialect):
             key_index=next((parts[0][0] for parts in unique if tuple(part[2] for part in parts) == key), ""),
         )
 
-    def references(self, sql: SqlExecutor, table: Table) -> list[ForeignKey]:
-        keys: dict[QualifiedName, list[tuple[Any, ...]]] = {}
+    def references(self, sql: SqlExecutor, table: Table, *, is_update: bool = False) -> list[ForeignKey]:
+        keys: _Keys = {}
         for row in sql.rows(REFERENCES):
             keys.setdefault(row[:2], []).append(row[2:])
-        self._check_foreign_keys_are_visible(sql, table, keys)
+        self._check_foreign_keys_are_visible(sql, table, keys, is_update=is_update)
         found = []
         for schema, name, constraint, *rules in keys.get(table.qualified_name, ()):
             on_delete, on_update = map(ReferentialAction.of, rules)
             if on_delete is not ReferentialAction.NONE or on_update is not ReferentialAction.NONE:
-                columns, referenced = zip(*sql.rows(REFERENCE_COLUMNS, schema, name, constraint))
+                if not (pairs := sql.rows(REFERENCE_COLUMNS, schema, name, constraint)):  # MySQL can show a key without its columns.
+                    raise self._hidden_keys(sql, table, self.quoted(schema))
+                columns, referenced = zip(*pairs)
                 found.append(ForeignKey((schema, name), columns, table.named(referenced), on_delete, on_update))
         return found
 
-    def _check_foreign_keys_are_visible(self, sql: SqlExecutor, table: Table, visible: dict[QualifiedName, list[tuple[Any, ...]]]) -> None:
+    def _check_foreign_keys_are_visible(self, sql: SqlExecutor, table: Table, visible: _Keys, *, is_update: bool) -> None:
         """Raises BadRequest if a foreign key that references the table might be invisible to the database user.
 
         InnoDB does not count the rows that a foreign key action changes. In addition, the server shows a foreign key only to users who have
@@ -199,14 +205,16 @@ class MariaDBImageDialect(ImageDialect):
         if None in schemas:
             return
         if not any(_matches(pattern, table.qualified_name[0]) for pattern in schemas):
-            scope = self.quoted(table.qualified_name[0])
-        elif _opens_unknown_tables(sql, table, visible):
-            scope = "*"
-        else:
-            return
+            raise self._hidden_keys(sql, table, self.quoted(table.qualified_name[0]))
+        column = self.quoted(next(iter(table.stored)))
+        statement = f"UPDATE {table.sql} SET {column} = {column}" if is_update else f"DELETE FROM {table.sql}"
+        if _opens_more_tables(sql, statement, 1 + len(_reached_by_actions(table, visible, is_update=is_update))):
+            raise self._hidden_keys(sql, table, "*")
+
+    def _hidden_keys(self, sql: SqlExecutor, table: Table, scope: str) -> BadRequest:
         [(account,)] = sql.rows("SELECT CURRENT_USER()")
         user, _, host = account.rpartition("@")
-        raise cannot_undo(
+        return cannot_undo(
             table.name,
             f"the server does not show {user} which foreign keys reference the table. As an administrator, run: GRANT "
             f"REFERENCES ON {scope}.* TO {self.quoted(user)}@{self.quoted(host)};",
@@ -304,20 +312,26 @@ class MariaDBImageDialect(ImageDialect):
         return MariaDB().failure(error) in (Failure.LOST, Failure.BLOCKED) or error.args[0] in (0, *TRANSIENT)
 
 
-def _opens_unknown_tables(sql: SqlExecutor, table: Table, visible: dict[QualifiedName, list[tuple[Any, ...]]]) -> bool:
-    """Returns True if a DELETE on the table would open tables that the database user cannot see, such as those in another database.
+def _reached_by_actions(table: Table, visible: _Keys, *, is_update: bool) -> set[QualifiedName]:
+    """Returns the tables to which visible ON UPDATE or ON DELETE actions lead, directly or in several steps."""
+    reached: set[QualifiedName] = set()
+    pending = [table.qualified_name]
+    while pending:
+        for schema, name, _, on_delete, on_update in visible.get(pending.pop(), ()):
+            if ReferentialAction.of(on_update if is_update else on_delete) is not ReferentialAction.NONE and (schema, name) not in reached:
+                reached.add((schema, name))
+                pending.append((schema, name))
+    return reached
 
-    When MariaDB prepares a DELETE, it opens every table that is reachable through foreign keys and triggers. This function counts those
-    tables.
+
+def _opens_more_tables(sql: SqlExecutor, statement: str, known_count: int) -> bool:
+    """Returns True if a statement would open tables that the database user cannot see, such as those in another database.
+
+    When MariaDB prepares a write, it opens every table that is reachable through triggers and through the foreign key actions for that
+    kind of write. This function counts those tables.
     """
     if not getattr(sql.connection.dialect, "is_mariadb", False):
         return False
-    reachable: set[QualifiedName] = set()
-    pending = [table.qualified_name]
-    while pending:
-        new = {key[:2] for key in visible.get(pending.pop(), ())} - reachable
-        reachable |= new
-        pending += new
 
     def opened_count(statement: str) -> int:
         before = sum(int(count) for _, count in sql.rows(OPENED_TABLES))
@@ -326,7 +340,7 @@ def _opens_unknown_tables(sql: SqlExecutor, table: Table, visible: dict[Qualifie
         return sum(int(count) for _, count in sql.rows(OPENED_TABLES)) - before
 
     # The first attempt may also open the statistics tables. With log_output=TABLE, every statement opens the general log.
-    extra_counts = (opened_count(f"DELETE FROM {table.sql}") - 1 - len(reachable) for _ in range(2))
+    extra_counts = (opened_count(statement) - known_count for _ in range(2))
     return all(count > 0 and count > opened_count("DO 0") for count in extra_counts)
 
 

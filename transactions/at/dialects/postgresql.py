@@ -233,7 +233,7 @@ class PostgreSQLImageDialect(ImageDialect):
             counter=TableId(root_oid, root_name, is_partitioned=is_partitioned or root_oid != oid),
         )
 
-    def references(self, sql: SqlExecutor, table: Table) -> list[ForeignKey]:
+    def references(self, sql: SqlExecutor, table: Table, *, is_update: bool = False) -> list[ForeignKey]:
         return [
             ForeignKey(
                 (schema, name), tuple(columns), tuple(referenced), *(ACTIONS.get(action, ReferentialAction.NONE) for action in actions)

@@ -88,7 +88,7 @@ class SQLiteImageDialect(ImageDialect):
             may_write_elsewhere=not all(_writes_only_its_row(each, table, referenced) for each in parsed),
         )
 
-    def references(self, sql: SqlExecutor, table: Table) -> list[ForeignKey]:
+    def references(self, sql: SqlExecutor, table: Table, *, is_update: bool = False) -> list[ForeignKey]:
         found = []
         for (child, _, *rules), parts in groupby(sql.rows(REFERENCES, table.name), lambda row: row[:4]):
             on_delete, on_update = map(ReferentialAction.of, rules)

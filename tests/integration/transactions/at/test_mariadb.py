@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from sqlalchemy import make_url, text
-from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import DBAPIError, OperationalError
 
 from quorate.errors import BadRequest
 from quorate.transactions import Outcome, detached
@@ -251,3 +251,56 @@ async def test_a_switchover_with_a_time_limit_gives_way_to_an_undo_that_waits_fo
                 raise Stop
         await switching
         assert (Outcome.ROLLED_BACK, START) == (await shop.tx.outcome(deal.gid, timeout=PATIENCE_S), await shop.rows(ALL))
+
+
+DML = "SELECT, INSERT, UPDATE, DELETE"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("statement", "action"), [("DELETE FROM item", "ON DELETE CASCADE"), ("UPDATE item SET code = 2", "ON UPDATE SET NULL")]
+)
+@pytest.mark.parametrize(
+    ("child", "grants"),
+    [
+        ("own", ["{DML} ON {own}.*"]),
+        ("own", ["SELECT ON *.*", "{DML} ON {own}.item"]),
+        ("own", ["TRIGGER ON {own}.*", "{DML} ON {own}.item"]),
+        ("other", ["{DML} ON {own}.*"]),
+        ("other", ["{DML} ON {own}.*", "{DML} ON {other}.*"]),
+    ],
+)
+async def test_a_cascade_is_restored_or_refused_whatever_the_privileges(
+    server: Server, tmp_path: Path, statement: str, action: str, child: str, grants: list[str]
+) -> None:
+    """The visible foreign key without an action must not be mistaken for the hidden one."""
+    if (server.kind, child, len(grants)) == ("mysql", "other", 1):
+        pytest.skip("MySQL gives no reliable sign of a hidden foreign key in another database")
+    names = {"own": await server.new_database(), "other": await server.new_database(), "DML": DML}
+    name, part = names["own"], f"{names[child]}.part"
+    await as_administrator(
+        server,
+        "CREATE TABLE item (id INT PRIMARY KEY, code INT UNIQUE)",
+        "CREATE TABLE note (item INT, FOREIGN KEY (item) REFERENCES item (id))",
+        f"CREATE TABLE {part} (id INT PRIMARY KEY, code INT, FOREIGN KEY (code) REFERENCES {name}.item (code) {action})",
+        "INSERT INTO item VALUES (1, 1)",
+        f"INSERT INTO {part} VALUES (1, 1)",
+        database=name,
+    )
+    async with (owner := Shop(server.kind, server.url(name, "asyncmy"), tmp_path / "log")).tx:  # This creates Quorate's tables.
+        pass
+    own_tables = [f"{DML} ON quorate_{table}" for table in ("undo", "branches", "coordinator")]
+    user = await new_user(server, *own_tables, *(grant.format(**names) for grant in grants), database=name)
+    shop = Shop(server.kind, server.url(name, "asyncmy", user), tmp_path / "log")
+    is_refused = False
+    async with shop.tx:
+        try:
+            await shop.rolled_back(statement)
+        except BadRequest, DBAPIError:
+            is_refused = True
+    found = await owner.rows(f"SELECT * FROM item, {part}")
+    await shop.close()
+    await owner.close()
+
+    assert [(1, 1, 1, 1)] == found
+    assert is_refused == (f"{{DML}} ON {{{child}}}.*" not in grants)
