@@ -17,7 +17,7 @@ from quorate.sql_tables import CONTENTS
 from quorate.transactions.administration import Administration, OutcomeLookup
 from quorate.transactions.encoding import ResultTag
 from quorate.transactions.errors import Outcome
-from quorate.transactions.resources import BranchId
+from quorate.transactions.resources import BranchId, BranchResult
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import FINISH_TIMEOUT_S, Mode, SqlDatabase
 from quorate.transactions.sql.dialect import Failure
@@ -74,7 +74,8 @@ async def examine(
     """Checks that a database meets the requirements of the given mode, and returns the findings.
 
     If `finish` is true, it also commits or rolls back each orphaned branch, according to the outcome of the branch's transaction.
-    If the log has no record of that outcome, the databases in `all_addresses` are searched for one.
+    If the log has no record of that outcome, the databases in `all_addresses` are searched for a commit. Without such proof, the
+    branch stays prepared.
     """
     try:
         database = SqlDatabase(name, address, mode="xa" if mode == "xa" else "at")
@@ -185,17 +186,25 @@ async def _orphan_candidates(database: SqlDatabase, log: Administration) -> list
 
 
 async def _finish_orphan(database: SqlDatabase, orphan: Orphan, all_addresses: Mapping[str, str]) -> Finding:
+    """Finishes an orphan if its outcome is proven. That no database shows a commit is no proof, because one may not have been searched."""
     commit, reason = orphan.known.outcome is Outcome.COMMITTED, orphan.reason
     try:
-        if orphan.known.outcome is Outcome.UNKNOWN and (witness := await _database_that_committed(orphan.branch.gid, all_addresses)):
+        if orphan.known.outcome is Outcome.UNKNOWN:
+            if not (witness := await _database_that_committed(orphan.branch.gid, all_addresses)):
+                return Finding(database.name, "orphan", False, f"{orphan.branch}: {reason}, {_advice(database, orphan.branch)}")
             commit, reason = True, f"another branch of its transaction has committed in {witness}"
-        elif orphan.known.tag == ResultTag.FORGOTTEN:
-            advice = "check what the other participants did, and finish the branch manually"
-            return Finding(database.name, "orphan", False, f"{orphan.branch}: {reason}; {advice}")
         finished = await database.finish(orphan.branch, commit=commit, details={})
     except QuorateError as error:
         return Finding(database.name, "orphan", False, f"{orphan.branch}: {error.message}")
-    return Finding(database.name, "orphan", True, f"{orphan.branch}: {finished.value}, because {reason}")
+    return Finding(database.name, "orphan", finished is not BranchResult.HEURISTIC, f"{orphan.branch}: {finished.value}, because {reason}")
+
+
+def _advice(database: SqlDatabase, branch: BranchId) -> str:
+    commit, rollback = (database.dialect.finishing(branch, commit=each) for each in (True, False))
+    return (
+        "and no given database shows that it committed. Add its other databases with --database. Otherwise, check what its other "
+        f"participants did, and run `{commit}` or `{rollback}` in this database"
+    )
 
 
 async def _database_that_committed(gid: str, addresses: Mapping[str, str]) -> str | None:

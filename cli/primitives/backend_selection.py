@@ -59,10 +59,11 @@ def selected_backend(invocation: Invocation) -> Selected | None:
         raise UsageError(f"the global option {option} does not apply to the backend that {source} selects; omit {option}")
 
     from quorate.cli.primitives.backend_urls import parse_url
-    from quorate.cli.url_sources import SOURCES, read_source
+    from quorate.cli.url_sources import SOURCES, read_url
 
-    kind, _, where = text.partition(":")
-    return Selected(parse_url(read_source(environment, kind, where, "the backend") if kind in SOURCES else text, source), source)
+    if invocation.selection or text.partition(":")[0] in SOURCES:  # The variable itself may contain a password.
+        text = read_url(environment, text, option=source, what="the backend")
+    return Selected(parse_url(text, source), source)
 
 
 def with_backend[T](invocation: Invocation, work: "Callable[[Backend], Awaitable[T]]", use: Use) -> T:

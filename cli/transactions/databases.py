@@ -15,7 +15,7 @@ from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column
-from quorate.cli.url_sources import SOURCES, read_source
+from quorate.cli.url_sources import SOURCES, read_source, read_url
 from quorate.cluster.node.process.hangup import surviving_hangup
 from quorate.text import counted
 
@@ -53,8 +53,8 @@ def doctor(
         bool,
         typer.Option(
             "--finish-orphans",
-            help="Commit orphaned branches whose transaction was committed according to the coordinator or one of the given databases, "
-            "and roll back all other orphaned branches.",
+            help="Finish the orphaned branches whose outcome the coordinator or one of the given databases proves. For the others, print "
+            "the SQL that finishes them.",
         ),
     ] = False,
     mode: Annotated[
@@ -81,6 +81,8 @@ def doctor(
     from quorate.transactions.doctor import examine
 
     addresses = _addresses(invocation, databases)
+    if finish_orphans and mode is not _Mode.XA:
+        raise UsageError(f"--finish-orphans finishes prepared branches, which --mode {mode} does not have; omit one of these options")
 
     async def examine_all(client: "Client") -> "list[Finding]":
         log = Administration(client)
@@ -164,7 +166,7 @@ def explain(
     from quorate.errors import BadRequest
     from quorate.transactions.at.explanation import explain_statement
 
-    address = read_url(invocation, database, option="--database", name="the database")
+    address = read_url(invocation.environment, database, option="--database", what="the database")
     logging.getLogger("sqlglot").setLevel(logging.ERROR)  # The warnings of sqlglot echo the statement, including any control characters.
     try:
         found = asyncio.run(explain_statement(address, statement))
@@ -205,7 +207,7 @@ def outbox(
 ) -> None:
     """Show the status of outboxes: unpublished messages, the relays that have claimed them, and dead letters with their last error.
 
-    This command connects only to the databases and needs no cluster. The exit code is 1 if `--retry` or `--drop` matches no dead letter.
+    This command connects only to the databases and needs no cluster. The exit code is 1 if an ID, or `all`, matches no dead letter.
 
     Examples:
 
@@ -225,6 +227,8 @@ def outbox(
     if len(chosen) > LETTERS_MAX:
         raise UsageError(f"at most {LETTERS_MAX} dead letters can be specified, got {len(chosen)}; use `all` to select every one")
 
+    matched: set[str] = set()
+
     async def work_on(name: str, address: str) -> "tuple[int, OutboxStatus]":
         connections = Connections(name, address)
         try:
@@ -233,6 +237,7 @@ def outbox(
             if not chosen:
                 return 0, status
             ids = [] if "all" in chosen else chosen
+            matched.update(await administration.existing(ids))
             count = await (administration.retry(ids) if retry else administration.drop(ids))
             return count, await administration.status()
         finally:
@@ -249,20 +254,9 @@ def outbox(
         if chosen:
             output.line(f"{counted(count, 'dead letter')} {'will be published again' if retry else 'removed'}")
         show_outboxes([status for _, status in found])
-    if chosen and not count:
+    if missing := [] if count and "all" in chosen else [each for each in chosen if each not in matched]:
+        output.error_line(f"no dead letter matches {', '.join(map(repr, missing))}")
         raise ExitWith(Exit.NO)
-
-
-def read_url(invocation: Invocation, source: str, *, option: str, name: str) -> str:
-    """Returns the URL that an option gives as env:VARIABLE, as file:PATH or, if it has no password, directly."""
-    kind, _, where = source.partition(":")
-    if kind in SOURCES:
-        return read_source(invocation.environment, kind, where, f"database {name}")
-    if ":" in source.rpartition("@")[0].partition("://")[2] or "password=" in source:
-        raise UsageError(
-            f"{option} must not contain a password, because other users can read the command line; pass env:VARIABLE or file:PATH"
-        )
-    return source
 
 
 def _addresses(invocation: Invocation, databases: list[str]) -> dict[str, str]:

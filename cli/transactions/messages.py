@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli import output
-from quorate.cli.exits import UsageError
+from quorate.cli.exits import Exit, ExitWith, UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.transactions.connection import with_coordinator
 from quorate.clock import unix_ms
+from quorate.errors import Refused
 from quorate.text import counted
 from quorate.units import format_duration, parse_duration
 
@@ -82,12 +83,14 @@ def dead(
 def retry(invocation: Invocation, topic: TopicArgument, group: GroupArgument, numbers: SequencesArgument = None) -> None:
     """Redeliver dead letters after the cause of their failure has been fixed.
 
+    The exit code is 1 if a NUMBER is not that of a dead letter.
+
     Example:
 
     - `quorate transactions messages retry orders billing`
     """
     count = _with_topics(invocation, lambda topics: topics.revive(topic, group, numbers or ()))
-    _print_count(count, "queued for redelivery", json=invocation.json)
+    _print_count(count, "queued for redelivery", numbers or [], json=invocation.json)
 
 
 @messages_app.command("drop")
@@ -95,12 +98,14 @@ def retry(invocation: Invocation, topic: TopicArgument, group: GroupArgument, nu
 def drop(invocation: Invocation, topic: TopicArgument, group: GroupArgument, numbers: SequencesArgument = None) -> None:
     """Delete dead letters permanently.
 
+    The exit code is 1 if a NUMBER is not that of a dead letter.
+
     Example:
 
     - `quorate transactions messages drop orders billing 17`
     """
     count = _with_topics(invocation, lambda topics: topics.drop(topic, group, numbers or ()))
-    _print_count(count, "dropped", json=invocation.json)
+    _print_count(count, "dropped", numbers or [], json=invocation.json)
 
 
 @messages_app.command("resolve")
@@ -115,7 +120,7 @@ def resolve(
 ) -> None:
     """Publish or drop the messages of a transaction whose outcome is unknown because its database is permanently lost.
 
-    Before you run this command, find out whether the transaction committed.
+    Before you run this command, find out whether the transaction committed. The exit code is 5 if it has been decided the other way.
 
     Example:
 
@@ -124,6 +129,8 @@ def resolve(
     if outcome not in ("publish", "drop"):
         raise UsageError(f"OUTCOME must be `publish` or `drop`, got {outcome!r}")
     is_published = _with_topics(invocation, lambda topics: topics.resolve(transaction, publish=outcome == "publish"))
+    if is_published != (outcome == "publish"):
+        raise Refused(f"the messages of transaction {transaction} have already been {'published' if is_published else 'dropped'}")
     invocation.report({"transaction": transaction, "published": is_published}, "published" if is_published else "dropped")
 
 
@@ -146,6 +153,8 @@ def replay(
 ) -> None:
     """Redeliver retained messages to a group.
 
+    The exit code is 4 if the message that `--from` names is no longer retained, so that the group continues at a later one.
+
     Example:
 
     - `quorate transactions messages replay orders billing --since 2h`
@@ -155,6 +164,9 @@ def replay(
     since_ms = None if since is None else unix_ms() - _parsed_ms("--since", since)
     first = _with_topics(invocation, lambda topics: topics.replay(topic, group, sequence=start or 0, since_ms=since_ms))
     invocation.report({"topic": topic, "group": group, "next": first}, f"the group continues at message {first}")
+    if start and first > start:
+        output.error_line(f"the messages before {first} are no longer retained")
+        raise ExitWith(Exit.UNCERTAIN)
 
 
 @messages_app.command("keep")
@@ -222,11 +234,14 @@ def _parsed_ms(option: str, text: str) -> int:
         raise UsageError(f"{option}: {error}") from None
 
 
-def _print_count(count: int, done: str, *, json: bool) -> None:
+def _print_count(count: int, done: str, numbers: list[int], *, json: bool) -> None:
     if json:
         output.document({"count": count})
     else:
         output.line(f"{counted(count, 'message')} {done}")
+    if (missing_count := len(set(numbers)) - count) > 0:
+        output.error_line(f"{counted(missing_count, 'number')} matched no dead letter; `quorate transactions messages dead` lists them")
+        raise ExitWith(Exit.NO)
 
 
 def _show(found: "TopicsStatus", now_ms: int) -> None:

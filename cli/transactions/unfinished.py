@@ -16,6 +16,7 @@ from quorate.cli.transactions.run.command import run
 
 if TYPE_CHECKING:
     from quorate.transactions.administration import Administration
+    from quorate.transactions.errors import Outcome
     from quorate.transactions.sagas.records import Run
     from quorate.transactions.status_report import StatusReport
 
@@ -151,7 +152,8 @@ def find(
 def locks(invocation: Invocation) -> None:
     """Show the transactions that hold locks in databases.
 
-    An XA branch is listed if it is prepared or about to be. An AT branch is listed with the rows that it has changed.
+    An XA branch is listed if it is prepared or about to be. An AT branch is listed with the rows that it has changed. The exit code
+    is 4 if there are too many transactions to examine all of them.
 
     Example:
 
@@ -172,6 +174,7 @@ def locks(invocation: Invocation) -> None:
         output.line("no transaction holds locks")
     if found.total > len(found.shown):
         output.error_line(f"only the {len(found.shown):,} most urgent of {found.total:,} unfinished transactions were examined")
+        raise ExitWith(Exit.UNCERTAIN)
 
 
 @transactions_app.command("retry")
@@ -237,7 +240,8 @@ def reassign(
 def commit(invocation: Invocation, gid: GidArgument) -> None:
     """Commit a transaction that was undecided in the backup from which this cluster was restored.
 
-    First check in its databases and services that it did commit. The exit code is 5 for any other transaction.
+    First check in its databases and services that it did commit. The exit code is 4 if the outcome is mixed, and 5 for any other
+    transaction.
 
     Example:
 
@@ -246,6 +250,7 @@ def commit(invocation: Invocation, gid: GidArgument) -> None:
     _check(gid)
     outcome = _with_log(invocation, lambda log: log.commit_restored(gid, timeout=invocation.timeout))
     invocation.report({"gid": gid, "outcome": outcome.value}, outcome.value)
+    _fail_if_mixed(outcome)
 
 
 @transactions_app.command("rollback")
@@ -259,7 +264,8 @@ def rollback(
 ) -> None:
     """Roll back an undecided transaction, or cancel the run of a durable saga that has this id.
 
-    The exit code is 1 if the coordinator has no record of the transaction, and 5 if it has already been committed.
+    Branches that cannot be reached follow the decision later. The exit code is 1 if the coordinator has no record of the transaction, 4 if
+    the outcome is mixed, and 5 if it has already been committed.
 
     Example:
 
@@ -294,6 +300,14 @@ def rollback(
     )
     if not is_known:
         raise ExitWith(Exit.NO)
+    _fail_if_mixed(outcome)
+
+
+def _fail_if_mixed(outcome: "Outcome") -> None:
+    from quorate.transactions.errors import Outcome
+
+    if outcome is Outcome.MIXED:
+        raise ExitWith(Exit.UNCERTAIN)
 
 
 @transactions_app.command("resolve")
@@ -313,7 +327,8 @@ def resolve(
     """Record the outcome of a branch that cannot be finished or that has a heuristic outcome.
 
     The branch is not retried afterwards. This command does not change the database or service, so inspect and repair it first. If the
-    outcome differs from the transaction's decision, the transaction ends as `mixed` and keeps its idempotency key.
+    outcome differs from the transaction's decision, the transaction ends as `mixed` and keeps its idempotency key. The exit code is 4 if
+    `mixed` cannot be recorded before an upgrade is finished.
 
     Example:
 
@@ -327,17 +342,20 @@ def resolve(
     _check(gid)
     note = RESOLUTIONS[state] + reason
 
-    async def record(log: "Administration") -> None:
+    async def record(log: "Administration") -> str:
+        """Returns the outcome that will be reported in place of `mixed`, or an empty string."""
         await log.alive()
         decision = (await log.known(gid, timeout=invocation.timeout)).outcome.value
         await log.resolve(gid, branch, note, timeout=invocation.timeout)
-        if not log.is_upgraded and not note.startswith(decision):
-            output.error_line(
-                f"the outcome is mixed, but it will be reported as `{decision}`, because `quorate upgrade finish` has not been run"
-            )
+        return "" if log.is_upgraded or note.startswith(decision) else decision
 
-    _with_log(invocation, record)
+    reported = _with_log(invocation, record)
     invocation.report({"gid": gid, "branch": branch, "note": note}, f"branch {printable(branch)} is resolved")
+    if reported:
+        output.error_line(
+            f"the outcome is mixed, but it will be reported as `{reported}`, because `quorate upgrade finish` has not been run"
+        )
+        raise ExitWith(Exit.UNCERTAIN)
 
 
 transactions_app.command("run")(run)

@@ -84,6 +84,11 @@ class OutboxAdministration:
                 self._name, waiting, max(0, int(oldest_ms or 0)), dict(claimed), error, dead or 0, [DeadLetter(*row) for row in rows]
             )
 
+    async def existing(self, ids: Collection[str]) -> list[str]:
+        """Returns those of the ids that belong to dead letters."""
+        async with self._store.transaction(is_read_only=True) as connection:
+            return list(await connection.scalars(select(DEAD_LETTERS.c.id).where(DEAD_LETTERS.c.id.in_(ids))))
+
     async def retry(self, ids: Collection[str]) -> int:
         """Moves dead letters back to the end of the outbox, and returns how many were moved. If `ids` is empty, all dead
         letters are moved.

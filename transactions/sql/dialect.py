@@ -204,6 +204,10 @@ class Dialect(ABC):
         """
         raise NotImplementedError(self.label)
 
+    def finishing(self, branch: BranchId, *, commit: bool) -> str:
+        """Returns the statement that commits or rolls back a prepared branch."""
+        raise NotImplementedError(self.label)
+
     async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
         """Commits or rolls back a prepared branch. `is_own` is True if `send` uses the connection that prepared the branch.
 

@@ -308,13 +308,17 @@ class MariaDB(Dialect):
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
         await _send_durably(send, f"{marker}; XA END {_xid(branch)}; XA PREPARE {_xid(branch)}")
 
+    def finishing(self, branch: BranchId, *, commit: bool) -> str:
+        return f"XA {'COMMIT' if commit else 'ROLLBACK'} {_xid(branch)}"
+
     async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
+        statement = self.finishing(branch, commit=commit)
         if commit:
-            await _send_durably(send, f"XA COMMIT {_xid(branch)}" + (f"; {RESTORE}" if is_own else ""))
+            await _send_durably(send, statement + (f"; {RESTORE}" if is_own else ""))
         elif is_own:
-            return await _roll_back(send, f"XA ROLLBACK {_xid(branch)}")
+            return await _roll_back(send, statement)
         else:
-            await send(f"XA ROLLBACK {_xid(branch)}")
+            await send(statement)
         return ""
 
     async def free(self, connection: AsyncConnection, details: Mapping[str, str | int]) -> None:

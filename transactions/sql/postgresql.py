@@ -231,8 +231,11 @@ class PostgreSQL(Dialect):
         # PREPARE and COMMIT PREPARED always wait for the local disk. The setting decides whether PREPARE also waits for a standby.
         await _end(send, f"{marker}; SELECT {COMMIT_DURABLY}; PREPARE TRANSACTION '{branch}'")
 
+    def finishing(self, branch: BranchId, *, commit: bool) -> str:
+        return f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{branch}'"
+
     async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
-        await send(f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{branch}'")
+        await send(self.finishing(branch, commit=commit))
         return ""
 
     async def prepared(self, connection: AsyncConnection) -> list[str]:

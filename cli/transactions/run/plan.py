@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.output import bytes_of
-from quorate.cli.transactions.databases import read_url
+from quorate.cli.url_sources import read_url
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 
 
@@ -120,7 +120,8 @@ class Plan:
             for name, source in self._named(option, arguments, "URL"):
                 if name in declared or name in self.keys:
                     raise UsageError(f"two participants are named {name}; give this {option} another name")
-                declared[name] = ServerPlan(read_url(self._invocation, source, option=option, name=name), option == "--database")
+                url = read_url(self._invocation.environment, source, option=option, what=f"{option.lstrip('-')} {name}")
+                declared[name] = ServerPlan(url, option == "--database")
         for name, work in self._named("--do", do, "WORK"):
             if name not in declared:
                 raise UsageError(f"--do names {name}, which is not declared; add --database {name}=URL or --service {name}=URL")

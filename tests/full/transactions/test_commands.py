@@ -115,6 +115,13 @@ def test_only_undecided_transactions_can_be_rolled_back(typed: Command, undecide
     assert "cannot be rolled back" in refused.err
 
 
+def test_a_rollback_with_a_mixed_outcome_is_not_a_success(typed: Command, undecided: str) -> None:
+    typed("rollback", undecided)
+    typed("resolve", undecided, "bank", "committed", "--reason", "committed by hand")
+
+    assert (4, "mixed") == ((again := typed("rollback", undecided)).code, again.out[:5])
+
+
 def test_a_transaction_is_found_by_its_label_and_by_its_action(typed: Command, world: World) -> None:
     async def leave() -> str:
         async with connect(world.cluster.endpoints) as client:

@@ -40,14 +40,14 @@ class Bank(NamedTuple):
     account: Account
     endpoints: str
 
-    async def leave(self, *, is_registered: bool) -> str:
+    async def leave(self, *, is_registered: bool, gid: str = "") -> str:
         """Prepares and abandons a branch that sets the balance to 5, optionally logs its commit, and returns the transaction's ID."""
         async with connect(self.endpoints) as client:
             log = Administration(client)
             await log.open()
             database = SqlDatabase("bank", self.account.url)
             await database.open(log.id)
-            gid = await log.begin_without_caller(lasts=60) if is_registered else log.new_gid()
+            gid = await log.begin_without_caller(lasts=60) if is_registered else gid or log.new_gid()
             work = await database.begin(BranchId(log.id, gid, "bank"), timeout=10)
             if is_registered:
                 await log.register(gid, [Branch("bank", Mode.XA, "bank", details=packb(dict(work.details)))], timeout=5)
@@ -126,19 +126,40 @@ async def test_the_doctor_accepts_sqlite_in_the_modes_that_do_not_prepare(
 
 
 @pytest.mark.exhaustive(keep=2)
-async def test_the_doctor_finds_an_orphaned_branch_and_resolves_it_on_request(bank: Bank, quorate: Command) -> None:
-    async def doctor(*words: str) -> tuple[int, list[tuple[str, bool]]]:
-        code, found = await examined(quorate, bank, bank.account.url, *words)
+@pytest.mark.parametrize(("choice", "balance"), [(0, 5), (1, 0)])
+async def test_the_doctor_finds_an_orphaned_branch_and_leaves_it_without_proof(
+    bank: Bank, quorate: Command, choice: int, balance: int
+) -> None:
+    async def doctor() -> tuple[int, list[tuple[str, bool]]]:
+        code, found = await examined(quorate, bank, bank.account.url)
         return code, [(each["what"], each["is_fine"]) for each in found]
 
     unused = await doctor()
     await bank.leave(is_registered=False)
-    found, finished, healthy = await doctor(), await doctor("--finish-orphans"), await doctor()
+    code, [*_, left] = await examined(quorate, bank, bank.account.url, "--finish-orphans")
+    found = await doctor()
+    engine = create_async_engine(bank.account.url, isolation_level="AUTOCOMMIT")
+    async with engine.connect() as connection:
+        await connection.exec_driver_sql(left["detail"].split("`")[1::2][choice])
+    await engine.dispose()
 
     assert (0, [("settings", True), ("tables", True)]) == unused
     fit = [("settings", True), ("tables and rights", True)]
-    assert [(1, [*fit, ("orphan", False)]), (0, [*fit, ("orphan", True)]), (0, [*fit, ("orphans", True)])] == [found, finished, healthy]
-    assert 0 == await bank.read()
+    assert [1, (1, [*fit, ("orphan", False)]), (0, [*fit, ("orphans", True)])] == [code, found, await doctor()]
+    assert balance == await bank.read()
+
+
+@pytest.mark.exhaustive(keep=2)
+async def test_the_doctor_rolls_back_an_orphan_whose_transaction_the_coordinator_has_rolled_back(bank: Bank, quorate: Command) -> None:
+    async with connect(bank.endpoints) as client:
+        log = Administration(client)
+        gid = await log.begin_without_caller(lasts=60)
+        await log.decide(gid, commit=False, timeout=5)
+    await bank.leave(is_registered=False, gid=gid)
+    code, [*_, finished] = await examined(quorate, bank, bank.account.url, "--finish-orphans")
+
+    assert (0, "orphan", 0) == (code, finished["what"], await bank.read())
+    assert "orphans" == (await examined(quorate, bank, bank.account.url))[1][-1]["what"]
 
 
 @pytest.mark.exhaustive(keep=2)

@@ -40,6 +40,8 @@ def with_backend(line: str, url: str) -> list[str]:
 
 @pytest.mark.parametrize("url", ["redis", "sqlite", pytest.param("postgresql", marks=pytest.mark.full)], indirect=True)
 def test_a_job_runs_once_with_a_fencing_token_and_can_be_listed_and_reset(quorate: Command, url: str, tmp_path: Path) -> None:
+    (tmp_path / "url").write_text(url)
+    url = f"file:{tmp_path}/url"
     job = with_backend(f"lock report --once-per {CENTURY} --timezone UTC --skipped-code 9 -- sh -c", url)
     assert [(0, "no locks are held\n", ""), (0, "no runs are recorded\n", "")] == [
         quorate(name, "--backend", url) for name in ("locks", "runs")
@@ -157,9 +159,34 @@ def shows_password(ran: object) -> bool:
 def test_no_error_shows_the_password(quorate: Command, caplog: pytest.LogCaptureFixture, scheme: str, template: str) -> None:
     address = reserved_address()
     for password in PASSWORDS:
-        ran = quorate("locks", "--timeout", "0.05", "--backend", template.format(scheme=scheme, password=password, address=address))
+        url = template.format(scheme=scheme, password=password, address=address)
+        given = quorate("locks", "--backend", url)
+        ran = quorate("locks", "--timeout", "0.05", environment={"QUORATE_BACKEND": url})
 
-        assert (True, False) == (ran.code in (2, 3), shows_password([ran, caplog.text])), ran
+        assert (2, True, False) == (given.code, ran.code in (2, 3), shows_password([given, ran, caplog.text])), (given, ran)
+
+
+@pytest.mark.parametrize(
+    "url", ["redis://:xyzzy@{}", "postgresql://user:xyzzy@{}/shop", "mysql://{}/shop?passwd=xyzzy", "http://user:xyzzy@{}/health"]
+)
+@pytest.mark.parametrize(
+    "line",
+    [
+        "locks --backend {}",
+        "--backend {} runs",
+        "lock a --backend={} -- true",
+        "elect a --backend {} -- true",
+        "transactions explain SELECT --database {}",
+        "transactions run --mode tcc --database a={}",
+        "transactions run --mode tcc --service a={}",
+        "transactions doctor --database a={}",
+    ],
+)
+@pytest.mark.full(keep=8)
+def test_every_option_that_takes_a_url_refuses_a_password(quorate: Command, line: str, url: str) -> None:
+    ran = quorate(*line.format(url.format(reserved_address())).split())
+
+    assert (2, True, False) == (ran.code, "other users can read the command line" in ran.err, shows_password(ran)), ran
 
 
 @pytest.mark.full(keep=3)
@@ -194,10 +221,10 @@ def test_a_password_with_special_characters_is_accepted_and_is_not_part_of_advic
     command(own_redis, "ACL", "SETUSER", "user", "on", f">{password}", "~*", "+@all", "-cluster")
     command(own_redis, "HSET", "quorate:once:lock/a", "record", "malformed")
     for login in f"user:{password}@{address}", f"user:{quote(password, safe='')}@{address}", f"user@{address}?password={quote(password)}":
-        ran = quorate("runs", "--backend", f"redis://{login}")
-        assert ("`quorate --backend URL runs a --reset`" in ran.err, shows_password(ran)) == (True, False), ran
+        ran = quorate("runs", "--backend", "env:URL", environment={"URL": f"redis://{login}"})
+        assert ("`quorate --backend env:URL runs a --reset`" in ran.err, shows_password(ran)) == (True, False), ran
 
-    ran = quorate("lock", "a", "--backend", f"redis://user:xyzzy@{address}", "--", "true")
+    ran = quorate("lock", "a", "--", "true", environment={"QUORATE_BACKEND": f"redis://user:xyzzy@{address}"})
     assert (125, True, False) == (ran.code, "rejected the user name or password" in ran.err, shows_password(ran))
 
 

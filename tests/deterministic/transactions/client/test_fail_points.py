@@ -44,7 +44,7 @@ FAIL_POINTS = {
         (CONTRACT, "test_committing_an_unprepared_branch_is_heuristic"),
         (CONTRACT, "test_rolling_back_a_committed_branch_is_heuristic"),
     ],
-    "an orphaned prepared branch is found": [(DOCTOR, "test_the_doctor_finds_an_orphaned_branch_and_resolves_it_on_request")],
+    "an orphaned prepared branch is found": [(DOCTOR, "test_the_doctor_finds_an_orphaned_branch_and_leaves_it_without_proof")],
 }
 
 

@@ -58,7 +58,7 @@ def test_the_command_lists_retries_and_drops(quorate: Command, tmp_path: Path) -
     words = ("transactions", "outbox", "--database", "shop=env:SHOP")
     listed = quorate(*words, environment={"SHOP": url})
     known = json.loads(quorate(*words, "--json", environment={"SHOP": url}).out)
-    retried = quorate(*words, "--retry", "id of 0", environment={"SHOP": url})
+    retried = quorate(*words, "--retry", "id of 0", "--retry", "typo", environment={"SHOP": url})
     dropped = quorate(*words, "--drop", "all", environment={"SHOP": url})
     missing = quorate(*words, "--drop", "all", environment={"SHOP": url})
 
@@ -66,5 +66,6 @@ def test_the_command_lists_retries_and_drops(quorate: Command, tmp_path: Path) -
     assert "shop" in listed.out and "ValueError: no such customer" in listed.out
     assert [("shop", 2, 2)] == [(each["database"], each["waiting"], each["dead"]) for each in known]
     assert "1 dead letter will be published again" in retried.out
+    assert (1, "no dead letter matches 'typo'\n", 0) == (retried.code, retried.err, dropped.code)
     assert "1 dead letter removed" in dropped.out
     assert (1, 2) == (missing.code, quorate(*words, "--drop", "all", "--retry", "all", environment={"SHOP": url}).code)
