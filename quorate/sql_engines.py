@@ -17,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from quorate import mysql_tls
 from quorate.errors import BadRequest
+from quorate.sql_routing import without_cancel_requests
 
 CONNECTIONS_MAX = 64
 """The size of an engine's connection pool.
@@ -316,13 +317,17 @@ def _adapt_to_pooler(engine: AsyncEngine, is_pooled: bool | None) -> None:
     """
     driver = "asyncpg" if engine.dialect.driver == "asyncpg" else "psycopg"
 
+    async def probe(connection: Any) -> bool:
+        with without_cancel_requests(driver, connection):
+            return await is_behind_pooler(driver, connection)
+
     @event.listens_for(engine.sync_engine, "do_connect")
     def connect(dialect: EngineDialect, record: object, positional: list[Any], arguments: dict[str, Any]) -> Any:
         nonlocal is_pooled
         if is_pooled is None:
             connection: Any = dialect.connect(*positional, **arguments)
             try:
-                is_pooled = connection.run_async(lambda own: is_behind_pooler(driver, own))
+                is_pooled = connection.run_async(probe)
             finally:
                 connection.close()
         if is_pooled:
