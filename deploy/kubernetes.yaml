@@ -1,5 +1,5 @@
 # Three nodes with TLS and access control, in the namespace `quorate`.
-# See docs/operations/deployment.md for how to build the image and create the Secret.
+# See docs/operations/deployment.md for how to build the image and create the Secrets and volumes.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: quorate, namespace: quorate}
@@ -40,87 +40,126 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: quorate}
 ---
-apiVersion: apps/v1
-kind: StatefulSet
-metadata: {name: quorate, namespace: quorate}
-spec:
-  serviceName: nodes
-  replicas: 3
-  # The first start requires all members at once. OrderedReady would wait forever for the first pod.
-  podManagementPolicy: Parallel
-  # With Parallel, a RollingUpdate deletes a healthy pod even while another is down, which loses the quorum. Apply a change by evicting
-  # the pods instead, as deployment.md shows. An eviction respects the PodDisruptionBudget.
-  updateStrategy: {type: OnDelete, rollingUpdate: null}
-  minReadySeconds: 10
-  selector:
-    matchLabels: {app.kubernetes.io/name: quorate}
-  template:
-    metadata:
-      labels: {app.kubernetes.io/name: quorate}
+# Each node has a ReplicaSet, because the pods of a StatefulSet share their Secrets and would have each other's keys. Unlike a Deployment, a
+# ReplicaSet does not restart its pod after a change, which would stop all nodes at once. Apply a change by evicting the pods instead, as
+# deployment.md shows. An eviction respects the PodDisruptionBudget.
+apiVersion: v1
+kind: List
+items:
+  - apiVersion: apps/v1
+    kind: ReplicaSet
+    metadata: {name: quorate-0, namespace: quorate}
     spec:
-      automountServiceAccountToken: false
-      # A Service named quorate would add QUORATE_* variables, which nodes would interpret as settings.
-      enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {app.kubernetes.io/name: quorate}
-      containers:
-        - name: quorate
-          image: quorate:0.6.0
-          args: [node, --config, /etc/quorate/config/node.toml]
-          env:
-            - name: QUORATE_NODE
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: QUORATE_DATA, value: /data}
-            - {name: QUORATE_TLS__CERTIFICATE, value: /etc/quorate/tls/$(QUORATE_NODE).pem}
-            - {name: QUORATE_TLS__KEY, value: /etc/quorate/tls/$(QUORATE_NODE).key}
-          ports:
-            - {name: client, containerPort: 7001}
-            - {name: peer, containerPort: 7101}
-            - {name: http, containerPort: 7201}
-          # /health keeps passing if the quorum is lost or all disks stall, so neither restarts any pod.
-          startupProbe:
-            httpGet: {path: /health, port: http}
-            periodSeconds: 2
-            failureThreshold: 300
-          livenessProbe:
-            httpGet: {path: /health, port: http}
-            timeoutSeconds: 5
-            failureThreshold: 6
-          readinessProbe:
-            httpGet: {path: /ready, port: http}
-            periodSeconds: 2
-            timeoutSeconds: 2
-          # There is no CPU limit, because a throttled leader misses its heartbeats. All data is kept in memory.
-          resources:
-            requests: {cpu: "1", memory: 2Gi}
-            limits: {memory: 2Gi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          volumeMounts:
-            - {name: data, mountPath: /data}
-            - {name: config, mountPath: /etc/quorate/config, readOnly: true}
-            # subPath is not used, so that renewed certificates reach a running pod.
-            - {name: tls, mountPath: /etc/quorate/tls, readOnly: true}
-      volumes:
-        - name: config
-          configMap: {name: quorate}
-        - name: tls
-          secret: {secretName: quorate-tls, defaultMode: 0440}
-  volumeClaimTemplates:
-    - metadata: {name: data}
-      spec:
-        accessModes: [ReadWriteOnce]
-        resources:
-          requests: {storage: 10Gi}
+      replicas: 1
+      selector:
+        matchLabels: {app.kubernetes.io/name: quorate, app.kubernetes.io/instance: quorate-0}
+      template:
+        metadata:
+          labels: {app.kubernetes.io/name: quorate, app.kubernetes.io/instance: quorate-0, statefulset.kubernetes.io/pod-name: quorate-0}
+        spec:
+          hostname: quorate-0
+          volumes:
+            - {name: data, persistentVolumeClaim: {claimName: data-quorate-0}}
+            - {name: config, configMap: {name: quorate}}
+            - {name: tls, secret: {secretName: quorate-0-tls, defaultMode: 0440}}
+          affinity:
+            podAntiAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - &apart {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app.kubernetes.io/name: quorate}}}
+                # All machines have the same OS, so a pod waits until its predecessor is gone. The label also matches a StatefulSet's pod.
+                - {topologyKey: kubernetes.io/os, labelSelector: {matchLabels: {statefulset.kubernetes.io/pod-name: quorate-0}}}
+          <<: &pod
+            subdomain: nodes
+            automountServiceAccountToken: false
+            # A Service named quorate would add QUORATE_* variables, which nodes would interpret as settings.
+            enableServiceLinks: false
+            securityContext:
+              runAsNonRoot: true
+              runAsUser: 10001
+              fsGroup: 10001
+              fsGroupChangePolicy: OnRootMismatch
+              seccompProfile: {type: RuntimeDefault}
+            containers:
+              - name: quorate
+                image: quorate:0.6.0
+                args: [node, --config, /etc/quorate/config/node.toml]
+                env:
+                  - name: QUORATE_NODE
+                    valueFrom: {fieldRef: {fieldPath: "metadata.labels['app.kubernetes.io/instance']"}}
+                  - {name: QUORATE_DATA, value: /data}
+                  - {name: QUORATE_TLS__CERTIFICATE, value: /etc/quorate/tls/$(QUORATE_NODE).pem}
+                  - {name: QUORATE_TLS__KEY, value: /etc/quorate/tls/$(QUORATE_NODE).key}
+                ports:
+                  - {name: client, containerPort: 7001}
+                  - {name: peer, containerPort: 7101}
+                  - {name: http, containerPort: 7201}
+                # /health keeps passing if the quorum is lost or all disks stall, so neither restarts any pod.
+                startupProbe:
+                  httpGet: {path: /health, port: http}
+                  periodSeconds: 2
+                  failureThreshold: 300
+                livenessProbe:
+                  httpGet: {path: /health, port: http}
+                  timeoutSeconds: 5
+                  failureThreshold: 6
+                readinessProbe:
+                  httpGet: {path: /ready, port: http}
+                  periodSeconds: 2
+                  timeoutSeconds: 2
+                # There is no CPU limit, because a throttled leader misses its heartbeats. All data is kept in memory.
+                resources:
+                  requests: {cpu: "1", memory: 2Gi}
+                  limits: {memory: 2Gi}
+                securityContext:
+                  allowPrivilegeEscalation: false
+                  readOnlyRootFilesystem: true
+                  capabilities: {drop: [ALL]}
+                volumeMounts:
+                  - {name: data, mountPath: /data}
+                  - {name: config, mountPath: /etc/quorate/config, readOnly: true}
+                  # subPath is not used, so that renewed certificates reach a running pod.
+                  - {name: tls, mountPath: /etc/quorate/tls, readOnly: true}
+  - apiVersion: apps/v1
+    kind: ReplicaSet
+    metadata: {name: quorate-1, namespace: quorate}
+    spec:
+      replicas: 1
+      selector:
+        matchLabels: {app.kubernetes.io/name: quorate, app.kubernetes.io/instance: quorate-1}
+      template:
+        metadata:
+          labels: {app.kubernetes.io/name: quorate, app.kubernetes.io/instance: quorate-1, statefulset.kubernetes.io/pod-name: quorate-1}
+        spec:
+          hostname: quorate-1
+          volumes:
+            - {name: data, persistentVolumeClaim: {claimName: data-quorate-1}}
+            - {name: config, configMap: {name: quorate}}
+            - {name: tls, secret: {secretName: quorate-1-tls, defaultMode: 0440}}
+          affinity:
+            podAntiAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - *apart
+                - {topologyKey: kubernetes.io/os, labelSelector: {matchLabels: {statefulset.kubernetes.io/pod-name: quorate-1}}}
+          <<: *pod
+  - apiVersion: apps/v1
+    kind: ReplicaSet
+    metadata: {name: quorate-2, namespace: quorate}
+    spec:
+      replicas: 1
+      selector:
+        matchLabels: {app.kubernetes.io/name: quorate, app.kubernetes.io/instance: quorate-2}
+      template:
+        metadata:
+          labels: {app.kubernetes.io/name: quorate, app.kubernetes.io/instance: quorate-2, statefulset.kubernetes.io/pod-name: quorate-2}
+        spec:
+          hostname: quorate-2
+          volumes:
+            - {name: data, persistentVolumeClaim: {claimName: data-quorate-2}}
+            - {name: config, configMap: {name: quorate}}
+            - {name: tls, secret: {secretName: quorate-2-tls, defaultMode: 0440}}
+          affinity:
+            podAntiAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - *apart
+                - {topologyKey: kubernetes.io/os, labelSelector: {matchLabels: {statefulset.kubernetes.io/pod-name: quorate-2}}}
+          <<: *pod

@@ -27,7 +27,7 @@ PROGRAMS = {
     name: shutil.which(name, path=Path(PREFIX, "bin").expanduser()) or shutil.which(name)
     for name in ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl")
 }
-CONTROLLERS = "disruption,endpointslice,persistentvolume-binder,serviceaccount,statefulset"
+CONTROLLERS = "disruption,endpointslice,persistentvolume-binder,replicaset,serviceaccount,statefulset"
 """Omits the controllers that would mark machines with no kubelet as unreachable."""
 START_S = 120
 """Far above the few seconds that the API server takes on an idle machine."""
@@ -95,7 +95,7 @@ class ControlPlane:
 
     def add_machine(self, name: str) -> None:
         """Adds a machine with room for many pods, so that only their own rules keep them apart."""
-        metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
+        metadata = {"name": name, "labels": {"kubernetes.io/hostname": name, "kubernetes.io/os": "linux"}}
         status = {"capacity": {"cpu": "64", "memory": "256Gi", "pods": "100"}}
         _body(self.api.post("/api/v1/nodes", json={"metadata": metadata, "status": status}))
 

@@ -112,7 +112,7 @@ class DnsServer:
         if ip_of(self._host) is None:
             raise BadRequest(f"`listen` must use an IP address rather than a host name, got {listen}")
         check_flags(insecure=insecure)
-        remedy = "pass insecure=True (for `quorate dns`, --insecure) if only trusted machines can reach the port"
+        remedy = "pass insecure=True (on the command line, --insecure) if only trusted machines can reach the port"
         check_listeners({"listen": listen}, insecure=insecure, harm="look up all services and nodes", remedy=remedy)
         check_integer(ttl, "ttl")
         check_instance("ttls", ttls, Mapping | None, "a mapping from service names to seconds")

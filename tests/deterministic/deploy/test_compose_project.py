@@ -165,3 +165,14 @@ def test_three_nodes_keep_the_volumes_of_earlier_releases():
         found = {name: service["volumes"] for name, service in services([file], {}).items() if name != "proxy"}
 
         assert {name: [f"{name}:/data", f"{name}-engines:/engines"] for name in ("n1", "n2", "n3")} == found
+
+
+@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize("file", [MAIN_FILE, PROXY_FILE])
+def test_the_proxy_may_serve_the_other_containers_under_the_name_that_they_use(docker, file, size):
+    docker.follow(f"QUORATE_NODES={size} docker compose --file {file} up --detach")
+    proxy = docker.services["proxy"]
+
+    assert "true" == proxy["environment"]["QUORATE_INSECURE"]
+    assert f"{proxy['hostname']}:8474" == docker.services["n1"]["environment"]["QUORATE_FAULTS__PROXY"]
+    assert f"Host: {proxy['hostname']}" in proxy["healthcheck"]["test"][-1]

@@ -18,12 +18,6 @@ def test_exactly_one_service_builds_each_image(file: str) -> None:
     assert sorted({each["image"] for each in services}) == sorted(each["image"] for each in services if "build" in each)
 
 
-def test_kubernetes_does_not_delete_pods_for_an_update() -> None:
-    [pods] = [each for each in yaml.safe_load_all((ROOT / "deploy/kubernetes.yaml").read_text()) if each["kind"] == "StatefulSet"]
-
-    assert "OnDelete" == pods["spec"]["updateStrategy"]["type"]
-
-
 @pytest.mark.parametrize("file", ["docker-compose.yml", "docker-compose.proxy.yml"])
 def test_compose_routes_every_link_through_the_proxy_and_exposes_neither_ports_nor_docker(file: str) -> None:
     services = yaml.safe_load((ROOT / file).read_text())["services"]

@@ -9,14 +9,17 @@ import pytest
 
 from tests.support.documentation.pages import blocks, page
 from tests.support.kubernetes import ControlPlane, control_plane  # noqa: F401
+from tests.support.older_release import extract_older_release
 from tests.support.paths import ROOT
 from tests.support.waiting import until
 
 INSTALL, RESTART, RENEW = [block.body for block in blocks(page("docs/operations/deployment.md")) if "kubectl" in block.body]
 PODS = ["quorate-0", "quorate-1", "quorate-2"]
 NAMESPACE = "/api/v1/namespaces/quorate"
+WITH_STATEFUL_SET = "a72fa86d"
+"""Release 0.6.0, the last whose manifest has a StatefulSet."""
 BUDGET = "/apis/policy/v1/namespaces/quorate/poddisruptionbudgets/quorate"
-STATEFUL_SET = "/apis/apps/v1/namespaces/quorate/statefulsets/quorate"
+REPLICA_SETS = "/apis/apps/v1/namespaces/quorate/replicasets"
 ENDPOINT_SLICES = "/apis/discovery.k8s.io/v1/namespaces/quorate/endpointslices"
 
 
@@ -29,7 +32,7 @@ async def plane(control_plane: ControlPlane) -> ControlPlane:  # noqa: F811
         control_plane.add_volume(name)
     (control_plane.tour.folder / "deploy").symlink_to(ROOT / "deploy")
     type_commands(control_plane, INSTALL)
-    await until(lambda: PODS == sorted(listed(control_plane, "pods")), "all pods are made", blocking=True)
+    await until(lambda: PODS == sorted(pods(control_plane)), "all pods are made", blocking=True)
     return control_plane
 
 
@@ -43,6 +46,19 @@ def listed(plane: ControlPlane, kind: str) -> dict[str, dict]:
     return {each["metadata"]["name"]: each for each in plane.get(f"{NAMESPACE}/{kind}")["items"]}
 
 
+def pods(plane: ControlPlane) -> dict[str, dict]:
+    """The pods by the names of their nodes, without those that are stopping."""
+    return {pod["spec"]["hostname"]: pod for pod in listed(plane, "pods").values() if "deletionTimestamp" not in pod["metadata"]}
+
+
+def path_of(plane: ControlPlane, node: str) -> str:
+    return f"{NAMESPACE}/pods/{pods(plane)[node]['metadata']['name']}"
+
+
+def is_refused_by_all(pod: dict, machine_count: int) -> bool:
+    return any(f"0/{machine_count} nodes are available" in each.get("message", "") for each in pod["status"].get("conditions", ()))
+
+
 def machines(plane: ControlPlane) -> list[str]:
     return sorted(pod["spec"]["nodeName"] for pod in listed(plane, "pods").values() if "nodeName" in pod["spec"])
 
@@ -52,7 +68,7 @@ def report_running(plane: ControlPlane, *, ready: bool) -> None:
     5737), and nothing dials them."""
     for number, name in enumerate(PODS, 1):
         status = {"phase": "Running", "podIP": f"192.0.2.{number}", "conditions": [{"type": "Ready", "status": str(ready)}]}
-        plane.set_status(f"{NAMESPACE}/pods/{name}", status)
+        plane.set_status(path_of(plane, name), status)
 
 
 def published(plane: ControlPlane) -> set[str]:
@@ -67,17 +83,17 @@ def published(plane: ControlPlane) -> set[str]:
 
 
 def volume(plane: ControlPlane, pod: str, kind: str) -> dict:
-    [found] = [each[kind] for each in listed(plane, "pods")[pod]["spec"]["volumes"] if kind in each]
+    [found] = [each[kind] for each in pods(plane)[pod]["spec"]["volumes"] if kind in each]
     return found
 
 
 def evict(plane: ControlPlane, pod: str) -> httpx.Response:
     """Evicts a pod as `kubectl drain` does."""
-    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
-    return plane.api.post(f"{NAMESPACE}/pods/{pod}/eviction", json=eviction)
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pods(plane)[pod]["metadata"]["name"]}}
+    return plane.api.post(f"{path_of(plane, pod)}/eviction", json=eviction)
 
 
-async def test_restricted_pods_get_volumes_names_and_certificates_before_any_is_ready(plane: ControlPlane) -> None:
+async def test_restricted_pods_get_volumes_names_and_only_their_own_keys_before_any_is_ready(plane: ControlPlane) -> None:
     assert "restricted" == plane.get(NAMESPACE)["metadata"]["labels"]["pod-security.kubernetes.io/enforce"]
     assert [f"data-{pod}" for pod in PODS] == sorted(listed(plane, "persistentvolumeclaims"))
 
@@ -88,13 +104,13 @@ async def test_restricted_pods_get_volumes_names_and_certificates_before_any_is_
     addresses = {member[port] for member in tomllib.loads(config)["members"].values() for port in ("peer", "client")}
     await until(lambda: addresses <= published(plane), "the addresses of all members are published", blocking=True)
 
-    def in_secret() -> dict[str, bytes]:
-        secret = listed(plane, "secrets")[volume(plane, PODS[0], "secret")["secretName"]]
-        return {name: base64.b64decode(content) for name, content in secret["data"].items()}
+    def in_secret() -> list[dict[str, bytes]]:
+        secrets = [listed(plane, "secrets")[volume(plane, pod, "secret")["secretName"]] for pod in PODS]
+        return [{name: base64.b64decode(content) for name, content in secret["data"].items()} for secret in secrets]
 
-    def made_in(folder: str) -> dict[str, bytes]:
-        paths = [plane.tour.folder / "certificates/authority.pem", *plane.tour.folder.glob(f"{folder}/quorate-*")]
-        return {path.name: path.read_bytes() for path in paths}
+    def made_in(folder: str) -> list[dict[str, bytes]]:
+        authority = plane.tour.folder / "certificates/authority.pem"
+        return [{path.name: path.read_bytes() for path in (authority, *plane.tour.folder.glob(f"{folder}/{pod}.*"))} for pod in PODS]
 
     assert made_in("certificates") == in_secret()
     type_commands(plane, RENEW)
@@ -122,6 +138,10 @@ async def test_pods_never_share_a_machine_and_are_evicted_one_at_a_time(plane: C
     assert (httpx.codes.CREATED, httpx.codes.TOO_MANY_REQUESTS) == (first.status_code, second.status_code), first.text + second.text
     assert "disruption budget" in second.json()["message"]
 
+    plane.add_machine("spare")
+    await until(lambda: PODS[0] in pods(plane) and is_refused_by_all(pods(plane)[PODS[0]], 4), "the successor waits", blocking=True)
+    assert ["a", "b", "c"] == machines(plane)
+
 
 async def test_an_update_stops_no_pod_while_another_is_down_and_the_documented_loop_applies_it(plane: ControlPlane) -> None:
     def stopping() -> list[str]:
@@ -131,21 +151,64 @@ async def test_an_update_stops_no_pod_while_another_is_down_and_the_documented_l
     await until(lambda: len(machines(plane)) == len(PODS), "all pods are scheduled", blocking=True)
     report_running(plane, ready=True)
     await until(lambda: plane.get(BUDGET)["status"]["currentHealthy"] == 3, "the budget counts all pods", blocking=True)
-    plane.set_status(f"{NAMESPACE}/pods/{PODS[0]}", {"conditions": [{"type": "Ready", "status": "False"}]})
+    plane.set_status(path_of(plane, PODS[0]), {"conditions": [{"type": "Ready", "status": "False"}]})
     await until(lambda: plane.get(BUDGET)["status"]["currentHealthy"] == 2, "the budget misses a pod", blocking=True)
-    type_commands(plane, "kubectl -n quorate rollout restart statefulset quorate")
-    await until(lambda: plane.get(STATEFUL_SET)["status"]["observedGeneration"] == 2, "the controller has acted", blocking=True)
+    type_commands(plane, "sed 's/image: .*/image: newer/' deploy/kubernetes.yaml | kubectl apply -f -")
+    await until(
+        lambda: {2} == {each["status"]["observedGeneration"] for each in plane.get(REPLICA_SETS)["items"]},
+        "the controller has acted",
+        blocking=True,
+    )
 
     assert [] == stopping()
     assert httpx.codes.TOO_MANY_REQUESTS == evict(plane, PODS[2]).status_code
 
     restarting = asyncio.create_task(asyncio.to_thread(type_commands, plane, RESTART))
-    for name in reversed(PODS):
+    for name in PODS:
+        path = path_of(plane, name)
         report_running(plane, ready=True)
         await until(stopping, "a pod is evicted", blocking=True)
         await until(lambda: not plane.get(BUDGET)["status"].get("disruptedPods"), "the budget has seen the eviction", blocking=True)
-        assert [name] == stopping()
-        plane.api.delete(f"{NAMESPACE}/pods/{name}?gracePeriodSeconds=0").raise_for_status()
+        assert [path] == [f"{NAMESPACE}/pods/{each}" for each in stopping()]
+        plane.api.delete(f"{path}?gracePeriodSeconds=0").raise_for_status()
         await until(lambda: len(machines(plane)) == len(PODS), "the pod is replaced", blocking=True)
     await restarting
-    await until(lambda: plane.get(STATEFUL_SET)["status"].get("updatedReplicas") == len(PODS), "all pods are updated", blocking=True)
+    assert {"newer"} == {pod["spec"]["containers"][0]["image"] for pod in pods(plane).values()}
+
+
+async def test_the_pods_of_an_earlier_stateful_set_are_replaced_one_at_a_time(control_plane: ControlPlane) -> None:  # noqa: F811
+    def owners() -> dict[str, str]:
+        placed = [pod for pod in listed(plane, "pods").values() if "nodeName" in pod["spec"]]
+        return {pod["spec"]["hostname"]: pod["metadata"]["ownerReferences"][0]["kind"] for pod in placed}
+
+    def claims() -> dict[str, str]:
+        return {name: claim["metadata"]["uid"] for name, claim in listed(plane, "persistentvolumeclaims").items()}
+
+    plane, folder = control_plane, control_plane.tour.folder
+    for name in PODS:
+        plane.add_machine(name)
+        plane.add_volume(name)
+    plane.add_machine("spare")
+    extract_older_release(folder, "deploy", "docs/operations/deployment.md", commit=WITH_STATEFUL_SET)
+    type_commands(
+        plane, next(each.body for each in blocks((folder / "docs/operations/deployment.md").read_text()) if "kubectl" in each.body)
+    )
+    expected = dict.fromkeys(PODS, "StatefulSet")
+    await until(lambda: expected == owners(), "the old pods are scheduled", blocking=True)
+    before = claims()
+
+    (folder / "deploy").rename(folder / "older")
+    (folder / "deploy").symlink_to(ROOT / "deploy")
+    plane.tour.run(INSTALL, codes=[0])
+    await until(lambda: 3 == sum(is_refused_by_all(pod, 4) for pod in listed(plane, "pods").values()), "the new pods wait", blocking=True)
+    for number, name in reversed([*enumerate(PODS)]):
+        assert expected == owners()
+        type_commands(plane, f"kubectl -n quorate scale statefulset quorate --replicas={number}")
+        await until(lambda name=name: "deletionTimestamp" in listed(plane, "pods")[name]["metadata"], "the old pod stops", blocking=True)
+        plane.api.delete(f"{NAMESPACE}/pods/{name}?gracePeriodSeconds=0").raise_for_status()
+        expected[name] = "ReplicaSet"
+        await until(lambda: expected == owners(), "its successor is scheduled", blocking=True)
+    type_commands(plane, "kubectl -n quorate delete statefulset/quorate secret/quorate-tls")
+
+    assert before == claims()
+    assert sorted(before) == [volume(plane, pod, "persistentVolumeClaim")["claimName"] for pod in PODS]

@@ -10,21 +10,19 @@ from pathlib import Path
 import httpx
 
 from quorate.cluster.local.ports import free_ports
-from tests.support.deploy.manifest import OBJECTS, SET
+from tests.support.deploy.manifest import CONTAINER, OBJECTS, PODS
 from tests.support.documentation.pages import blocks, page
 from tests.support.documentation.tours import Tour
 from tests.support.etcd.servers import Etcdctl
 from tests.support.waiting import until
 
-POD = SET["template"]["spec"]
-[CONTAINER] = POD["containers"]
-DOMAIN = "{name}.{namespace}.svc".format(**OBJECTS["Service"]["metadata"])
-ADDRESSES = {f"quorate-{number}": f"127.77.{os.getpid() % 256}.{number + 1}" for number in range(SET["replicas"])}
+DOMAIN = "{name}.{namespace}.svc".format(**OBJECTS["Service", "nodes"]["metadata"])
+ADDRESSES = {name: f"127.77.{os.getpid() % 256}.{number}" for number, name in enumerate(PODS, 1)}
 
 
 def start_pod(name: str, tour: Tour, edits: Mapping[str, str]) -> subprocess.Popen[bytes]:
     root = tour.folder / name
-    volumes = {"data": root / "data", "config": root, "tls": tour.folder / "certificates"}
+    volumes = {"data": root / "data", "config": root, "tls": root / "tls"}
     here = {mount["mountPath"]: str(volumes[mount["name"]]) for mount in CONTAINER["volumeMounts"]}
     here |= {f"{pod}.{DOMAIN}": address for pod, address in ADDRESSES.items()} | {"0.0.0.0": ADDRESSES[name], "$(QUORATE_NODE)": name}
     here |= edits
@@ -33,8 +31,10 @@ def start_pod(name: str, tour: Tour, edits: Mapping[str, str]) -> subprocess.Pop
         return re.sub("|".join(map(re.escape, here)), lambda found: here[found[0]], text)
 
     (root / "data" / "lost+found").mkdir(parents=True)
-    (volumes["tls"] / f"{name}.key").chmod(POD["volumes"][1]["secret"]["defaultMode"])
-    for file, text in OBJECTS["ConfigMap"]["data"].items():
+    volumes["tls"].mkdir()
+    for file in ("authority.pem", f"{name}.pem", f"{name}.key"):
+        (tour.folder / "certificates" / file).copy_into(volumes["tls"]).chmod(PODS[name]["volumes"][2]["secret"]["defaultMode"])
+    for file, text in OBJECTS["ConfigMap", "quorate"]["data"].items():
         (root / file).write_text(local(text))
     variables = {each["name"]: local(each.get("value", name)) for each in CONTAINER["env"]}
     return subprocess.Popen(["quorate", *map(local, CONTAINER["args"])], env=tour.environment | variables)

@@ -3,11 +3,10 @@
 import re
 
 import pytest
-import yaml
 
 from quorate.cluster.dashboard.alarms import Runbook
 from tests.support.cluster.processes import FAULTY
-from tests.support.documentation.pages import page
+from tests.support.deploy.manifest import CONTAINER
 from tests.support.documentation.runbooks import Operator, operator
 from tests.support.waiting import until
 
@@ -17,8 +16,7 @@ pytestmark = [pytest.mark.timeout(300)]
 
 def probe(operator: Operator, kind: str) -> set[str]:
     """Returns the status codes that a probe of deploy/kubernetes.yaml gets from the nodes."""
-    *_, stateful_set = yaml.safe_load_all(page("deploy/kubernetes.yaml"))
-    path = stateful_set["spec"]["template"]["spec"]["containers"][0][kind]["httpGet"]["path"]
+    path = CONTAINER[kind]["httpGet"]["path"]
     curl = "curl -s -o /dev/null -w '%{http_code}'"
     return {operator.run(f"{curl} http://{operator.cluster.http_address(name)}{path}", codes=[0]) for name in operator.cluster.names}
 
