@@ -66,17 +66,20 @@ class CreateTable(Operation):
         if not has_tables(connection):
             return
         # IF NOT EXISTS is not enough. On PostgreSQL, a new table would hide one in a later schema of the search path.
-        is_adopted = not schema_editor.collect_sql and self.name in connection.introspection.table_names()
+        is_adopted = not schema_editor.collect_sql and self.name in connection.introspection.table_names(include_views=True)
         for statement in self.statements(connection.vendor)[1 if is_adopted else 0 :]:
             schema_editor.execute(statement, None)
 
     def database_backwards(
         self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
     ) -> None:
-        if has_tables(schema_editor.connection):
+        connection, is_view = schema_editor.connection, False
+        if has_tables(connection):
             if not schema_editor.collect_sql:
-                _check_empty(schema_editor.connection)  # All tables are checked first, because MariaDB cannot roll DROP TABLE back.
-            schema_editor.execute(f"DROP TABLE IF EXISTS {self.name}")
+                _check_empty(connection)  # All tables are checked first, because MariaDB cannot roll DROP TABLE back.
+                names = connection.introspection.table_names
+                is_view = self.name in {*names(include_views=True)} - {*names()}  # It leads to the locks of another schema.
+            schema_editor.execute(f"DROP {'VIEW' if is_view else 'TABLE'} IF EXISTS {self.name}")
 
 
 def _check_empty(connection: BaseDatabaseWrapper) -> None:

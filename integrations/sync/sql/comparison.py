@@ -15,7 +15,7 @@ from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.sql_engines import first_line
 from quorate.transactions.sql.sqlalchemy_internals import connection_listeners
 
-_MYSQL = "SELECT concat_ws(':', @@hostname, @@port) AS server, DATABASE() AS `database`"
+_MYSQL = "SELECT concat_ws(':', @@hostname, @@port) AS server, DATABASE() AS `database` FOR UPDATE"  # Proxies send it to the primary.
 PLACES = {
     "postgresql": """
         SELECT CAST(extract(epoch FROM pg_postmaster_start_time()) AS text) AS server_start_time, current_database() AS database,

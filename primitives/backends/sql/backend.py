@@ -41,7 +41,8 @@ class SqlBackend(Backend):
     The backend can be created without a running event loop. In each loop, it opens one connection of its own, which the backends with the
     same URL or engine share. It does not support read-write locks or lock delay.
 
-    After a failover to an asynchronous replica, two processes may hold the same lock for up to its `ttl`.
+    After a failover to an asynchronous replica, two processes may hold the same lock for up to its `ttl`. On PostgreSQL, all schemas of a
+    database share their locks. If that needs an administrator, the first use raises an error that contains the SQL.
 
     An acquisition raises `Unavailable` if the server refuses connections or does not respond for 10 s, `Refused` if it is read-only, and
     `Forbidden` if the user lacks a privilege. Holders and waiters reconnect until their `ttl` has passed. A release waits for up to 5 s,

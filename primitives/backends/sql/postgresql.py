@@ -208,7 +208,7 @@ class PostgreSQL(Database):
         if (layout := await self._survey()).missing:
             await self._execute("; ".join(layout.creation()))
             if layout.is_elsewhere:
-                application_logger().info("created views of the tables for locks in another schema", views=layout.own, tables=layout.home)
+                application_logger().warning("this schema now shares the locks and jobs of another", schema=layout.own, other=layout.home)
             await self._survey()
 
     def remedy(self) -> str:

@@ -1,6 +1,7 @@
 """`quorate.django.backend` stores locks where Django's settings lead, and keeps tests away from the real database."""
 
 import os
+import re
 
 import pytest
 
@@ -108,8 +109,23 @@ connection_created.connect(lambda **_: connection.cursor().execute("SET search_p
     assert ".tenant, but Quorate's own reaches" in project.python(receiver + RUN, code=1)
 
     project.quorate["DATABASES"]["default"]["URL"] = f"{project.url}?options=-c%20search_path%3Dtenant"
+    project.sql("COMMENT ON TABLE tenant.quorate_locks IS 'separate'")
     project.python(receiver + RUN)
     assert ([], [("report",)]) == tuple(project.sql(f"SELECT name FROM {each}.quorate_runs") for each in ("public", "tenant"))
+
+
+@only("postgresql")
+def test_a_second_schema_that_has_been_migrated_is_refused_until_it_shares_the_locks(project: Project) -> None:
+    project.manage("migrate")
+    assert "ran\n" == project.python(RUN)
+    project.sql("CREATE SCHEMA cron")
+    project.database["OPTIONS"] = {"options": "-c search_path=cron"}
+    project.manage("migrate")
+    project.sql(*re.findall("As an administrator, run: (.*);", project.python(RUN, code=1))[-1].split("; "))
+    assert "skipped\n" == project.python(RUN)
+
+    project.manage("migrate", "quorate", "zero")
+    assert [("report",)] == project.sql("SELECT name FROM public.quorate_runs")
 
 
 @only("sqlite")

@@ -1,7 +1,10 @@
 """The users of a PostgreSQL database share their locks whatever their search paths, or are refused with advice that works."""
 
 import asyncio
+import os
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -9,9 +12,22 @@ from quorate import BadRequest, Busy, Forbidden, Lock, OncePerPeriod, Refused, S
 from quorate.primitives.backends.sql.tables import COLUMNS, create_statement
 from tests.contracts.backends import CENTURY, lock, start_waiter
 from tests.support.databases import new_user
+from tests.support.older_release import install_older_release
+from tests.support.paths import ROOT
 from tests.support.primitives.sql_backends import SqlWorld, on
 
 DIRECT = "^postgresql"
+OLDER_PROCESS = """
+import sys, quorate
+from quorate.sync import Lock, SqlBackend
+
+backend = SqlBackend(sys.argv[1])
+with Lock("free", on=backend, timeout=0):
+    try:
+        Lock("held", on=backend, timeout=0).acquire()
+    except quorate.Busy:
+        print(quorate.__file__)
+"""
 
 
 @pytest.fixture
@@ -66,6 +82,30 @@ async def test_another_search_path_of_the_same_user_finds_the_locks_and_jobs(new
         assert [grant.token] == [each.token for each in await reader.contenders("lock", "a")]
 
     await assert_shared(first, second)
+
+
+@on(only=DIRECT)
+async def test_the_latest_release_shares_the_locks_through_the_views(new_sql_world, tmp_path):
+    first, other = await new_sql_world.backend(), await with_path(new_sql_world, "cron")
+    words = [sys.executable, "-P", "-c", OLDER_PROCESS, other.url.render_as_string(hide_password=False)]
+    environment = os.environ | install_older_release(tmp_path)
+    async with Lock("held", on=first):
+        await runs_job(await other.backend())
+        ended = await asyncio.to_thread(subprocess.run, words, env=environment, capture_output=True, text=True)
+
+    assert ended.stdout.startswith(str(tmp_path)), ended.stderr
+
+
+@on(only=DIRECT)
+async def test_the_statements_of_the_manual_give_a_tenant_locks_and_jobs_of_its_own(new_sql_world):
+    first, tenant = await new_sql_world.backend(), await with_path(new_sql_world, "tenant")
+    assert await runs_job(first)
+    await new_sql_world.execute(
+        *re.search("```sql\n(.*?)\n```", (ROOT / "docs/guides/lock-backends.md").read_text(), re.DOTALL)[1].splitlines()
+    )
+
+    async with Lock("a", on=first), Lock("a", on=(second := await tenant.backend()), timeout=0):
+        assert await runs_job(second)
 
 
 @on(only=DIRECT)
