@@ -152,6 +152,11 @@ class LockHandle(RenamedMembers, ABC):
         """
 
     @property
+    def _renewal_failure(self) -> str:
+        """The reason for which renewals are failing, or an empty string if none is known."""
+        return ""
+
+    @property
     def _left_ms(self) -> int:
         """The time for which the lock is certain to be held without another renewal. `quorate lock` stops its command before then."""
         raise NotImplementedError

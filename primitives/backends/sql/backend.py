@@ -235,6 +235,10 @@ class SqlHandle(LockHandle):
         return 0 if self.lost.is_set() else self.entry.left_ms
 
     @property
+    def _renewal_failure(self) -> str:
+        return self._dispatcher.failure
+
+    @property
     def is_valid(self) -> bool:
         return self._left_ms > 0
 

@@ -35,7 +35,7 @@ PRODUCTS = {"postgresql": "PostgreSQL", "mariadb": "MariaDB", "mysql": "MySQL"}
 CAUSES = {
     "Lock wait timeout exceeded": "if a dump has locked the tables, run mariadb-dump or mysqldump with --single-transaction",
     "database is locked": "give the locks a file that the application does not write to",
-    "pgbouncer cannot connect": "PgBouncer refuses clients for server_login_retry seconds after its server was down, so set that to 1",
+    "server_login_retry": "set that to 1 in PgBouncer, so that locks outlast a short restart",
 }
 """The likely cause and remedy of an outage, by a part of the server's message."""
 EXHAUSTED_POOL = "if its pooler has no free server connection, raise default_pool_size, or give the locks a database user of their own"

@@ -4,6 +4,7 @@ Invariant: all users of a database use its oldest set of tables, whatever their 
 Another search path reaches that set through views of the same names, which earlier releases use like tables.
 """
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from quorate.errors import BadRequest, Forbidden, own_refusal
@@ -22,13 +23,15 @@ SURVEY = f"""
         CASE WHEN own.is_separate THEN own.schema ELSE coalesce(shared.schema, '') END AS home,
         coalesce(own.relkind = 'r', false) AS has_table, coalesce(shared.is_trusted, true) AS is_trusted,
         ARRAY(SELECT name FROM unnest(ARRAY{list(COLUMNS)}) AS name WHERE to_regclass(name) IS NULL) AS missing,
+        ARRAY(SELECT relname FROM pg_class WHERE relnamespace = shared.relnamespace AND relname = ANY(ARRAY{list(COLUMNS)})) AS shared,
         quote_ident(current_user) AS grantee
     FROM (SELECT) AS one
     LEFT JOIN (
         SELECT {_SCHEMA} AS schema, relkind, {_IS_SEPARATE} AS is_separate FROM pg_class WHERE oid = to_regclass('quorate_locks')
     ) AS own ON true
     LEFT JOIN (
-        SELECT {_SCHEMA} AS schema, pg_has_role(relowner, 'USAGE') AND pg_has_role(relowner, current_user, 'MEMBER') AS is_trusted
+        SELECT {_SCHEMA} AS schema, relnamespace,
+            pg_has_role(relowner, 'USAGE') AND pg_has_role(relowner, current_user, 'MEMBER') AS is_trusted
         {_SHARED} ORDER BY oid LIMIT 1
     ) AS shared ON true
 """
@@ -49,6 +52,8 @@ class Layout(NamedTuple):
     """True if the user and the owner of the shared tables have the same privileges. The owner's triggers run with those of the user."""
     missing: list[str]
     """The names that the search path does not find."""
+    shared: list[str]
+    """The tables that the oldest set has."""
     grantee: str
 
     @property
@@ -60,7 +65,7 @@ class Layout(NamedTuple):
         if self.is_elsewhere and self.has_table:
             raise own_refusal(
                 f"search_path leads to the tables for locks in schema {self.own}, but other processes use those in schema {self.home}, "
-                f"so two could hold one lock. {self._choice(self._merger())}"
+                f"so two could hold one lock. The tables must be merged. {self._choice(self._merger())}"
             )
 
     def creation(self) -> list[str]:
@@ -82,38 +87,49 @@ class Layout(NamedTuple):
         if not self.own:
             return f"search_path names no schema that {self.grantee} may use. Create that schema, or grant the USAGE privilege on it."
         if self.is_elsewhere and self.missing:
-            return f"The locks of this database are in schema {self.home}. {self._choice(self._set_up())}"
+            return f"To share those in schema {self.home}, schema {self.own} needs views. {self._choice(self._set_up())}"
         return advice(self._set_up())
 
     def _choice(self, sharing: list[str]) -> str:
-        separation = [*self._replace(home="")._set_up(), f"COMMENT ON TABLE {self.own}.quorate_locks IS '{SEPARATE}'"]
-        if self.has_table:
-            del separation[:-1]
+        separation = [] if self.has_table else [*self._creating_own(), self._grant()]
+        separation.append(f"COMMENT ON TABLE {self.own}.quorate_locks IS '{SEPARATE}'")
         return (
-            f"If schema {self.own} needs locks and jobs of its own, as a tenant does, run: {'; '.join(separation)}; "
-            f"Otherwise, share them. {advice(sharing)}"
+            f"{advice(sharing)}\nOr, if schema {self.own} needs locks and jobs of its own, as a tenant does, run: {'; '.join(separation)};"
         )
 
     def _set_up(self) -> list[str]:
-        return [*self._creating(), *(grant_statement(f"{self.own}.{table}", self.grantee) for table in COLUMNS)]
+        return [*self._creating(), self._grant()]
+
+    def _grant(self) -> str:
+        return grant_statement(self._own_tables(), self.grantee)
+
+    def _own_tables(self) -> str:
+        return ", ".join(f"{self.own}.{table}" for table in COLUMNS)
 
     def _merger(self) -> list[str]:
         """Returns the transaction that replaces a second set of tables with views. Its holders and the records of its jobs are kept."""
-        tables = ", ".join(f"{self.own}.{table}" for table in COLUMNS)
         return [
             "BEGIN",
-            *self._replace(home="")._creating(),
-            f"LOCK TABLE {tables}",
+            *self._creating_own(),
+            *self._creating_shared(),
+            f"LOCK TABLE {self._own_tables()}",
             f"INSERT INTO {self.home}.quorate_locks SELECT * FROM {self.own}.quorate_locks ON CONFLICT DO NOTHING",
             f"INSERT INTO {self.home}.quorate_runs AS kept SELECT * FROM {self.own}.quorate_runs ON CONFLICT (job) DO UPDATE "
             "SET token = excluded.token, version = excluded.version, record = excluded.record WHERE excluded.token > kept.token",
-            f"DROP TABLE {tables}",
-            *self._replace(missing=list(COLUMNS))._set_up(),
+            f"DROP TABLE {self._own_tables()}",
+            *self._creating_views(COLUMNS),
+            self._grant(),
             "COMMIT",
         ]
 
     def _creating(self) -> list[str]:
-        statements = [create_statement(table, "postgresql", self.home or self.own) for table in self.missing]
-        if self.is_elsewhere:
-            statements += [f"CREATE OR REPLACE VIEW {self.own}.{table} AS SELECT * FROM {self.home}.{table}" for table in self.missing]
-        return statements
+        return [*self._creating_shared(), *self._creating_views(self.missing)] if self.is_elsewhere else self._creating_own()
+
+    def _creating_own(self) -> list[str]:
+        return [create_statement(table, "postgresql", self.own) for table in self.missing]
+
+    def _creating_shared(self) -> list[str]:
+        return [create_statement(table, "postgresql", self.home) for table in COLUMNS if table not in self.shared]
+
+    def _creating_views(self, tables: Iterable[str]) -> list[str]:
+        return [f"CREATE OR REPLACE VIEW {self.own}.{table} AS TABLE {self.home}.{table}" for table in tables]

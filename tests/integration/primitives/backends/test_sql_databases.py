@@ -2,6 +2,8 @@
 
 import asyncio
 import re
+import subprocess
+import sys
 from contextlib import AsyncExitStack, suppress
 
 import pytest
@@ -26,11 +28,11 @@ from quorate import (
 from tests.contracts.backends import lock, name, start_waiter
 from tests.support.databases import MariaDB, MySQL, PostgreSQL, new_user, running
 from tests.support.ports import reserved_port
-from tests.support.primitives.sql_backends import SqlWorld, on
+from tests.support.primitives.sql_backends import SqlWorld, on, sql_url
 from tests.support.replication import cancel_waits, configure
 from tests.support.waiting import PATIENCE_S, until
 
-__all__ = ["name"]
+__all__ = ["name", "sql_url"]
 
 SERVERS = "^(postgresql|mariadb|mysql)"
 
@@ -423,6 +425,24 @@ async def test_the_table_locks_of_a_dump_are_named_as_the_cause_of_a_loss(new_sq
             async with Lock("backup", on=backend, ttl=4):
                 await dump.exec_driver_sql("LOCK TABLES quorate_locks READ /*!32311 LOCAL */")
                 await until(lambda: False, "the block is cancelled")
+
+
+DUMP = """
+import signal, sys, sqlalchemy
+with sqlalchemy.create_engine(sys.argv[1]).connect() as connection:
+    connection.exec_driver_sql("LOCK TABLES quorate_locks READ")
+    signal.pause()
+"""
+
+
+@on(only="^mariadb-asyncmy")
+def test_the_command_line_names_the_table_locks_of_the_dump_that_it_interrupts(sql_url):
+    dump = [sys.executable, "-c", DUMP, sql_url.replace("asyncmy", "pymysql")]
+    words = [sys.executable, "-m", "quorate", "lock", "backup", "--backend", sql_url, "--", *dump]
+    ended = subprocess.run(words, capture_output=True, text=True, timeout=2 * PATIENCE_S)
+
+    assert 125 == ended.returncode
+    assert "mysqldump with --single-transaction" in ended.stderr
 
 
 @on("mariadb-asyncmy", only="^mariadb")

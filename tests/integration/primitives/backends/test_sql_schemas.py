@@ -52,7 +52,7 @@ async def create_tables_as_release_0_6(world: SqlWorld) -> None:
 
 
 async def run_advice(world: SqlWorld, error: Exception, *, shares: bool = True) -> None:
-    pattern = "As an administrator, run: (.*);$" if shares else "as a tenant does, run: (.*); Otherwise"
+    pattern = "As an administrator, run: (.*);" if shares else "as a tenant does, run: (.*);"
     await world.execute(*re.search(pattern, str(error))[1].split("; "))
 
 
