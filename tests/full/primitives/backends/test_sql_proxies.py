@@ -159,7 +159,7 @@ async def test_an_exhausted_pool_is_named_as_the_cause_of_a_loss(driver, postgre
 async def test_a_lock_outlasts_a_restart_or_the_error_names_the_setting_with_which_it_does(driver, settings, entered):
     server = entered.enter_context(running(PostgreSQL, ""))
     backend = await (await behind_pgbouncer(entered, server, driver, settings)).backend()
-    with nullcontext() if settings else pytest.raises(LockLost, match="server_login_retry.*set that to 1"):
+    with nullcontext() if settings else pytest.raises(LockLost, match=r"server_login_retry.*set that to 1"):
         async with Lock("a", on=backend) as grant:
             first_deadline_ms = grant.hold.entry.valid_until_ms
             server.kill()

@@ -438,7 +438,7 @@ with sqlalchemy.create_engine(sys.argv[1]).connect() as connection:
 @on(only="^mariadb-asyncmy")
 def test_the_command_line_names_the_table_locks_of_the_dump_that_it_interrupts(sql_url):
     dump = [sys.executable, "-c", DUMP, sql_url.replace("asyncmy", "pymysql")]
-    words = [sys.executable, "-m", "quorate", "lock", "backup", "--backend", sql_url, "--", *dump]
+    words = [sys.executable, "-m", "quorate.cli", "lock", "backup", "--backend", sql_url, "--", *dump]
     ended = subprocess.run(words, capture_output=True, text=True, timeout=2 * PATIENCE_S)
 
     assert 125 == ended.returncode
