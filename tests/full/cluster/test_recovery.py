@@ -108,7 +108,7 @@ async def test_merged_survivors_have_every_write_that_one_of_them_had(tmp_path: 
         for name in furthest.values():
             quorate.json("backup", str(tmp_path / name), "--data", str(cluster.data_path(name)))
             cluster.configure(name, {"groups": list(furthest)})
-        quorate.json("backup", "merge", merged, *(str(tmp_path / name) for name in furthest.values()))
+        quorate.json("backup", "merge", "--accept-loss", merged, *(str(tmp_path / name) for name in furthest.values()))
         cluster.start()  # this writes the settings
         cluster.kill()
         for name in cluster.names:
