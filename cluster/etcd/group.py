@@ -30,7 +30,7 @@ from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.etcd.tasks import Work, ending, fail, stop_with
 from quorate.cluster.etcd.transport.resources import response_dropped
 from quorate.cluster.kv.decoder import with_leases
-from quorate.cluster.kv.named_leases import leases_in, random_lease_id
+from quorate.cluster.kv.named_leases import UNUSED_LEASE_ID, leases_in
 from quorate.cluster.kv.permissions import redacted, required_permissions
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import commands
@@ -160,7 +160,7 @@ class Group:
         checked = commands.encode(operation)
         if missing := {id for id in leases_in(checked) if self.machine.leases.get(id) is None}:
             checked = commands.encode(with_leases(operation, lambda id: 0 if id in missing else id))
-            operation = with_leases(operation, lambda id: random_lease_id() if id in missing else id)
+            operation = with_leases(operation, lambda id: UNUSED_LEASE_ID if id in missing else id)
         require(call, required_permissions(self.replica, checked))
         return operation
 

@@ -17,6 +17,10 @@ def random_lease_id() -> int:
     return CHOSEN_LEASE_ID_MIN + secrets.randbelow(CHOSEN_LEASE_ID_MAX - CHOSEN_LEASE_ID_MIN)
 
 
+UNUSED_LEASE_ID = random_lease_id()
+"""The ID that replaces a lease that does not exist. No response may contain it, or a user could have it granted."""
+
+
 def leases_in(command: bytes) -> list[int]:
     """Returns the IDs of the leases that a command uses, in any branch."""
     request = decode_request(command)

@@ -16,7 +16,7 @@ from quorate.cluster.kv.history import HistoryLimits
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.locks import Branch
-from quorate.cluster.kv.named_leases import leases_in, random_lease_id
+from quorate.cluster.kv.named_leases import UNUSED_LEASE_ID, leases_in
 from quorate.cluster.kv.store import pack
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.decoding import error_of
@@ -63,7 +63,7 @@ def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
             check_lease_count(machine, owner)
             return commands.encode(commands.lease_grant_to(owner, ttl_ms, id=id))
     if missing := [id for id in leases_in(encoded) if machine.leases.get(id) is None]:
-        return commands.encode(decoder.with_leases(unpackb(encoded), lambda id: random_lease_id() if id in missing else id))
+        return commands.encode(decoder.with_leases(unpackb(encoded), lambda id: UNUSED_LEASE_ID if id in missing else id))
     return None
 
 
