@@ -18,7 +18,8 @@ from quorate.transactions.actions.writes import admit_inbox_record
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX
 from quorate.transactions.outbox.outbox import own_connection
 from quorate.transactions.outbox.privileges import with_privilege_advice
-from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, create_now, delete_by_key, is_mysql, now_ms
+from quorate.transactions.outbox.schemas import create_tables
+from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create_now, delete_by_key, is_mysql, now_ms
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Dialect
 from quorate.transactions.sql.evidence import inbox_proof
@@ -104,7 +105,7 @@ class Inbox:
         async with self._creating:
             if not self.is_prepared:
                 async with self._connections.control() as connection, with_privilege_advice(self._connections, [INBOX], connection):
-                    await create(connection, self._connections.dialect, INBOX)
+                    await create_tables(self._connections, connection, [INBOX])
                 self._is_created = True
 
     async def remove_old(self, connection: AsyncConnection, horizon_ms: int) -> int:

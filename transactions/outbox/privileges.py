@@ -53,6 +53,12 @@ def is_missing_privilege(connections: Connections, error: SQLAlchemyError) -> bo
     return is_forbidden and connections.dialect.label != "SQLite"
 
 
+def grants(table: Table, schema: str, grantee: str, *, has_sequence: bool = True) -> list[str]:
+    """Returns the statements that let a user use a table. `schema` must be quoted and end with a dot."""
+    sequence = [f"GRANT USAGE ON SEQUENCE {schema}{POSTGRESQL_SEQUENCE} TO {grantee}"] if table is OUTBOX and has_sequence else []
+    return [f"GRANT {PRIVILEGES[table]} ON {schema}{table.name} TO {grantee}", *sequence]
+
+
 async def _advice(connections: Connections, connection: AsyncConnection, tables: Collection[Table], reason: str) -> BadRequest:
     own, dialect = await connections.tables(connection), connections.dialect
     is_postgresql = dialect.label == "PostgreSQL"
@@ -64,7 +70,5 @@ async def _advice(connections: Connections, connection: AsyncConnection, tables:
         schema = str(found or own.schema)
         statements.append(create_statement(connection, table, schema))
         statements.extend(dialect.schema_grants(schema, own.grantee))
-        statements.append(f"GRANT {PRIVILEGES[table]} ON {schema}{table.name} TO {own.grantee}")
-        if table is OUTBOX and is_postgresql:
-            statements.append(f"GRANT USAGE ON SEQUENCE {schema}{POSTGRESQL_SEQUENCE} TO {own.grantee}")
+        statements.extend(grants(table, schema, own.grantee, has_sequence=is_postgresql))
     return own.advice(f"lacks the privileges to create or use the message tables ({reason})", list(dict.fromkeys(statements)))

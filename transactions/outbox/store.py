@@ -34,12 +34,12 @@ from quorate.transactions.client.host import TransactionHost
 from quorate.transactions.client.write_rights import WriteOutsideAction, current_rights
 from quorate.transactions.outbox.message import SAGA_TOPICS, SIGNAL_TOPIC, START_TOPIC, OutboxMessage, decode_headers, encode_headers
 from quorate.transactions.outbox.privileges import with_privilege_advice
+from quorate.transactions.outbox.schemas import create_tables
 from quorate.transactions.outbox.tables import (
     CLAIMS,
     DEAD_LETTERS,
     OUTBOX,
     OUTBOX_TABLES,
-    create,
     delete_by_key,
     is_mysql,
     now_ms,
@@ -131,7 +131,7 @@ class OutboxStore:
 
     async def create(self) -> None:
         async with self._connections.control() as connection, with_privilege_advice(self._connections, OUTBOX_TABLES, connection):
-            await create(connection, self._dialect, *OUTBOX_TABLES)
+            await create_tables(self._connections, connection, OUTBOX_TABLES)
             await self._dialect.insert(connection, f"INSERT INTO {CLAIMS.name} (singleton) VALUES (:one)", {"one": 1})
 
     async def add(self, connection: AsyncConnection, message: OutboxMessage, delay_s: float) -> None:

@@ -131,13 +131,7 @@ def create_statement(connection: AsyncConnection | Connection, table: Table, sch
     return " ".join(compiled.split()).replace(table.name, schema + table.name, 1)
 
 
-async def create(connection: AsyncConnection, dialect: Dialect, *tables: Table) -> None:
-    """Creates the tables that are missing."""
-    for table in tables:
-        await dialect.ensure_table(connection, table.name, create_statement(connection, table))
-
-
 def create_now(connection: Connection, dialect: Dialect, *tables: Table) -> None:
-    """Does the work of `create` on a synchronous connection."""
+    """Creates the tables that are missing, on a synchronous connection."""
     for table in tables:
         dialect.ensure_table_now(connection, table.name, create_statement(connection, table))
