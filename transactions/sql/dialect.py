@@ -95,6 +95,8 @@ class Dialect(ABC):
     has_replicas = True
     read_only_condition = "1 = 0"
     """The SQL condition that is true on a replica and on a demoted primary."""
+    on_primary = ""
+    """The prefix that keeps a query on the primary, if it runs neither on a control connection nor in a transaction of Quorate's."""
     evidence_isolation: str | None = None
     """The isolation level at which a transaction can read a row that its INSERT has waited for, or None if every level allows that."""
     without_snapshot = ""

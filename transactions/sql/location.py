@@ -7,13 +7,15 @@ from typing import NamedTuple
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
+from quorate.sql_routing import ON_PRIMARY
 from quorate.transactions.sql.routines import called_routines
 from quorate.transactions.sql.statements import names_in, reads_previous_result, written_table
 
 _MYSQL = "SELECT concat_ws(' ', @@hostname, @@port, @@datadir, @@server_id), DATABASE()"
 QUERIES = {
     # The system identifier is of no use here, because servers that were restored from one backup share it.
-    "postgresql": "SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_database(), current_schemas(false)::text[]",
+    "postgresql": f"{ON_PRIMARY}SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_database(), "
+    "current_schemas(false)::text[]",
     "mariadb": _MYSQL,
     "mysql": _MYSQL,
     "sqlite": "SELECT '', file FROM pragma_database_list WHERE name = 'main'",

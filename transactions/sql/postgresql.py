@@ -2,12 +2,17 @@
 
 The driver stays in autocommit mode, so that Quorate can send BEGIN together with the transaction's settings. No statement relies on session
 state outside a transaction, because a pooler may assign each transaction a different server connection.
+
+Invariant: a message that begins with SET LOCAL precedes a transaction's first query. Pgpool-II sends a message with several statements only
+to the primary, takes that one for a write, and so sends no later read of the transaction to a standby. If BEGIN ends the message,
+PostgreSQL includes the earlier statements in the transaction.
 """
 
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, cast
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import event, text
 from sqlalchemy.engine import AdaptedConnection, Connection, ExceptionContext
@@ -15,6 +20,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, own_refusal
 from quorate.sql_engines import first_line
+from quorate.sql_routing import ON_PRIMARY
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.asyncpg_internals import asyncpg_sender
 from quorate.transactions.sql.dialect import Dialect, Durability, Failure, Send, scalar, verbatim
@@ -51,6 +57,7 @@ COMMIT_DURABLY = (
 It is evaluated last, because the application, a trigger or a configuration reload can change the settings during the transaction.
 """
 COMMIT = f"SELECT {COMMIT_DURABLY}; COMMIT"
+BEGIN = "SET LOCAL quorate.is_control = on; BEGIN"
 CANCELLED_WAIT = ("01000", "SyncRepWaitForLSN")
 """The SQLSTATE and the source function of the warning that a wait for a standby was cancelled. Its text depends on lc_messages."""
 
@@ -130,22 +137,41 @@ class _Psycopg(Protocol):
     def execute(self, query: str, *, prepare: bool) -> Awaitable[_PsycopgCursor]: ...
 
 
+class _Sender:
+    """The `Send` function of one connection."""
+
+    _is_split: WeakKeyDictionary[object, bool] = WeakKeyDictionary()
+
+    def __init__(self, driver: str, connection: object) -> None:
+        self._driver = driver
+        self._connection = connection
+        self._execute = asyncpg_sender(connection) if driver == "asyncpg" else partial(_send_with_psycopg, cast(_Psycopg, connection))
+
+    async def __call__(self, statements: str) -> str:
+        with requiring_acknowledgement(self._driver, self._connection):
+            return await self._execute(statements)
+
+    async def is_split(self) -> bool:
+        """Returns True if a standby answers the connection's plain reads. The first call must be outside a transaction.
+
+        Pgpool-II then sends savepoints to that standby too, so the application's transactions must begin and end there as well.
+        """
+        if self._connection not in self._is_split:
+            self._is_split[self._connection] = await self(f"SELECT 1 WHERE {PostgreSQL.read_only_condition}") == "SELECT 1"
+        return self._is_split[self._connection]
+
+
 class PostgreSQL(Dialect):
     label = "PostgreSQL"
     transaction_options = {"isolation_level": "AUTOCOMMIT"}
     control_options = {"isolation_level": "AUTOCOMMIT", CONTROL: "yes"}
     is_release_local = True
     read_only_condition = "current_setting('transaction_read_only') = 'on'"
+    on_primary = ON_PRIMARY
     evidence_isolation = "READ COMMITTED"
 
     def sender(self, driver: str, connection: object) -> Send:
-        execute = asyncpg_sender(connection) if driver == "asyncpg" else partial(_send_with_psycopg, cast(_Psycopg, connection))
-
-        async def send(statements: str) -> str:
-            with requiring_acknowledgement(driver, connection):
-                return await execute(statements)
-
-        return send
+        return _Sender(driver, connection)
 
     def has_left_transaction(self, driver: str, connection: object) -> bool:
         if driver == "asyncpg":
@@ -210,7 +236,7 @@ class PostgreSQL(Dialect):
 
     async def dry_run(self, connection: AsyncConnection, statement: str) -> None:
         send = await self.sender_of(connection)
-        await send("BEGIN")
+        await send(BEGIN)
         try:
             await verbatim(connection, statement)
         finally:
@@ -222,7 +248,12 @@ class PostgreSQL(Dialect):
     async def begin(self, send: Send, branch: BranchId | None, *, isolation: str | None, timeout: float) -> None:
         ms = max(1, round(min(timeout * 1000, TIMEOUT_MS_MAX)))
         level = f" ISOLATION LEVEL {isolation}" if isolation else ""
-        await send(f"BEGIN{level}; SET LOCAL lock_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}")
+        settings = f"SET LOCAL lock_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}"
+        if await cast(_Sender, send).is_split():
+            await send("BEGIN")  # A standby would reject SERIALIZABLE.
+            await send(f"{settings}; SET TRANSACTION{level}" if level else settings)
+        else:
+            await send(f"{settings}; BEGIN{level}")
 
     async def commit(self, send: Send, last: str = "", *, has_written: bool = True) -> None:
         await _end(send, f"{last}; {COMMIT}" if last else COMMIT)
@@ -252,23 +283,28 @@ async def _send_with_psycopg(connection: _Psycopg, statements: str) -> str:
 
 async def _end(send: Send, statements: str) -> None:
     try:
-        await send(statements)
+        if await cast(_Sender, send).is_split():
+            await send(f"{statements}; BEGIN")  # Without a new transaction, the primary would log a warning for the ROLLBACK.
+            with suppress(Exception):  # The transaction has succeeded, whatever happens to the standby.
+                await send("ROLLBACK")
+        else:
+            await send(statements)
     except Exception as error:
         if getattr(error, "sqlstate", None) == IN_FAILED_TRANSACTION:
             raise own_refusal(f"the transaction was rolled back because an earlier statement failed: {first_line(error)}") from None
         raise
 
 
-# A write on a control connection gets a transaction of its own, so that it commits durably. With asyncpg, so does every other statement:
+# A statement on a control connection gets a transaction of its own, so that a write commits durably and a read stays on the primary. Also,
 # asyncpg prepares and executes it in two round trips, which a pooler may send to different server connections outside a transaction.
 
 
 def _begin_control_statement(connection: Connection, cursor: object, statement: str, *_: Any) -> None:
     driver = connection.dialect.driver
-    if CONTROL in connection.get_execution_options() and (driver == "asyncpg" or not statement.startswith(("SELECT", "NOTIFY"))):
+    if CONTROL in connection.get_execution_options() and (driver == "asyncpg" or not statement.startswith("NOTIFY")):
         with suppress(Exception):  # If the connection is lost, the statement itself fails, and SQLAlchemy notices that.
             if PostgreSQL().has_left_transaction(driver, connection.connection.driver_connection):
-                _execute(connection, "BEGIN")
+                _execute(connection, BEGIN)
                 connection.info[CONTROL] = True
 
 

@@ -229,7 +229,7 @@ class Tables:
 
     async def unique_id(self, connection: AsyncConnection, *, creates: bool = False) -> str:
         """Returns the random id that is stored in this database, or an empty string. With `creates`, a missing id is created."""
-        select = f"SELECT operation FROM {self.branches} WHERE gid = '{IDENTITY}'"
+        select = f"{self._dialect.on_primary}SELECT operation FROM {self.branches} WHERE gid = '{IDENTITY}'"
         known = await scalar(connection, select)
         url = connection.engine.url
         place = url.host, url.port, url.database, url.query.get("host"), self.schema

@@ -13,11 +13,12 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.sql_engines import first_line
+from quorate.sql_routing import ON_PRIMARY
 from quorate.transactions.sql.sqlalchemy_internals import connection_listeners
 
 _MYSQL = "SELECT concat_ws(':', @@hostname, @@port) AS server, DATABASE() AS `database` FOR UPDATE"  # Proxies send it to the primary.
 PLACES = {
-    "postgresql": """
+    "postgresql": f"""{ON_PRIMARY}
         SELECT CAST(extract(epoch FROM pg_postmaster_start_time()) AS text) AS server_start_time, current_database() AS database,
             coalesce((
                 SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace

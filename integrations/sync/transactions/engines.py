@@ -20,6 +20,7 @@ from quorate.errors import BadRequest, Unavailable
 from quorate.forks import call_in_forked_child
 from quorate.logs import application_logger
 from quorate.sql_engines import first_line, make_engine, make_sync_engine, with_async_driver
+from quorate.sql_routing import ON_PRIMARY
 from quorate.sync.bridge.threads import GeventThreads, threads_in_use
 from quorate.sync.sql.comparison import outside_pool
 from quorate.sync.sql.tls import InheritedTls
@@ -35,7 +36,7 @@ from quorate.transactions.sql.sqlalchemy_internals import connection_listeners, 
 Source = str | URL | Engine | AsyncEngine
 
 SETTINGS = {
-    "PostgreSQL": """
+    "PostgreSQL": f"""{ON_PRIMARY}
         SELECT current_database() AS database, current_user AS role, current_setting('search_path') AS search_path,
             current_setting('TimeZone') AS time_zone, current_setting('default_transaction_read_only') AS read_only,
             CAST(extract(epoch FROM pg_postmaster_start_time()) AS text) AS server_start_time
