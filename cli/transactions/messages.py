@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli import output
-from quorate.cli.exits import Exit, ExitWith, UsageError
+from quorate.cli.exits import Exit, ExitWith, UsageError, require_complete
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.transactions.connection import with_coordinator
@@ -165,8 +165,8 @@ def replay(
     first = _with_topics(invocation, lambda topics: topics.replay(topic, group, sequence=start or 0, since_ms=since_ms))
     invocation.report({"topic": topic, "group": group, "next": first}, f"the group continues at message {first}")
     if start and first > start:
-        output.error_line(f"the messages before {first} are no longer retained")
-        raise ExitWith(Exit.UNCERTAIN)
+        hint = "`quorate transactions messages keep` sets the retention"
+        require_complete([f"the messages before {first} are no longer retained"], hint, has_acted=True)
 
 
 @messages_app.command("keep")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli import output
-from quorate.cli.exits import Exit, ExitWith, UsageError
+from quorate.cli.exits import Exit, ExitWith, UsageError, require_complete
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.transactions.connection import with_coordinator
@@ -173,8 +173,8 @@ def locks(invocation: Invocation) -> None:
     else:
         output.line("no transaction holds locks")
     if found.total > len(found.shown):
-        output.error_line(f"only the {len(found.shown):,} most urgent of {found.total:,} unfinished transactions were examined")
-        raise ExitWith(Exit.UNCERTAIN)
+        omission = f"only the {len(found.shown):,} most urgent of {found.total:,} unfinished transactions were examined"
+        require_complete([omission], "repeat the command once those have finished", has_acted=True)
 
 
 @transactions_app.command("retry")
@@ -352,10 +352,8 @@ def resolve(
     reported = _with_log(invocation, record)
     invocation.report({"gid": gid, "branch": branch, "note": note}, f"branch {printable(branch)} is resolved")
     if reported:
-        output.error_line(
-            f"the outcome is mixed, but it will be reported as `{reported}`, because `quorate upgrade finish` has not been run"
-        )
-        raise ExitWith(Exit.UNCERTAIN)
+        omission = f"the outcome is mixed, but it will be reported as `{reported}`"
+        require_complete([omission], "mixed outcomes are recorded only after `quorate upgrade finish`", has_acted=True)
 
 
 transactions_app.command("run")(run)

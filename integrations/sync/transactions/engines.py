@@ -73,7 +73,8 @@ class Engines:
                 raise BadRequest(f"the database must be given as a URL, an Engine or a sessionmaker, got {type(source).__name__}")
             url = source.url if isinstance(source, Engine | AsyncEngine) else source
             self._async_url = with_async_driver(url)
-            self._tls = InheritedTls(getattr(source, "sync_engine", source)) if isinstance(source, Engine | AsyncEngine) else dict
+            configured = source.sync_engine if isinstance(source, AsyncEngine) else source
+            self._tls = InheritedTls(configured) if isinstance(configured, Engine) else dict
             self.engine = given or make_sync_engine(url, self._tls)
         flags = int(self.engine.url.normalized_query.get("client_flag", ["0"])[-1])
         self._refuses_stacked_by_url = "+pymysql:" in str(url) and not flags & MULTI_STATEMENTS

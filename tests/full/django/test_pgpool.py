@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from tests.support.cluster.processes import running_cluster
 from tests.support.databases import Server
 from tests.support.django.project import Project, only, project
 from tests.support.pgpool import SplitReads, pgpool
@@ -43,6 +44,8 @@ def test_actions_the_outbox_and_the_inbox_take_effect_once(project: Project, pgp
     project.manage("migrate")
     asyncio.run(pgpool.catch_up())
     project.database.update(PORT=pgpool.proxy.port)
-    project.python(PROGRAM)
+    with running_cluster(project.folder / "cluster", nodes=1) as cluster:
+        project.quorate["ENDPOINTS"] = cluster.endpoints
+        project.python(PROGRAM)
 
     assert {"try a", "confirm a", "try b", "cancel b"} < {text for (text,) in project.sql("SELECT text FROM shop_entry")}
