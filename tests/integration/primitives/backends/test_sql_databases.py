@@ -1,6 +1,7 @@
 """The SQL backend on databases as teams have them: with few privileges, unusual settings, and an application that uses them too."""
 
 import asyncio
+import os
 import re
 import subprocess
 import sys
@@ -438,8 +439,8 @@ with sqlalchemy.create_engine(sys.argv[1]).connect() as connection:
 @on(only="^mariadb-asyncmy")
 def test_the_command_line_names_the_table_locks_of_the_dump_that_it_interrupts(sql_url):
     dump = [sys.executable, "-c", DUMP, sql_url.replace("asyncmy", "pymysql")]
-    words = [sys.executable, "-m", "quorate.cli", "lock", "backup", "--backend", sql_url, "--", *dump]
-    ended = subprocess.run(words, capture_output=True, text=True, timeout=2 * PATIENCE_S)
+    words = [sys.executable, "-m", "quorate.cli.main", "lock", "backup", "--", *dump]
+    ended = subprocess.run(words, env=os.environ | {"QUORATE_BACKEND": sql_url}, capture_output=True, text=True, timeout=2 * PATIENCE_S)
 
     assert 125 == ended.returncode
     assert "mysqldump with --single-transaction" in ended.stderr
