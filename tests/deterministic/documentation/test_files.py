@@ -54,6 +54,7 @@ TESTED = {
         TRANSACTIONS,
     ),
     "yaml": ("docs/reference/chaos-scenarios.md", ETCD),
+    "sql": ("docs/guides/lock-backends.md",),  # See test_sql_schemas.py.
     "json": ("docs/reference/history-format.md",),
     "scenario": ("docs/testing/scenarios.md", "docs/reference/scenario-language.md"),
     "mermaid": tuple(f"docs/internals/{name}.md" for name in ("transactions", "locks", "zab-and-raft")),  # See test_manual.py.
