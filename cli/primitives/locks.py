@@ -299,7 +299,7 @@ async def _run_with_grant(grant: "Grant", command: list[str], task: str, signals
     ended = await run_held(command, grant.hold, ttl=grant.hold._assured_s(grant.wanted.ttl), environment=environment, signals=signals)
     if not ended.is_lost:
         return ended.code
-    cause = f" ({failure})" if (failure := grant.hold._renewal_failure) else ""
+    cause = f" (latest failure: {failure})" if (failure := grant.hold._renewal_failure) else ""
     loss = grant.loss() if not grant.hold.is_valid else f"{grant.name} could not be renewed in time{cause}"
     output.error_line(f"error: {loss}\n  next: the command was interrupted; check how much of its work it completed")
     return None

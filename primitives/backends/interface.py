@@ -153,7 +153,7 @@ class LockHandle(RenamedMembers, ABC):
 
     @property
     def _renewal_failure(self) -> str:
-        """The reason for which renewals are failing, or an empty string if none is known."""
+        """The latest reason for which a renewal has failed, even if another has succeeded since, or an empty string."""
         return ""
 
     @property

@@ -236,7 +236,7 @@ class SqlHandle(LockHandle):
 
     @property
     def _renewal_failure(self) -> str:
-        return self._dispatcher.failure
+        return self.entry.renewal_failure
 
     @property
     def is_valid(self) -> bool:

@@ -209,6 +209,8 @@ class Dispatcher:
         except Failed as failed:
             self.failure, failure = failed.error.message, failed.failure
             lane.on_failure(failed)
+            for entry in self._renewals.pending:
+                entry.renewal_failure = self.failure
             self._sweeps.pending.clear()  # The next sweep is early enough.
             for departure in [each for each in self._departures.pending if each.deadline_ms < began_ms]:
                 del self._departures.pending[departure]

@@ -50,6 +50,8 @@ class Entry:
         self.answered, self.decided = asyncio.Event(), asyncio.Event()
         """Set when the entry has a place in the queue, and when its wait has ended. The second implies the first."""
         self.error: QuorateError | None = None
+        self.renewal_failure = ""
+        """The error of the latest renewal that has failed. A success does not clear it."""
         self.on_lost: Callable[[str], None] = lambda reason: None
         self.expiry: Cancellable | None = None
         self._timing = timing

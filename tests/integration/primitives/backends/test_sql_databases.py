@@ -430,9 +430,15 @@ async def test_the_table_locks_of_a_dump_are_named_as_the_cause_of_a_loss(new_sq
 
 DUMP = """
 import signal, sys, sqlalchemy
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 with sqlalchemy.create_engine(sys.argv[1]).connect() as connection:
     connection.exec_driver_sql("LOCK TABLES quorate_locks READ")
-    signal.pause()
+    signal.sigwait([signal.SIGTERM])
+    expiry = sqlalchemy.text("SELECT MAX(expires_ms) FROM quorate_locks")
+    before = connection.scalar(expiry)
+    connection.exec_driver_sql("UNLOCK TABLES")
+    while connection.scalar(expiry) == before:  # A renewal succeeds before the command has ended.
+        connection.rollback()
 """
 
 
