@@ -5,7 +5,15 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from enum import Enum
 
+from sqlalchemy import URL, make_url
+
 CHUNK_BYTES = 65_536
+
+
+def readable(url: str | URL) -> URL:
+    """Returns a database URL whose statements a relay can recognize. MySQL offers TLS by default, which Quorate would use."""
+    url = make_url(url)
+    return url.update_query_dict({"ssl-mode": "DISABLED"}) if url.get_backend_name() == "mysql" else url
 
 
 class Lost(Enum):

@@ -15,6 +15,7 @@ from quorate import SqlBackend
 from quorate.sql_engines import WITHOUT_PREPARED_STATEMENTS
 from tests.support.databases import Server
 from tests.support.primitives.backends import RelayedWorld
+from tests.support.relay import readable
 
 KINDS = (
     *("postgresql-psycopg", "postgresql-asyncpg", "pgbouncer-psycopg", "pgbouncer-asyncpg"),
@@ -49,7 +50,7 @@ class SqlWorld(RelayedWorld, Administered):
 
     async def backend(self, **options: object) -> SqlBackend:
         [through] = await self.relay(self.url.port)
-        backend = await self.entered.enter_async_context(SqlBackend(self.url.set(port=through.port), **options))
+        backend = await self.entered.enter_async_context(SqlBackend(readable(self.url).set(port=through.port), **options))
         self.relays[backend] = [through]
         return backend
 

@@ -18,7 +18,7 @@ from tests.contracts.backends import LONG_S, lock, name, start_waiter
 from tests.support.ports import reserved_port
 from tests.support.primitives.costs import Cost, assert_constant_cost
 from tests.support.primitives.sql_backends import on
-from tests.support.relay import Lost
+from tests.support.relay import Lost, readable
 from tests.support.waiting import PATIENCE_S, until
 
 __all__ = ["name"]
@@ -283,7 +283,7 @@ async def test_backends_that_are_created_for_each_request_share_a_connection(sql
     hold = await first.acquire(lock(name))
     count = len(relay.connections)
     for _ in range(5):
-        async with SqlBackend(sql_world.url.set(port=relay.port)) as backend, Lock(f"{name}/2", on=backend):
+        async with SqlBackend(readable(sql_world.url).set(port=relay.port)) as backend, Lock(f"{name}/2", on=backend):
             pass
     await hold.proclaim("renewed")
     await hold.release()

@@ -11,6 +11,7 @@ from quorate.transactions.resources import Work
 from quorate.transactions.sql.database import Mode, SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR
 from tests.support.databases import Server
+from tests.support.relay import readable
 
 
 class Account:
@@ -19,6 +20,7 @@ class Account:
     def __init__(self, url: str, mode: Mode = "xa") -> None:
         self.url = url
         self.mode = mode
+        self.is_relayed = False
         self._managers: list[SqlDatabase] = []
 
     async def execute(self, *statements: str) -> None:
@@ -33,7 +35,7 @@ class Account:
         await self.execute("CREATE TABLE account (balance INT NOT NULL)", "INSERT INTO account VALUES (0)")
 
     async def manager(self) -> SqlDatabase:
-        database = SqlDatabase("bank", self.url, mode=self.mode)
+        database = SqlDatabase("bank", readable(self.url) if self.is_relayed else self.url, mode=self.mode)
         self._managers.append(database)
         await database.open(COORDINATOR)
         return database
@@ -56,6 +58,7 @@ async def new_account(server: Server, driver: str = "", *, port: int = 0, mode: 
     """Creates an account in its own database. `port` overrides the port at which its managers reach the server."""
     name = await server.new_database()
     account = Account(server.url(name, driver or server.drivers[0]).replace(f":{server.port}/", f":{port or server.port}/"), mode)
+    account.is_relayed = bool(port)
     await account.create()
     yield account
     await account.close()
