@@ -41,6 +41,14 @@ DOWN_TIMEOUT_S = 30.0
 """How long to wait for another `quorate up` process to stop its nodes and exit."""
 POLL_S = 0.05
 FAULT_SETTINGS = ("faults.files=true", "faults.admin=true")
+MANAGED_SETTINGS = {
+    "data": "use --data",
+    "engine": "use --engine",
+    "members": "use --nodes",
+    "node": "the nodes are named n1, n2 and so on",
+    "join": "add a node with `quorate start --new`",
+}
+"""The settings that `--set` refuses, with the alternatives. They would separate the nodes from their data."""
 ENGINE_HELP = (
     "The consensus engine of a new cluster: raft, zab, kraft, multipaxos or fastpaxos. logship is also accepted, but it is not "
     "a consensus engine and can lose acknowledged writes.  [default: raft]"
@@ -68,7 +76,7 @@ def up(
     detach: Annotated[bool, typer.Option("--detach", help="Leave the nodes running and return once they are ready.")] = False,
     settings: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="NAME=VALUE", help="A setting to apply to every node, such as `timing.lease_ms=200`."),
+        typer.Option("--set", metavar="NAME=VALUE", help="A setting to keep for every node, such as `timing.lease_ms=200`."),
     ] = None,
     groups: Annotated[
         str | None,
@@ -199,6 +207,8 @@ def _open_or_create(
     from quorate.inputs.values import merged
 
     wanted = checked_settings(settings)
+    for name in wanted.keys() & MANAGED_SETTINGS.keys():
+        raise UsageError(f"--set {name}: this command chooses that setting itself; {MANAGED_SETTINGS[name]}")
     try:
         cluster = LocalCluster.open(path, attached=attached)
     except NoLocalCluster:
@@ -227,6 +237,8 @@ def _open_or_create(
         cluster.secure()
     elif tls:  # An earlier --set may have turned either of them off.
         wanted = merged({"tls": {"mode": "required"}, "access": {"mode": "required"}}, wanted)
+    if wanted.get("cluster", name := cluster.record.settings.get("cluster", record.cluster)) != name:
+        raise UsageError(f"the cluster in {path} is named {name}, which cannot be changed; specify another directory with --data")
     if wanted:
         _check(merged(cluster.record.settings, wanted), record.engine)
         _require_effect(cluster, wanted)
@@ -263,10 +275,12 @@ def _check(settings: "Settings", engine: str) -> None:
     from quorate.cluster.config.address_checks import address_problem
     from quorate.cluster.config.loading import load
     from quorate.cluster.local.directory import ClusterRecord, NodeRecord, node_settings
+    from quorate.cluster.node.security import check_exposure
     from quorate.cluster.node.services import settings_of_services
 
     sample = ClusterRecord("local", engine, {"n1": NodeRecord(1, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")}, dict(settings))
     config = load(None, node_settings(sample, "n1", Path(os.devnull)), settings_of_services())
+    check_exposure(config)
     advertised = {"peer.advertise": config.peer.advertise, "client.advertise": config.client.advertise}
     for name, address in (advertised | {f"routes.{name}": address for name, address in config.routes.items()}).items():
         if address and (problem := address_problem(address)):

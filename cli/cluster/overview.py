@@ -13,6 +13,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.clock import sleep_blocking, unix_ms
+from quorate.cluster.founding import founding_problem
 from quorate.cluster.overview.diagnosis import describe_faults, describe_state, link_alarms, low_disks, other_groups, spare, store_size
 from quorate.cluster.overview.view import View
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -113,6 +114,8 @@ def _lines(view: View, notes: Iterable[str]) -> Iterator[str]:
     for node in view.nodes:
         for alarm in node.reported.alarms if node.reported else ():
             yield f"Alarm on {node.name}: {alarm.text}"
+        if node.reported and (problem := founding_problem(node.name, node.reported.founder_count, len(view.members))):
+            yield f"Alarm: {problem}"
 
 
 @common_options(timeout=None)

@@ -72,7 +72,7 @@ class Client(AwaitableClient, KeyOperations, LeaseOperations, MemberOperations, 
     event loop is closed first, the client reconnects automatically.
 
     Until `close`, the client stays with the cluster that it first found at `endpoints`. It ignores other clusters, even at the same
-    addresses, unless they were restored from a backup of that cluster.
+    addresses, unless a restore of that cluster has taken its place.
 
     The client finds the leader and retries each request across failovers until the timeout expires. Keys and values are `bytes`, and a
     `str` is encoded as UTF-8. In addition to the errors that each method lists, any request can raise these errors:

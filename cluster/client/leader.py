@@ -71,6 +71,8 @@ class Leader:
         self._search: asyncio.Task[None] | None = None
         self._round: asyncio.Future[None] | None = None
         self._pending_status: set[Connection] = set()
+        self._undecided: dict[Endpoint, tuple[Connection, NodeStatus]] = {}
+        """The statuses that arrived before enough endpoints had named the same cluster."""
         self._redirect_count = 0
         self._report: _Report | None = None
         self._is_paused = False
@@ -285,11 +287,17 @@ class Leader:
             connection.batch_count_max = LONG_COUNT_MAX
         group = status.groups.get(self._group)
         if not self._network.admits(endpoint, status, knows_leader=bool(group and group.leader)):
+            if endpoint.offered_id and not self._network.affiliation.is_settled:
+                self._undecided[endpoint] = connection, status
             return
         if self._cluster_id not in ("", status.cluster_id):
             self.term = self._leading_term = 0
         self._cluster_id = status.cluster_id
         self._network.identify(endpoint, status.node)
+        while self._undecided and self._network.affiliation.is_settled:
+            other, (its_connection, its_status) = self._undecided.popitem()
+            if other.connection is its_connection and other is not endpoint:
+                self.learn(other, its_connection, its_status)
         if endpoint.is_responsive:
             self._node_waiters.resolve(None)
         self._not_hosted_reasons[status.node] = status.ready_detail if group is None else ""

@@ -4,6 +4,7 @@ Requests use connections that are already open. New connections are opened while
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -51,6 +52,8 @@ LOGIN_MS_MAX = 5000
 """The time added to the connection timeout for the TLS handshake and the login. A busy node queues handshakes and logins, and timing out
 early would only add to its load.
 """
+COMPARE_MS = 250
+"""How long a new client waits for a majority of its endpoints to name the same cluster. One that is down must not delay it further."""
 CANNOT_RELAY = "runs an earlier release, which cannot relay"
 AVOID_MS = 1000
 """How long the client avoids a node that appears to be partitioned. This applies only to reads that any node can serve."""
@@ -80,6 +83,8 @@ class Endpoint:
     """
     has_answered: bool = False
     """True once the node has answered a status request on this connection, even if it belongs to no cluster or has refused the request."""
+    offered_id: str = ""
+    """The ID of the cluster with a leader that the node has reported on this connection, while the client was choosing its cluster."""
     connecting: bool = False
     is_handshaking: bool = False
     """True while a connection attempt waits for the TCP or TLS handshake, and therefore has no sign that a node is at the other end."""
@@ -135,6 +140,7 @@ class Network:
         self.is_known_down: Callable[[], bool] = lambda: False
         """Returns True if the transport knows that no retry can succeed. TCP never knows that."""
         self.affiliation = Affiliation()
+        self._compare_until_ms = 0
         self.is_shared = False
         """True if several groups share these connections. In that case, a node that is not a member of one group may still be needed for
         another group.
@@ -300,11 +306,16 @@ class Network:
     def admits(self, endpoint: Endpoint, status: NodeStatus, *, knows_leader: bool) -> bool:
         """Returns True if requests may be sent to the node that has reported this status. Disconnects from a node of another cluster."""
         affiliation, id = self.affiliation, status.cluster_id
+        if not affiliation.is_settled and knows_leader and id and (doubt := self._doubt_about(endpoint, id)):
+            endpoint.is_responsive, endpoint.problem = False, doubt
+            return False
         if (status.cluster, id) != (affiliation.name, affiliation.id):
             others = [each for each in self.endpoints if each.is_responsive and each is not endpoint]
             is_given = any(each.given and (each.host, each.port) == (endpoint.host, endpoint.port) for each in self.endpoints)
-            facts = {"is_given": is_given, "knows_leader": knows_leader, "has_alternative": bool(others)}
-            if objection := affiliation.objection_to(status.cluster, id, **facts):
+            objection = affiliation.objection_to(
+                status.cluster, id, is_given=is_given, knows_leader=knows_leader, has_alternative=bool(others), now_ms=self.timing.now_ms()
+            )
+            if objection:
                 self.reject(endpoint, objection)
                 return False
             if affiliation.id and not id:
@@ -319,6 +330,18 @@ class Network:
                     other.is_responsive, other.problem = False, "is not a member yet"
         affiliation.record(status.cluster, id, knows_leader=knows_leader)
         return True
+
+    def _doubt_about(self, endpoint: Endpoint, id: str) -> str:
+        """Returns why a new client cannot choose this working cluster, unless more given addresses lead to it than to any other."""
+        endpoint.offered_id = id
+        now_ms, given = self.timing.now_ms(), [each for each in self.endpoints if each.given]
+        self._compare_until_ms = self._compare_until_ms or now_ms + COMPARE_MS
+        counts = Counter(each.offered_id for each in given if each.offered_id)
+        lead = counts.pop(id, 0) - max(counts.values(), default=0)
+        unknown_count = sum(not (each.has_answered or each.failures) for each in given) if now_ms < self._compare_until_ms else 0
+        if counts and lead <= unknown_count:
+            return f"belongs to the cluster {id}, but another endpoint belongs to {', '.join(counts)}; specify the nodes of one cluster"
+        return "the other endpoints have not responded yet" if 0 < unknown_count >= lead else ""
 
     def reject(self, endpoint: Endpoint, problem: str) -> None:
         """Closes the connection to a node of another cluster, and backs off before reconnecting."""
@@ -460,7 +483,7 @@ class Network:
                 self._on_unreachable(endpoint, reason, connection.closing_error)
             elif endpoint.is_responsive and connection.is_silent:
                 self._on_gone_silent(endpoint)
-            endpoint.connection = None
+            endpoint.connection, endpoint.offered_id = None, ""
             endpoint.is_responsive = endpoint.has_answered = False
             if endpoint.spare is not None and endpoint.spare.connection is not None:
                 endpoint.spare.connection.abort(reason)

@@ -163,6 +163,9 @@ class Converter:
         name = _dotted(location)
         if location in self._problems:
             return f"{name}: {self._problems[location][1]}"
+        is_misplaced = problem["type"] in ("extra_forbidden", "model_type") and not isinstance(problem["input"], Mapping)
+        if is_misplaced and len(location) > 1 and location[-1] in model.model_fields:
+            return f"{name}: {location[-1]} is a top-level setting, so in a TOML file it must precede the first [section]"
         if problem["type"] == "extra_forbidden":
             return f"{name}: no such setting{_accepted(location, model)}"
         if problem["type"] == "missing":

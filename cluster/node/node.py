@@ -12,7 +12,8 @@ replicas, flushes the log, marks it as cleanly closed and exits with status 0.
 import asyncio
 from collections.abc import Iterator, Mapping
 
-from quorate.cluster.config.settings import UNSAFE, NodeConfig
+from quorate.cluster.config.settings import UNSAFE, ConfigError, NodeConfig
+from quorate.cluster.founding import founding_problem
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node import engines, repair, suspension
 from quorate.cluster.node.alignment import FormerMemberRemoval, MemberAlignment
@@ -221,6 +222,7 @@ class Node(WiredNode):
         if initial.members and await install_restored(directory, journal, initial):
             recovered = journal.group(DEFAULT_GROUP).load()
         await self.opened.hosting.host(initial, recovered)
+        self._check_founders()
         self._on_bootstrap_done()
         self.start(self.readiness.run())
         self.start(self.opened.clone_detector.run(self.environment.in_background, network.exchange_marks))
@@ -277,6 +279,12 @@ class Node(WiredNode):
             self._log.info("joined the cluster", members=list(initial.names), cluster_id=self.cluster_id)
         return initial
 
+    def _check_founders(self) -> None:
+        """Refuses settings that could create a second cluster, provided that the other voters can serve without the founders."""
+        voter_count = len(self.opened.hosting.configuration().voters)
+        if self.opened.directory.is_upgraded and 0 < 2 * self.founder_count < voter_count:
+            raise ConfigError(founding_problem(self.name, self.founder_count, voter_count))
+
     def _on_bootstrap_done(self) -> None:
         if self.replica(DEFAULT_GROUP).core.configuration.get(self.config.node) is not None:
             self._bootstrapper = None
@@ -286,7 +294,7 @@ class Node(WiredNode):
                 "For a local cluster, run `quorate up --from BACKUP --data NEW_DIR` instead"
             )
         elif self._bootstrapper is None:
-            self._detail = f"waiting to be added: run `quorate member add {self.config.node}`"
+            self._detail = f"waiting to be added: run `quorate member add {self.name}`, or `member replace` if it has lost its disk"
 
     def _on_members(self, configuration: Configuration) -> None:
         """Updates this node's membership state from the default group's configuration."""

@@ -325,6 +325,14 @@ class WiredNode(ServingNode):
             else f"no group {group!r} on this node"
         )
 
+    @property
+    def founder_count(self) -> int:
+        """The number of nodes with which this one would create a cluster if their disks were empty, or 0 if it never would."""
+        config, initial = self.config, self.opened.directory.bootstrap
+        if config.join or self.environment.is_supervised:
+            return 0
+        return len(config.members) or config.discover.expect or (len(initial.members) if initial else 0)
+
     def facts(self) -> Iterator[StatusLine]:
         for service in self.services:
             yield from service.facts()

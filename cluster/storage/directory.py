@@ -203,7 +203,9 @@ class DataDirectory:
         make_directory(files, where)
         if found := [name for name in files.list(where) if name not in IGNORED_ENTRIES]:
             raise WrongDirectory(
-                f"{where} is not empty (it contains {found[0]}); a backup can be restored only into an empty directory", path=where
+                f"{where} is not empty (it contains {found[0]}); a backup can be restored only into an empty directory, so stop the node "
+                "and move its files away first",
+                path=where,
             )
         files.make_private(where, ENTRIES)
         return DataDirectory(where, files, rng or SystemRandom(), lock_directory(files, where))

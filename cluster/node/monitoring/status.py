@@ -37,12 +37,12 @@ def status(node: WiredNode) -> dict[str, object]:
     configuration = node.opened.hosting.configuration()
     member = configuration.get(node.config.node)
     facts = [*node.security.facts(), *(fact for service in node.services for fact in service._shared_facts())]
-    if problem := founding_problem(node.name, _founder_count(node), len(configuration.members)):
+    if problem := founding_problem(node.name, node.founder_count, len(configuration.members)):
         facts.append(StatusLine("bootstrap", problem, is_alarming=True))
     return identity(node) | {
         "build": node.environment.build,
         "number": member.number if member is not None else 0,
-        "founder_count": _founder_count(node),
+        "founder_count": node.founder_count,
         "incarnation": node.opened.network.identity.incarnation,
         "uptime_ms": node.environment.clock.now_ms() - node.started_ms,
         "election_timeout_ms": node.config.timing.election_timeout_ms,
@@ -63,13 +63,6 @@ def status(node: WiredNode) -> dict[str, object]:
         "reports_faults": bool(node.config.faults.admin or node.fault_proxy),
         **node.quota.status(),
     }
-
-
-def _founder_count(node: WiredNode) -> int:
-    config, initial = node.config, node.opened.directory.bootstrap
-    if config.join or node.environment.is_supervised:
-        return 0
-    return len(config.members) or config.discover.expect or (len(initial.members) if initial else 0)
 
 
 def status_of(node: WiredNode, group: str) -> dict[str, object]:

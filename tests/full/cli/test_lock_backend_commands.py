@@ -47,7 +47,8 @@ def test_holders_exclude_others_and_are_listed_and_force_released(shell: Termina
     assert (1, "deploy is not held\n") == shell("locks", "--break", "deploy")[:2]
     for each in sharing:
         each.process.terminate()
-    assert {(143, "")} == {each.end() for each in sharing}
+    # A slow machine adds the notice of a long wait.
+    assert {(143, "")} == {(code, text.removeprefix("waiting for the lock 'gpu'\n")) for code, text in map(Holder.end, sharing)}
     assert (0, "no locks are held\n", "") == shell("locks")
 
 

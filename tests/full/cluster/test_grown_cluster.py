@@ -103,6 +103,7 @@ def test_a_cluster_that_outgrew_its_first_node_earlier_finishes_its_upgrade_only
         nodes.start(name, join=name != "n1")
     nodes.wait_ready("n1", "n2")
 
+    assert "Alarm: n1 would create a second cluster" in nodes.run("status").stdout
     refused = nodes.run("upgrade", "finish")
     assert (5, True) == (refused.returncode, "set join = true" in refused.stderr), refused
     nodes.start("n1", join=True)

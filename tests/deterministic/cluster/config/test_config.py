@@ -99,6 +99,8 @@ def test_a_node_needs_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"colour": 1}, ["colour: no such setting", "accepted: cluster, node, data"]),
         ({"log": {"colour": 1}}, ["log.colour: no such setting", "segment_mib, snapshot_mib, keep_mib"]),
         ({"members": {"n3": {"colour": 1}}}, ["members.n3.colour: no such setting", "number, peer, client"]),
+        ({"members": {"join": True}}, ["members.join: join is a top-level setting", "precede the first [section]"]),
+        ({"log": {"insecure": True}}, ["log.insecure: insecure is a top-level setting"]),
         ({"peer": {"port": 1}}, ["peer.port: no such setting", "listen, advertise"]),
         ({"log": {"snapshot_mib": "much"}}, ["log.snapshot_mib", "integer", "'much'"]),
         ({"log": {"snapshot_mib": 0}}, ["log.snapshot_mib", "greater than or equal to 1"]),

@@ -2,10 +2,11 @@
 
 import pytest
 
-from quorate.cluster.client.affiliation import Affiliation
+from quorate.cluster.client.affiliation import SUCCESSION_COUNT, Affiliation
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import Unavailable
-from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.engine_simulator.world.policy import Rule
+from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.operations.deployment import Deployment
 from quorate.testkit.node_simulator.operations.files import disk_with
@@ -36,14 +37,45 @@ def test_only_a_restore_at_a_given_address_succeeds_a_silent_cluster(history, id
     affiliation, (is_given, has_alternative) = Affiliation(), path
     for each in history:
         affiliation.record("shop", each, knows_leader=True)
-    assert is_used != bool(affiliation.objection_to("shop", id, is_given=is_given, knows_leader=True, has_alternative=has_alternative))
+    facts = {"is_given": is_given, "knows_leader": True, "has_alternative": has_alternative}
+    assert is_used != all(affiliation.objection_to("shop", id, **facts, now_ms=1_000 * each) for each in range(SUCCESSION_COUNT))
+
+
+@pytest.mark.parametrize(("interval_ms", "streak", "is_used"), [(1_000, 100, True), (1, 100, False), (1_000, SUCCESSION_COUNT - 1, False)])
+def test_a_restore_beside_the_original_behind_a_load_balancer_is_not_used(interval_ms: int, streak: int, is_used: bool) -> None:
+    affiliation, objections = Affiliation(), []
+    for at in range(100):
+        if at % streak == 0:
+            affiliation.record("shop", "a", knows_leader=True)
+        facts = {"is_given": True, "knows_leader": True, "has_alternative": False}
+        objections.append(affiliation.objection_to("shop", "a/1", **facts, now_ms=at * interval_ms))
+    assert is_used != all(objections)
+
+
+@pytest.mark.parametrize("our_count", [1, 2])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_client_with_endpoints_of_two_clusters_takes_the_majority_and_refuses_a_tie(our_count: int, seed: int) -> None:
+    with quiet_cluster(seed, RunSettings(nodes=our_count)) as cluster:
+        deployment = Deployment(cluster)
+        deployment.write()
+        endpoints = [start_neighbour(deployment, "n1", b"").address, *(host.address for host in cluster.hosts.values())]
+        client, process = cluster.client("c9", endpoints=endpoints)
+        cluster.set([("c9", host) for host in cluster.hosts], Rule(20 * MILLISECOND, 0))
+        task = process.spawn(client.range())
+        assert cluster.run_until(task.done, LIMIT)
+
+        if our_count == 1:
+            with pytest.raises(Unavailable, match="specify the nodes of one cluster"):
+                task.result()
+        else:
+            assert 1 == len(task.result().items)
 
 
 @pytest.mark.parametrize("is_given", [True, False])
 def test_a_leftover_node_without_a_leader_gives_way_only_to_a_given_address(is_given: bool) -> None:
     affiliation = Affiliation()
     affiliation.record("shop", "leftover", knows_leader=False)
-    assert is_given != bool(affiliation.objection_to("shop", "a", is_given=is_given, knows_leader=True, has_alternative=True))
+    assert is_given != bool(affiliation.objection_to("shop", "a", is_given=is_given, knows_leader=True, has_alternative=True, now_ms=0))
 
 
 def test_a_client_refuses_an_empty_successor_until_it_is_closed() -> None:

@@ -31,6 +31,8 @@ def test_the_only_initial_member_of_a_cluster_that_was_grown_by_force_waits_for_
         assert ("bootstrap", True) in [(fact.what, fact.is_alarming) for fact in do(cluster, client.status("n1")).facts]
         first = cluster.hosts["n1"]
         first.crash(power_loss=True)
+        first.start()
+        assert cluster.run_until(lambda: "set join = true" in first.failure, LIMIT)
         first.disk = SimulatedDisk(first.rng, lambda: None)
         for _ in range(2):  # At the second start, the peers are backing off after a refused handshake.
             first.crash(power_loss=False)

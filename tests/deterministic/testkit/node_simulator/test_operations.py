@@ -68,7 +68,7 @@ def test_a_cluster_that_has_outgrown_its_founder_is_found(monkeypatch: pytest.Mo
 
 
 def test_a_client_that_follows_any_cluster_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def object_while_ours_responds(self, name: str, id: str, *, has_alternative: bool, **_: bool) -> str:
+    def object_while_ours_responds(self, name: str, id: str, *, has_alternative: bool, **_: object) -> str:
         return "another cluster" if has_alternative and id != self.id else ""
 
     monkeypatch.setattr(affiliation.Affiliation, "objection_to", object_while_ours_responds)
