@@ -12,6 +12,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.cli.primitives.locks import CommandExit
+from quorate.cli.url_sources import read_url
 from quorate.cluster.node.process.hangup import surviving_hangup
 from quorate.errors import BadRequest, QuorateError
 from quorate.platforms import USE_WSL, require_unix
@@ -60,7 +61,8 @@ def register(
             "--check",
             metavar="URL",
             show_default=False,
-            help="The URL of a health check. The instance is discoverable only while this URL returns a 2xx status.",
+            help="The URL of a health check. The instance is discoverable only while this URL returns a 2xx status. "
+            "Pass a URL with a password as `env:VARIABLE` or `file:PATH`.",
         ),
     ] = None,
     tag: Annotated[
@@ -82,6 +84,8 @@ def register(
     - `quorate service register billing 10.0.0.7:8080 -- ./billing --port 8080`
     - `quorate service register web 10.0.0.7:80 --check http://10.0.0.7/health --tag v2 -- ./web`
     """
+
+    check = check and read_url(invocation.environment, check, option="--check", what="the health check")
 
     async def work(client: "Client") -> int:
         from quorate.cli.primitives.held_command import SignalForwarder, run_bound

@@ -180,6 +180,7 @@ def test_no_error_shows_the_password(quorate: Command, caplog: pytest.LogCapture
         "transactions run --mode tcc --database a={}",
         "transactions run --mode tcc --service a={}",
         "transactions doctor --database a={}",
+        "service register a 127.0.0.1:1 --check {} -- true",
     ],
 )
 @pytest.mark.full(keep=8)
