@@ -237,8 +237,8 @@ def _open_or_create(
         cluster.secure()
     elif tls:  # An earlier --set may have turned either of them off.
         wanted = merged({"tls": {"mode": "required"}, "access": {"mode": "required"}}, wanted)
-    if wanted.get("cluster", name := cluster.record.settings.get("cluster", record.cluster)) != name:
-        raise UsageError(f"the cluster in {path} is named {name}, which cannot be changed; specify another directory with --data")
+    if wanted.get("cluster", known := record.settings.get("cluster", record.cluster)) != known:
+        raise UsageError(f"the cluster in {path} is named {known}, which cannot be changed; specify another directory with --data")
     if wanted:
         _check(merged(cluster.record.settings, wanted), record.engine)
         _require_effect(cluster, wanted)
