@@ -93,7 +93,7 @@ def test_a_provisioning_script_runs_as_on_etcd_and_a_snapshot_restores_its_resul
         cluster.kill()
         for each in cluster.names:
             cluster.wipe(each)
-            assert 0 == shell(cluster, f"{QUORATE} restore {snapshot} --config {tmp_path}/ours/{each}/node.toml").returncode
+            assert 0 == shell(cluster, f"{QUORATE} restore {snapshot} --with-users --config {tmp_path}/ours/{each}/node.toml").returncode
         cluster.start()
         cluster.wait_ready()
         assert "/app/k\nv\n" == anybody(f"--user={SHOP}", "get", "/app/k")
