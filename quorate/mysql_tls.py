@@ -3,8 +3,8 @@
 Invariant: a connection that requires TLS sends nothing, not even the user's name, to a server that does not offer it. Source: "Command
 Options for Encrypted Connections" in the MySQL manual.
 
-Relies on internals of aiomysql, PyMySQL and SQLAlchemy: both drivers assign `server_capabilities` before they log in, and the argument
-`async_creator_fn` replaces aiomysql's `connect`. After a change: a login without TLS, or `TypeError`. Tested by
+Relies on internals of aiomysql, asyncmy, PyMySQL and SQLAlchemy: the drivers assign `server_capabilities` before they log in, and the
+argument `async_creator_fn` replaces an asyncio driver's `connect`. After a change: a login without TLS, or `TypeError`. Tested by
 tests/integration/sync/test_tls_before_login.py.
 """
 
@@ -123,20 +123,26 @@ def configure(engine: Engine, tls: Mapping[str, str]) -> None:
 
 
 def prevent_fallback(engine: Engine) -> None:
-    """Keeps an aiomysql engine from logging in without the TLS that its `ssl` argument requires. The call is idempotent."""
+    """Makes an asyncio engine insist on the TLS that its `ssl` argument requires, and name why it fails. The call is idempotent."""
     dialect = engine.dialect
-    if dialect.driver == "aiomysql" and dialect not in _guarded:
+    if dialect.driver in ("aiomysql", "asyncmy") and dialect not in _guarded:
         _guarded.add(dialect)
-        dialect.connect = partial(_connect_aiomysql, dialect.connect)  # type: ignore[method-assign]  # A listener could come too late.
+        # A listener could come too late.
+        dialect.connect = partial(_connect_insisting, dialect.driver, dialect.connect)  # type: ignore[method-assign]
 
 
-def _connect_aiomysql(connect: Callable[..., Any], /, *positional: Any, **arguments: Any) -> Any:
+def _connect_insisting(driver: str, connect: Callable[..., Any], /, *positional: Any, **arguments: Any) -> Any:
     async def create(*positional: Any, **arguments: Any) -> Any:
-        connection = _insisting("aiomysql")(*positional, **arguments)
-        await connection.ping(reconnect=True)  # No other public method connects.
+        connection = _insisting(driver)(*positional, **arguments)
+        try:
+            await (connection.connect() if driver == "asyncmy" else connection.ping(reconnect=True))  # aiomysql has no public `connect`.
+        except Exception as error:
+            if driver == "aiomysql" and isinstance(error.__cause__, ssl.SSLError):  # Its message omits the cause.
+                error.args = (error.args[0], f"{error.args[-1]} ({error.__cause__})")
+            raise
         return connection
 
-    if arguments.get("ssl"):
+    if arguments.get("ssl") and not arguments.get("sock"):  # With `sock`, asyncmy uses TLS to a proxy, before the greeting.
         arguments.setdefault("async_creator_fn", create)
     return connect(*positional, **arguments)
 
@@ -158,9 +164,12 @@ def _connect_without_tls(dialect: Dialect, arguments: dict[str, Any]) -> Any:
 
 @cache
 def _insisting(driver: str) -> Any:
-    """Returns a connection class that gives up if the server's greeting offers no TLS. aiomysql and PyMySQL 1.1 would log in anyway."""
-    module: Any = import_module("aiomysql" if driver == "aiomysql" else "pymysql.connections")
-    refusal = import_module("pymysql").OperationalError
+    """Returns a connection class that gives up if the server's greeting offers no TLS.
+
+    aiomysql and PyMySQL 1.1 would log in anyway, and asyncmy would report the server's response as a wrong TLS version.
+    """
+    module: Any = import_module("pymysql.connections" if driver == "pymysql" else driver)
+    refusal = import_module("asyncmy.errors" if driver == "asyncmy" else "pymysql").OperationalError
 
     class Connection(module.Connection):  # type: ignore[misc]
         @property

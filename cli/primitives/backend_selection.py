@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from quorate.primitives.backends.interface import Backend
 
 BACKEND_URL = re.compile(r"(postgres|mysql|mariadb|sqlite|redis|zookeeper)[\w+]*://", re.IGNORECASE)
+TLS_REFUSAL = re.compile(r"TLS is required|SSL was required|rejected SSL upgrade|WRONG_VERSION_NUMBER|_ALERT_|\bcertificate ")
+"""Matches the drivers' messages for a server that is running, but lacks TLS or does not pass its checks."""
 
 
 class Use(Enum):
@@ -129,6 +131,8 @@ def _hint(error: QuorateError, source: str) -> str:
     """Returns the advice that replaces the advice for a cluster, or an empty string."""
     if not error.definite:
         return "`quorate locks` and `quorate runs` show whether the change took effect"
+    if isinstance(error, Unavailable) and TLS_REFUSAL.search(str(error)):
+        return f"check that the server has TLS enabled, and that its certificate matches the host name and the CA in {source}"
     if isinstance(error, Unavailable):
         return f"check that the server is running, and that {source} has its address"
     return "use a shorter name" if isinstance(error, TooLarge) else ""

@@ -150,6 +150,12 @@ def test_no_login_precedes_the_tls_that_is_required(driver: str, how: str, use: 
     assert PASSWORD.encode() not in server.received
 
 
+@pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
+def test_a_server_without_tls_is_named_as_the_cause(driver: str, tmp_path: Path) -> None:
+    with plain_server("mysql") as server, pytest.raises(Unavailable, match="TLS is required, but the server does not offer it"):
+        lock_with_asyncio(f"{url_of(driver, server.port)}?ssl-mode=REQUIRED", tmp_path)
+
+
 @pytest.mark.parametrize("driver", ASYNC)
 def test_a_server_without_tls_gets_the_password_if_nothing_requires_tls(driver: str, tmp_path: Path) -> None:
     with plain_server(kind_of(driver)) as server, pytest.raises(Unavailable):
@@ -164,8 +170,10 @@ def test_a_server_without_tls_gets_the_password_if_nothing_requires_tls(driver: 
 def test_no_command_logs_in_without_tls(driver: str, command: str, quorate: Command) -> None:
     with plain_server(kind_of(driver)) as server:
         url = url_of(driver, server.port) + ("?sslmode=require" if "pg" in driver else "?ssl-mode=REQUIRED")
-        assert 0 != quorate(*command.split(), environment={"URL": url}).code
+        ran = quorate(*command.split(), environment={"URL": url})
 
+    assert 0 != ran.code
+    assert "has TLS enabled" in ran.err or not command.startswith("locks")
     assert_no_login(server)
 
 
@@ -275,6 +283,15 @@ def test_the_authority_of_an_engine_verifies_the_server(driver: str, how: str, u
     with pytest.raises(Unavailable, match="certificate verify failed"):
         use(trusting(f"{tmp_path}/server.crt"), tmp_path)
     use(trusting(authority), tmp_path)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
+def test_a_wrong_authority_is_named_as_the_cause(driver: str, mysql_with_tls: tuple[Server, str], quorate: Command, tmp_path: Path) -> None:
+    subprocess.run(CERTIFY.split(), cwd=tmp_path, check=True, capture_output=True)
+    ran = quorate("locks", "--backend", "env:URL", environment={"URL": f"{mysql_with_tls[0].url('', driver)}?ssl-ca={tmp_path}/server.crt"})
+
+    assert (True, True) == ("certificate verify failed" in ran.err, "its certificate matches" in ran.err), ran.err
 
 
 @pytest.mark.full
