@@ -19,14 +19,14 @@ from typing import Any, Self
 
 from quorate.logs import application_logger
 from quorate.primitives.backends.sql.database import INSERT_ENTRY, LOCK_WAIT_S, Database, Failure, Head, Join, Joined, Leave, Open, Rows
-from quorate.primitives.backends.sql.schemas import SURVEY, Layout
+from quorate.primitives.backends.sql.schemas import SURVEY, Layout, Relation
 from quorate.primitives.backends.sql.tables import counter_of
 from quorate.sql_engines import is_behind_pooler
 from quorate.sql_routing import ON_PRIMARY, abort, without_cancel_requests
 
 FAILURES = {
     **dict.fromkeys(("40001", "40P01", "55P03", "57014"), Failure.CONFLICT),
-    **dict.fromkeys(("23505", "42P07", "42710"), Failure.CONFLICT),  # Another process is creating the tables.
+    **dict.fromkeys(("23505", "42P07", "42710", "42809"), Failure.CONFLICT),  # Another process is creating the tables.
     **dict.fromkeys(("42501", "3F000"), Failure.FORBIDDEN),
     **dict.fromkeys(("08", "53", "57"), Failure.LOST),
     **dict.fromkeys(("28", "3D000"), Failure.LOGIN),
@@ -116,6 +116,12 @@ HEADS = f"""
 CANCEL = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE state = 'active' AND pid <> pg_backend_pid() AND strpos(query, $1) > 0"
 
 
+class UndefinedTable(Exception):
+    """The error that the server would report if the search path ended at the schema of this process."""
+
+    sqlstate = "42P01"
+
+
 class PostgreSQL(Database):
     """The operations, independent of the driver."""
 
@@ -125,6 +131,7 @@ class PostgreSQL(Database):
     _channel = ""
     _is_unreplicated = False
     _layout: Layout
+    _missing: Sequence[str] = ()
 
     def __init__(self, driver: str, open: Open) -> None:
         super().__init__(driver, open)
@@ -137,6 +144,7 @@ class PostgreSQL(Database):
         replacement = super().replacement()
         if self.is_pooled:  # Each query of `_configure` would wait for a server connection, while the locks run out of time.
             replacement.is_pooled, replacement.grantee, replacement._layout = True, self.grantee, self._layout
+            replacement._missing = self._missing
         return replacement
 
     def _on_opened(self, connection: Any) -> None:
@@ -155,11 +163,20 @@ class PostgreSQL(Database):
         await self._survey()
 
     async def _survey(self) -> Layout:
-        [row] = await self.fetch(SURVEY)
-        self._layout = Layout(*row)
+        [(*fields, relations)] = await self._query(SURVEY)
+        self._layout = Layout._make([*fields, [Relation.parse(each) for each in relations]])
+        self._missing = self._layout.missing
         self.grantee = self._layout.grantee
         self._layout.check_shared()
         return self._layout
+
+    async def _checked(self, sql: str) -> str:
+        """Returns `sql`, unless it names a missing table, which the search path might find in another set."""
+        if any(name in sql for name in self._missing):
+            await self._survey()
+            if names := [name for name in self._missing if name in sql]:
+                raise UndefinedTable(f"{names[0]} is missing from schema {self._layout.own}")
+        return sql
 
     @property
     def can_cancel(self) -> bool:
@@ -198,17 +215,17 @@ class PostgreSQL(Database):
         return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
     async def fetch(self, query: str) -> Rows:
-        return await self._query(query)
+        return await self._query(await self._checked(query))
 
     async def change(self, statements: Sequence[str], query: str = "") -> Rows:
-        await self._replicated(self._execute("; ".join([TRANSACTION_SETTINGS, *statements])))
+        await self._replicated(self._execute(await self._checked("; ".join([TRANSACTION_SETTINGS, *statements]))))
         return await self.fetch(query) if query else []
 
     async def create_tables(self) -> None:
         if (layout := await self._survey()).missing:
             await self._execute("; ".join(layout.creation()))
             if layout.is_elsewhere:
-                application_logger().warning("this schema now shares the locks and jobs of another", schema=layout.own, other=layout.home)
+                application_logger().warning("two schemas now share their locks and jobs", views_in=layout.own, tables_in=layout.home)
             await self._survey()
 
     def remedy(self) -> str:
@@ -223,24 +240,26 @@ class PostgreSQL(Database):
             place = {"counter": counter_of(each.queue), "number": number, "size": len(joins), "earlier_count": counts[each.queue]}
             batch.append(each._asdict() | place)
             counts[each.queue] += 1
-        rows = await self._replicated(self._query(JOIN, json.dumps(batch)))
+        rows = await self._replicated(self._query(await self._checked(JOIN), json.dumps(batch)))
         return {id: Joined(token, is_holder) for id, token, is_holder in rows}
 
     async def renew(self, descriptions: Mapping[str, str | None]) -> dict[str, int]:
         batch = [{"id": id, "description": description} for id, description in descriptions.items()]
-        return dict(map(tuple, await self._replicated(self._query(RENEW, json.dumps(batch)))))
+        return dict(map(tuple, await self._replicated(self._query(await self._checked(RENEW), json.dumps(batch)))))
 
     async def leave(self, leaves: Sequence[Leave]) -> set[str]:
         counts = Counter(each.queue for each in leaves)
         batch = [{"id": id, "queue": queue, "staying_count": max(0, permits - counts[queue])} for id, queue, permits in leaves]
-        rows = await self._query(LEAVE, json.dumps(batch))
+        rows = await self._query(await self._checked(LEAVE), json.dumps(batch))
         awaited = {id for id, _, has_waiters in rows if has_waiters}
         if queues := {(queue, permits) for id, queue, permits in leaves if id in awaited}:
             await self._query(NOTIFY, json.dumps([{"queue": queue, "permits": permits} for queue, permits in queues]))
         return {id for id, existed, _ in rows if existed}
 
     async def heads(self, heads: Sequence[Head]) -> Rows:
-        return await self._query(HEADS, json.dumps([{"index": index, **head._asdict()} for index, head in enumerate(heads)]))
+        return await self._query(
+            await self._checked(HEADS), json.dumps([{"index": index, **head._asdict()} for index, head in enumerate(heads)])
+        )
 
     async def listen(self, process: str, on_turn: Callable[[str, int, int], None]) -> None:
         if not (self.is_listening or self.is_pooled):

@@ -1,72 +1,124 @@
 """Which tables the SQL backend uses in a PostgreSQL database that has several schemas.
 
-Invariant: all users of a database use its oldest set of tables, whatever their search paths, unless their own set is marked as separate.
-Another search path reaches that set through views of the same names, which earlier releases use like tables.
+Invariant: the three tables of a process are in one schema, whatever its search path. That is its own schema if it is marked as separate,
+and otherwise the schema of the oldest unmarked tables. Another search path reaches those through views of the same names, which earlier
+releases use like tables.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from quorate.errors import BadRequest, Forbidden, own_refusal
 from quorate.primitives.backends.sql.database import LOCK_WAIT_S
 from quorate.primitives.backends.sql.tables import COLUMNS, advice, create_statement, grant_statement
 
-SEPARATE = "separate"
-"""The comment on a table `quorate_locks` whose schema shares no locks with other schemas."""
+SEPARATE = "quorate: separate"
+"""The text in the comment of a schema that shares no locks or jobs with other schemas."""
 CREATION_LOCK = int.from_bytes(b"quoratel")
 """The key of the advisory lock under which tables are created."""
-_SCHEMA = "(SELECT quote_ident(nspname) FROM pg_namespace WHERE oid = relnamespace)"
-_IS_SEPARATE = f"obj_description(pg_class.oid, 'pg_class') IS NOT DISTINCT FROM '{SEPARATE}'"
-_SHARED = f"FROM pg_class WHERE relname = 'quorate_locks' AND relkind = 'r' AND relpersistence <> 't' AND NOT {_IS_SEPARATE}"
-SURVEY = f"""
-    SELECT coalesce(own.schema, quote_ident(current_schema()), '') AS own,
-        CASE WHEN own.is_separate THEN own.schema ELSE coalesce(shared.schema, '') END AS home,
-        coalesce(own.relkind = 'r', false) AS has_table, coalesce(shared.is_trusted, true) AS is_trusted,
-        ARRAY(SELECT name FROM unnest(ARRAY{list(COLUMNS)}) AS name WHERE to_regclass(name) IS NULL) AS missing,
-        ARRAY(SELECT relname FROM pg_class WHERE relnamespace = shared.relnamespace AND relname = ANY(ARRAY{list(COLUMNS)})) AS shared,
-        quote_ident(current_user) AS grantee
-    FROM (SELECT) AS one
-    LEFT JOIN (
-        SELECT {_SCHEMA} AS schema, relkind, {_IS_SEPARATE} AS is_separate FROM pg_class WHERE oid = to_regclass('quorate_locks')
-    ) AS own ON true
-    LEFT JOIN (
-        SELECT {_SCHEMA} AS schema, relnamespace,
-            pg_has_role(relowner, 'USAGE') AND pg_has_role(relowner, current_user, 'MEMBER') AS is_trusted
-        {_SHARED} ORDER BY oid LIMIT 1
-    ) AS shared ON true
+_IS_SEPARATE = f"strpos(coalesce(obj_description(n.oid, 'pg_namespace'), ''), '{SEPARATE}') > 0"
+_RELATIONS = f"FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relname IN {tuple(COLUMNS)} AND relpersistence <> 't'"
+_SHARED = f"{_RELATIONS} AND relkind <> 'v' AND NOT {_IS_SEPARATE}"
+_POSITION = "array_position(current_schemas(false), nspname)"
+_SOURCE = """
+    SELECT source.relnamespace::regnamespace::text FROM pg_rewrite
+    JOIN pg_depend ON classid = 'pg_rewrite'::regclass AND objid = pg_rewrite.oid AND refclassid = 'pg_class'::regclass
+    JOIN pg_class source ON source.oid = refobjid WHERE ev_class = c.oid AND source.oid <> c.oid LIMIT 1
 """
-"""The query for a `Layout`."""
+SURVEY = f"""
+    WITH own AS (
+        SELECT nspname, {_IS_SEPARATE} AS is_separate FROM pg_namespace n WHERE nspname = ANY(current_schemas(false))
+        ORDER BY {_IS_SEPARATE} OR EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname IN {tuple(COLUMNS)}) DESC,
+            {_POSITION} LIMIT 1
+    ), shared AS (
+        SELECT nspname, pg_has_role(relowner, 'USAGE') AND pg_has_role(relowner, current_user, 'MEMBER') AS is_trusted
+        {_SHARED} ORDER BY relname <> 'quorate_locks', c.oid LIMIT 1
+    ), lasting AS (
+        SELECT nspname FROM pg_namespace n WHERE nspname = 'public' AND NOT {_IS_SEPARATE}
+            AND has_schema_privilege(oid, 'CREATE') AND has_schema_privilege(oid, 'USAGE')
+    )
+    SELECT coalesce(quote_ident(own.nspname), '') AS own, coalesce(quote_ident(home), '') AS home,
+        coalesce(is_separate, false) AS is_separate, shared.nspname IS NULL AS is_first, coalesce(is_trusted, true) AS is_trusted,
+        quote_ident(current_user) AS grantee,
+        ARRAY(
+            SELECT ARRAY[
+                relname::text, quote_ident(nspname), coalesce(({_SOURCE}), quote_ident(nspname)),
+                ({_POSITION} IS NOT NULL)::text, ({_IS_SEPARATE})::text
+            ] {_RELATIONS} AND ({_POSITION} IS NOT NULL OR nspname = home) ORDER BY {_POSITION}
+        ) AS relations
+    FROM (SELECT) AS one LEFT JOIN own ON true LEFT JOIN shared ON true LEFT JOIN lasting ON true,
+        LATERAL (SELECT CASE WHEN is_separate THEN own.nspname ELSE coalesce(shared.nspname, lasting.nspname, own.nspname) END AS home) AS h
+"""
+"""The query for a `Layout`. The first shared tables go to `public` if possible, because a tenant's schema may be dropped one day."""
 _CHECK_NO_TABLES = f"DO $$ BEGIN IF EXISTS (SELECT {_SHARED}) THEN RAISE duplicate_table; END IF; END $$"
+_MERGE_CONFLICTS = {
+    "quorate_locks": "DO NOTHING",
+    "quorate_runs": "(job) DO UPDATE SET token = excluded.token, version = excluded.version, record = excluded.record "
+    "WHERE excluded.token > kept.token",
+}
+"""The tables whose rows a merger keeps. Tokens follow the clock, so the counters are not needed."""
+
+
+class Relation(NamedTuple):
+    """A table or a view that has the name of one of the backend's tables."""
+
+    name: str
+    schema: str
+    source: str
+    """The schema of the table that stores the rows."""
+    is_on_path: bool
+    is_separate: bool
+
+    @classmethod
+    def parse(cls, fields: Sequence[str]) -> Relation:
+        name, schema, source, is_on_path, is_separate = fields
+        return cls(name, schema, source, is_on_path == "true", is_separate == "true")
+
+    @property
+    def is_view(self) -> bool:
+        return self.source != self.schema
 
 
 class Layout(NamedTuple):
     """The tables as one connection sees them. The names of schemas and of the user are quoted."""
 
     own: str
-    """The schema in which the search path finds `quorate_locks` or would create it, or an empty string if there is none."""
+    """The first schema of the search path that is marked or has a relation, otherwise its first schema, otherwise an empty string."""
     home: str
-    """The schema of the tables that the connection must use, or an empty string if they do not exist yet."""
-    has_table: bool
-    """True if `quorate_locks` in the schema `own` is a table, and not a view."""
+    """The schema of the tables that the connection must use. They may not exist yet."""
+    is_separate: bool
+    is_first: bool
+    """True if the database has no shared tables yet."""
     is_trusted: bool
     """True if the user and the owner of the shared tables have the same privileges. The owner's triggers run with those of the user."""
-    missing: list[str]
-    """The names that the search path does not find."""
-    shared: list[str]
-    """The tables that the oldest set has."""
     grantee: str
+    relations: list[Relation]
+    """The relations of the search path, in its order, and those of the schema `home`."""
+
+    @property
+    def missing(self) -> list[str]:
+        """The names that do not lead to the schema `home`. The search path may find them in another set of tables."""
+        found = self._found
+        return [name for name in COLUMNS if name not in found or found[name].source != self.home]
 
     @property
     def is_elsewhere(self) -> bool:
-        return self.home not in ("", self.own)
+        """True if the tables that the connection must use exist in another schema than its own."""
+        return self.home != self.own and not self.is_first
+
+    @property
+    def _found(self) -> dict[str, Relation]:
+        """The relation to which the search path resolves each name."""
+        return {each.name: each for each in reversed(self.relations) if each.is_on_path}
 
     def check_shared(self) -> None:
         """Raises Refused if the search path leads to a second set of tables, which an earlier release or a migration has created."""
-        if self.is_elsewhere and self.has_table:
-            raise own_refusal(
-                f"search_path leads to the tables for locks in schema {self.own}, but other processes use those in schema {self.home}, "
-                f"so two could hold one lock. The tables must be merged. {self._choice(self._merger())}"
-            )
+        for each in (each for each in self.relations if each in self._found.values()):
+            if not (self.is_separate or each.is_separate or each.is_view or each.schema == self.home):
+                raise own_refusal(
+                    f"search_path leads to the tables for locks in schema {each.schema}, but other processes use those in schema "
+                    f"{self.home}, so two could hold one lock. The tables must be merged. {self._choice(self._merger(each.schema))}"
+                )
 
     def creation(self) -> list[str]:
         """Returns the transaction that creates what is missing. It fails if another process has just created tables in any schema."""
@@ -78,7 +130,7 @@ class Layout(NamedTuple):
             "SET LOCAL TRANSACTION ISOLATION LEVEL READ COMMITTED",  # The check must see the commit that it has waited for.
             f"SET LOCAL lock_timeout = '{LOCK_WAIT_S}s'",
             f"SELECT pg_advisory_xact_lock({CREATION_LOCK})",
-            *([] if self.home else [_CHECK_NO_TABLES]),
+            *([_CHECK_NO_TABLES] if self.is_first and not self.is_separate else []),
             *self._creating(),
         ]
 
@@ -86,50 +138,59 @@ class Layout(NamedTuple):
         """Returns the advice for missing tables or privileges."""
         if not self.own:
             return f"search_path names no schema that {self.grantee} may use. Create that schema, or grant the USAGE privilege on it."
+        set_up = [*self._creating(), self._grant()]
         if self.is_elsewhere and self.missing:
-            return f"To share those in schema {self.home}, schema {self.own} needs views. {self._choice(self._set_up())}"
-        return advice(self._set_up())
+            return f"To share those in schema {self.home}, schema {self.own} needs views. {self._choice(set_up)}"
+        return advice(set_up)
 
     def _choice(self, sharing: list[str]) -> str:
-        separation = [] if self.has_table else [*self._creating_own(), self._grant()]
-        separation.append(f"COMMENT ON TABLE {self.own}.quorate_locks IS '{SEPARATE}'")
-        return (
-            f"{advice(sharing)}\nOr, if schema {self.own} needs locks and jobs of its own, as a tenant does, run: {'; '.join(separation)};"
-        )
-
-    def _set_up(self) -> list[str]:
-        return [*self._creating(), self._grant()]
+        separation = f"COMMENT ON SCHEMA {self.own} IS '{SEPARATE}'"
+        return f"{advice(sharing)}\nOr, if schema {self.own} needs locks and jobs of its own, as a tenant does, run: {separation};"
 
     def _grant(self) -> str:
-        return grant_statement(self._own_tables(), self.grantee)
+        tables = (f"{self.own if name in self.missing else self._found[name].schema}.{name}" for name in COLUMNS)
+        return grant_statement(", ".join(tables), self.grantee)
 
-    def _own_tables(self) -> str:
-        return ", ".join(f"{self.own}.{table}" for table in COLUMNS)
-
-    def _merger(self) -> list[str]:
-        """Returns the transaction that replaces a second set of tables with views. Its holders and the records of its jobs are kept."""
+    def _merger(self, schema: str) -> list[str]:
+        """Returns the transaction that replaces the tables of a schema with views. Its holders and the records of its jobs are kept."""
+        names = self._tables_in(schema)
+        tables = ", ".join(f"{schema}.{name}" for name in names)
         return [
             "BEGIN",
-            *self._creating_own(),
-            *self._creating_shared(),
-            f"LOCK TABLE {self._own_tables()}",
-            f"INSERT INTO {self.home}.quorate_locks SELECT * FROM {self.own}.quorate_locks ON CONFLICT DO NOTHING",
-            f"INSERT INTO {self.home}.quorate_runs AS kept SELECT * FROM {self.own}.quorate_runs ON CONFLICT (job) DO UPDATE "
-            "SET token = excluded.token, version = excluded.version, record = excluded.record WHERE excluded.token > kept.token",
-            f"DROP TABLE {self._own_tables()}",
-            *self._creating_views(COLUMNS),
+            *self._creating_tables(),
+            f"LOCK TABLE {tables}",
+            *(self._copying(schema, name) for name in names if name in _MERGE_CONFLICTS),
+            f"DROP TABLE {tables}",
+            *self._creating_views(schema, COLUMNS),
+            *(self._creating_views(self.own, self.missing) if self.own != schema else []),
             self._grant(),
             "COMMIT",
         ]
 
     def _creating(self) -> list[str]:
-        return [*self._creating_shared(), *self._creating_views(self.missing)] if self.is_elsewhere else self._creating_own()
+        # Views lead to the wrong set once a schema at either end has been marked. Processes may still hold locks through them.
+        former = {
+            each.source
+            for each in self.relations
+            if each.name == "quorate_locks" and each.schema in (self.own, self.home) and each.source != self.home
+        }
+        return [
+            *self._creating_tables(),
+            *self._creating_views(self.own, self.missing),
+            *(self._copying(schema, "quorate_locks") for schema in sorted(former)),
+        ]
 
-    def _creating_own(self) -> list[str]:
-        return [create_statement(table, "postgresql", self.own) for table in self.missing]
+    def _creating_tables(self) -> list[str]:
+        return [
+            *(f"DROP VIEW {self.home}.{each.name}" for each in self.relations if each.schema == self.home and each.is_view),
+            *(create_statement(name, "postgresql", self.home) for name in COLUMNS if name not in self._tables_in(self.home)),
+        ]
 
-    def _creating_shared(self) -> list[str]:
-        return [create_statement(table, "postgresql", self.home) for table in COLUMNS if table not in self.shared]
+    def _creating_views(self, schema: str, names: Iterable[str]) -> list[str]:
+        return [f"CREATE OR REPLACE VIEW {schema}.{name} AS TABLE {self.home}.{name}" for name in names if schema != self.home]
 
-    def _creating_views(self, tables: Iterable[str]) -> list[str]:
-        return [f"CREATE OR REPLACE VIEW {self.own}.{table} AS TABLE {self.home}.{table}" for table in tables]
+    def _copying(self, schema: str, name: str) -> str:
+        return f"INSERT INTO {self.home}.{name} AS kept SELECT * FROM {schema}.{name} ON CONFLICT {_MERGE_CONFLICTS[name]}"
+
+    def _tables_in(self, schema: str) -> list[str]:
+        return [each.name for each in self.relations if each.schema == schema and not each.is_view]

@@ -109,7 +109,7 @@ connection_created.connect(lambda **_: connection.cursor().execute("SET search_p
     assert ".tenant, but Quorate's own reaches" in project.python(receiver + RUN, code=1)
 
     project.quorate["DATABASES"]["default"]["URL"] = f"{project.url}?options=-c%20search_path%3Dtenant"
-    project.sql("COMMENT ON TABLE tenant.quorate_locks IS 'separate'")
+    project.sql("COMMENT ON SCHEMA tenant IS 'quorate: separate'")
     project.python(receiver + RUN)
     assert ([], [("report",)]) == tuple(project.sql(f"SELECT name FROM {each}.quorate_runs") for each in ("public", "tenant"))
 

@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from itertools import combinations, product
 
 import pytest
 
@@ -42,9 +43,14 @@ def user_with_schema(new_sql_world, sql_server, entered):
     return create
 
 
-async def with_path(world: SqlWorld, schema: str) -> SqlWorld:
+async def with_path(world: SqlWorld, schema: str, *others: str) -> SqlWorld:
     await world.execute(f'CREATE SCHEMA "{schema}"')
-    return SqlWorld(world.entered, world.url.update_query_dict({"options": f'-csearch_path="{schema}"'}))
+    return SqlWorld(world.entered, world.url.update_query_dict({"options": ",".join([f'-csearch_path="{schema}"', *others])}))
+
+
+def separation(schema: str) -> str:
+    """Returns the manual's statement that keeps a schema apart."""
+    return re.search("```sql\n(.*?);\n```", (ROOT / "docs/guides/lock-backends.md").read_text(), re.DOTALL)[1].replace("tenant", schema)
 
 
 async def create_tables_as_release_0_6(world: SqlWorld) -> None:
@@ -97,15 +103,100 @@ async def test_the_latest_release_shares_the_locks_through_the_views(new_sql_wor
 
 
 @on(only=DIRECT)
-async def test_the_statements_of_the_manual_give_a_tenant_locks_and_jobs_of_its_own(new_sql_world):
-    first, tenant = await new_sql_world.backend(), await with_path(new_sql_world, "tenant")
-    assert await runs_job(first)
-    await new_sql_world.execute(
-        *re.search("```sql\n(.*?)\n```", (ROOT / "docs/guides/lock-backends.md").read_text(), re.DOTALL)[1].splitlines()
-    )
+@pytest.mark.parametrize("first_lock", ["none", "public", "tenant", "both"])
+async def test_the_statement_of_the_manual_gives_a_user_locks_and_jobs_of_its_own_at_any_time(new_sql_world, user_with_schema, first_lock):
+    tenant = await user_with_schema()
+    schema = tenant.url.username
+    if first_lock == "tenant":
+        await runs_job(await tenant.backend(), "earlier")
+        await run_advice(new_sql_world, await refusal(new_sql_world, Forbidden))
+    elif first_lock != "none":
+        await runs_job(await new_sql_world.backend(), "earlier")
+    if first_lock == "both":
+        await new_sql_world.execute(*(f"CREATE VIEW {schema}.{table} AS TABLE public.{table}" for table in COLUMNS))
+    await new_sql_world.execute(separation(schema))
+    if first_lock == "both":  # The user cannot read the holders that it has to take over.
+        await run_advice(new_sql_world, await refusal(tenant, Forbidden))
 
-    async with Lock("a", on=first), Lock("a", on=(second := await tenant.backend()), timeout=0):
-        assert await runs_job(second)
+    first, second = await new_sql_world.backend(), await tenant.backend()
+    async with Lock("a", on=first), Lock("a", on=second, timeout=0):
+        assert [True, True] == [await runs_job(each) for each in (second, first)]
+
+
+@on("postgresql-asyncpg", only=DIRECT)
+async def test_a_tenant_that_has_connected_before_any_table_existed_does_not_use_those_of_public(new_sql_world):
+    tenant = await with_path(new_sql_world, "tenant", "public")
+    await new_sql_world.execute(separation("tenant"))
+    first, second = await new_sql_world.backend(), await tenant.backend()
+    assert [] == await second.contenders("lock", "a")
+
+    async with Lock("a", on=first):
+        assert [] == await (await tenant.backend(create_tables=False)).contenders("lock", "a")
+        assert [True, True] == [await runs_job(each) for each in (first, second)]
+
+
+@on(only=DIRECT)
+async def test_a_lock_that_is_held_through_a_view_is_kept_when_the_schema_is_marked(new_sql_world):
+    tenant = await with_path(new_sql_world, "tenant")
+    await runs_job(await new_sql_world.backend())
+    hold = await (await tenant.backend()).acquire(lock("a"))
+    await new_sql_world.execute(separation("tenant"))
+
+    await refusal(tenant, Busy)
+    await hold.proclaim("renewed")
+    await hold.release()
+    assert await runs_job(await tenant.backend())
+
+
+@on(only=DIRECT)
+async def test_the_advice_for_a_marked_schema_in_which_the_user_cannot_create_tables_works(new_sql_world, sql_server, entered):
+    user = await new_user(sql_server[0])
+    await runs_job(await new_sql_world.backend())
+    await new_sql_world.execute(f"CREATE SCHEMA {user}", f"GRANT USAGE ON SCHEMA {user} TO {user}", separation(user))
+    tenant = SqlWorld(entered, new_sql_world.url.set(username=user))
+    await run_advice(new_sql_world, await refusal(tenant, Forbidden))
+
+    assert await runs_job(await tenant.backend())
+
+
+@on(only="postgresql-asyncpg")
+@pytest.mark.parametrize("is_separate", [True, False])
+@pytest.mark.parametrize("kind", ["table", "view"])
+async def test_the_tables_of_a_process_belong_to_one_set_whichever_of_them_each_schema_has(new_sql_world, kind, is_separate):
+    subsets = [each for size in range(len(COLUMNS) + 1) for each in combinations(COLUMNS, size)]
+    tenant = await with_path(new_sql_world, "tenant", "public")
+    for in_public, in_tenant in product(subsets, subsets):
+        if kind == "view" and not {*in_tenant} <= {*in_public}:
+            continue
+        statements = [
+            "DROP SCHEMA tenant, public CASCADE; CREATE SCHEMA tenant; CREATE SCHEMA public",
+            *[separation("tenant")] * is_separate,
+            *(create_statement(table, "postgresql", "public") for table in in_public),
+            *(create_statement(table, "postgresql", "tenant") for table in in_tenant if kind == "table"),
+            *(f"CREATE VIEW tenant.{table} AS TABLE public.{table}" for table in in_tenant if kind == "view"),
+        ]
+        await new_sql_world.execute(f"DO $$ BEGIN {'; '.join(statements)}; END $$")
+        async with SqlBackend(tenant.url) as first, SqlBackend(new_sql_world.url) as second:
+            ran = []
+            for backend in first, second:
+                try:
+                    ran.append(await runs_job(backend))
+                except Refused as error:
+                    assert not is_separate
+                    await run_advice(new_sql_world, error)
+                    ran.append(await runs_job(backend))
+        rows = await new_sql_world.execute("SELECT count(*) FROM pg_tables WHERE tablename ^@ 'quorate' GROUP BY schemaname")
+        assert ([True, is_separate], [(3,)] * (1 + is_separate)) == (ran, rows), (in_public, in_tenant)
+
+
+@on(only=DIRECT)
+async def test_dropping_the_schema_that_took_the_first_lock_keeps_the_locks_and_jobs(new_sql_world):
+    await runs_job(await (await with_path(new_sql_world, "temporary")).backend())
+    async with Lock("a", on=await new_sql_world.backend()):
+        await new_sql_world.execute("DROP SCHEMA temporary CASCADE")
+
+        await refusal(new_sql_world, Busy)
+        assert not await runs_job(await new_sql_world.backend())
 
 
 @on(only=DIRECT)
@@ -183,11 +274,10 @@ async def test_only_the_younger_of_two_sets_of_tables_is_refused_and_the_advice_
     for world in web, cron:
         await create_tables_as_release_0_6(world)
     first, running = await web.backend(), await cron.backend()
-    comment = f"COMMENT ON TABLE {cron.url.username}.quorate_locks IS "
-    await new_sql_world.execute(f"{comment} 'separate'")  # This lets a backend stand in for a process of that release.
+    await new_sql_world.execute(separation(cron.url.username))  # This lets a backend stand in for a process of that release.
     hold = await running.acquire(lock("held"))
     assert await runs_job(running)
-    await new_sql_world.execute(f"{comment} NULL")
+    await new_sql_world.execute(f"COMMENT ON SCHEMA {cron.url.username} IS NULL")
 
     assert await runs_job(first, "another")
     await run_advice(new_sql_world, await refusal(cron, Refused), shares=shares)
