@@ -86,7 +86,7 @@ def test_another_schema_is_refused_with_a_url_that_reaches_it(postgresql: Server
     url = new_url(postgresql, "psycopg2")
     engine = engine_of(url, connect_args={"options": "-c search_path=tenant"} if how == "connect_args" else {})
     with engine_of(url).begin() as connection:
-        connection.exec_driver_sql("CREATE SCHEMA tenant")
+        connection.exec_driver_sql("CREATE SCHEMA tenant; COMMENT ON SCHEMA tenant IS 'quorate: separate'")
     if how == "connect":
         event.listen(engine, "connect", lambda driver, _: (driver.cursor().execute("SET search_path = tenant"), driver.commit()))
     elif how == "begin":

@@ -112,6 +112,7 @@ async def test_a_server_that_stays_silent_is_unavailable(sql_world, name, monkey
             with pytest.raises(Unavailable, match="did not respond"):
                 await call
 
+    monkeypatch.undo()
     await (await asyncio.wait_for((await sql_world.backend()).acquire(lock(name)), PATIENCE_S)).release()
 
 

@@ -295,7 +295,7 @@ async def test_the_rollback_and_the_exhausted_pool_of_the_application_do_not_aff
 
 @on(only="^postgresql")
 async def test_the_settings_of_an_engine_decide_where_the_tables_are(new_sql_world):
-    await new_sql_world.execute("CREATE SCHEMA billing")
+    await new_sql_world.execute("CREATE SCHEMA billing", "COMMENT ON SCHEMA billing IS 'quorate: separate'")
     engine = create_async_engine(new_sql_world.url)
     event.listen(engine.sync_engine, "connect", lambda driver, _: driver.cursor().execute("SET search_path = billing"))
     async with SqlBackend(engine) as backend:
