@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from quorate import mysql_tls
 from quorate.errors import BadRequest
-from quorate.sql_routing import without_cancel_requests
+from quorate.sql_routing import CancelGuard, without_cancel_requests
 
 CONNECTIONS_MAX = 64
 """The size of an engine's connection pool.
@@ -312,10 +312,11 @@ async def is_behind_pooler(driver: str, connection: Any) -> bool:
 
 
 def _adapt_to_pooler(engine: AsyncEngine, is_pooled: bool | None) -> None:
-    """Disables named prepared statements behind a pooler. If `is_pooled` is None, the presence of a pooler is detected on the first
-    connection.
+    """Disables named prepared statements and cancel requests behind a pooler. If `is_pooled` is None, the presence of a pooler is detected
+    on the first connection.
     """
     driver = "asyncpg" if engine.dialect.driver == "asyncpg" else "psycopg"
+    guard = CancelGuard(engine.sync_engine, is_own=True)
 
     async def probe(connection: Any) -> bool:
         with without_cancel_requests(driver, connection):
@@ -332,6 +333,8 @@ def _adapt_to_pooler(engine: AsyncEngine, is_pooled: bool | None) -> None:
                 connection.close()
         if is_pooled:
             arguments.update(WITHOUT_PREPARED_STATEMENTS[driver])
+        else:
+            guard.is_needed = False
 
 
 # MySQL and MariaDB

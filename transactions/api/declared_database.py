@@ -14,6 +14,7 @@ from quorate.awaiting import decision
 from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest
 from quorate.inputs.arguments import check_integer, check_number, require
+from quorate.sql_routing import read_from_primary
 from quorate.transactions.actions.actions import TccAction
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.actions.xa import XaAction
@@ -139,6 +140,7 @@ class Database[S: AsyncSession = AsyncSession](RenamedMembers):
         """
         sessions = self._resource.connections.sessions
         async with sessions.reading(self.engine) if sessions is not None else AsyncSession(self.engine) as session:
+            read_from_primary(session.sync_session)
             yield cast(S, session)
             await session.rollback()
 

@@ -18,6 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import QuorateError
 from quorate.sql_engines import is_behind_pooler
+from quorate.sql_routing import without_cancel_requests
 from quorate.transactions.outbox.tables import OUTBOX
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.open_transaction import discard
@@ -64,7 +65,9 @@ async def listen(connections: Connections, wake: Callable[[], None]) -> None:
 async def _listen(driver: str, connection: AsyncConnection, wake: Callable[[], None]) -> None:
     """Listens or polls until the connection is lost."""
     raw = (await connection.get_raw_connection()).driver_connection
-    if await is_behind_pooler(driver, raw):
+    with without_cancel_requests(driver, raw):
+        is_pooled = await is_behind_pooler(driver, raw)
+    if is_pooled:
         await _poll(connection, wake)
     elif driver == "asyncpg":
         is_lost = asyncio.Event()

@@ -17,6 +17,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePoo
 from quorate.errors import BadRequest, QuorateError, Unavailable, own_refusal
 from quorate.logs import application_logger
 from quorate.sql_engines import adopt_engine, first_line, make_engine
+from quorate.sql_routing import CancelGuard
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.location import Location, locate
@@ -79,6 +80,7 @@ class Connections:
         """Where the latest control connection led. It identifies the application's other engines for this database."""
         self._extra_lock = asyncio.Lock()
         """Limits the connections outside the pool to one."""
+        self._guard = CancelGuard.of(self.engine.sync_engine) if self.engine.name == "postgresql" else None
         install(self.engine)
         self.dialect.install(self.engine)
         self.add_engine(self.engine.sync_engine)
@@ -104,13 +106,15 @@ class Connections:
                     connection = await self.connection_class(engine or self.engine)
                 else:
                     connection = await sessions.connect(self.engine, self.connection_class)
-                if self.check_first is not None:
-                    try:
+                try:
+                    if self._guard is not None and connection.sync_connection is not None:
+                        await self._guard.claim(connection.sync_connection)
+                    if self.check_first is not None:
                         await self.check_first(connection)
-                    except BaseException:
-                        await discard(connection)
-                        raise
-                    self.check_first = None
+                except BaseException:
+                    await discard(connection)
+                    raise
+                self.check_first = None
                 return connection
         except QuorateError:
             raise

@@ -8,6 +8,7 @@ to the primary, takes that one for a write, and so sends no later read of the tr
 PostgreSQL includes the earlier statements in the transaction.
 """
 
+from asyncio import CancelledError
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -20,7 +21,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, own_refusal
 from quorate.sql_engines import first_line
-from quorate.sql_routing import ON_PRIMARY
+from quorate.sql_routing import ON_PRIMARY, abandon, client_check
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.asyncpg_internals import asyncpg_sender
 from quorate.transactions.sql.dialect import Dialect, Durability, Failure, Send, scalar, verbatim
@@ -145,11 +146,16 @@ class _Sender:
     def __init__(self, driver: str, connection: object) -> None:
         self._driver = driver
         self._connection = connection
+        self.client_check = client_check(connection)
         self._execute = asyncpg_sender(connection) if driver == "asyncpg" else partial(_send_with_psycopg, cast(_Psycopg, connection))
 
     async def __call__(self, statements: str) -> str:
         with requiring_acknowledgement(self._driver, self._connection):
-            return await self._execute(statements)
+            try:
+                return await self._execute(statements)
+            except CancelledError, TimeoutError:
+                abandon(self._connection)
+                raise
 
     async def is_split(self) -> bool:
         """Returns True if a standby answers the connection's plain reads. The first call must be outside a transaction.
@@ -236,7 +242,7 @@ class PostgreSQL(Dialect):
 
     async def dry_run(self, connection: AsyncConnection, statement: str) -> None:
         send = await self.sender_of(connection)
-        await send(BEGIN)
+        await send(cast(_Sender, send).client_check + BEGIN)
         try:
             await verbatim(connection, statement)
         finally:
@@ -248,8 +254,9 @@ class PostgreSQL(Dialect):
     async def begin(self, send: Send, branch: BranchId | None, *, isolation: str | None, timeout: float) -> None:
         ms = max(1, round(min(timeout * 1000, TIMEOUT_MS_MAX)))
         level = f" ISOLATION LEVEL {isolation}" if isolation else ""
-        settings = f"SET LOCAL lock_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}"
-        if await cast(_Sender, send).is_split():
+        sender = cast(_Sender, send)
+        settings = f"{sender.client_check}SET LOCAL lock_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}"
+        if await sender.is_split():
             await send("BEGIN")  # A standby would reject SERIALIZABLE.
             await send(f"{settings}; SET TRANSACTION{level}" if level else settings)
         else:
@@ -304,7 +311,7 @@ def _begin_control_statement(connection: Connection, cursor: object, statement: 
     if CONTROL in connection.get_execution_options() and (driver == "asyncpg" or not statement.startswith("NOTIFY")):
         with suppress(Exception):  # If the connection is lost, the statement itself fails, and SQLAlchemy notices that.
             if PostgreSQL().has_left_transaction(driver, connection.connection.driver_connection):
-                _execute(connection, BEGIN)
+                _execute(connection, client_check(connection.connection.driver_connection) + BEGIN)
                 connection.info[CONTROL] = True
 
 
@@ -324,4 +331,9 @@ def _execute(connection: Connection, statement: str) -> None:
     def execute(driver: Any) -> Any:
         return driver.execute(statement) if connection.dialect.driver == "asyncpg" else driver.execute(statement, prepare=False)
 
-    cast(AdaptedConnection, connection.connection.dbapi_connection).run_async(execute)
+    adapted = cast(AdaptedConnection, connection.connection.dbapi_connection)
+    try:
+        adapted.run_async(execute)
+    except CancelledError, TimeoutError:
+        abandon(adapted.driver_connection)
+        raise

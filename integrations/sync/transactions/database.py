@@ -9,6 +9,7 @@ from sqlalchemy.engine import Engine
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import BadRequest
+from quorate.sql_routing import read_from_primary
 from quorate.sync.bridge.calls import Block, run
 from quorate.sync.bridge.statements import GuardedBlock
 from quorate.sync.bridge.wrappers import Attribute, documented_like
@@ -98,6 +99,7 @@ class Database[S: orm.Session = orm.Session](Declared[aio.Database[AsyncSession]
             The session, which is rolled back at the end of the `with` block.
         """
         with self._sessions.maker(bind=self.engine) as session:
+            read_from_primary(session)
             yield session
 
     def action[**P, T](self, function: Callable[Concatenate[S, P], T]) -> DatabaseAction[P, T]:

@@ -167,6 +167,28 @@ async def test_a_serializable_transaction_can_fail_at_its_end_without_harm_to_th
     assert 70 == await ledger.balance()
 
 
+@pytest.mark.parametrize("isolation", ["READ COMMITTED", "AUTOCOMMIT"])
+async def test_reading_sessions_see_the_latest_commit(ledger: Ledger, proxied: str, isolation: str) -> None:
+    query = text("SELECT balance FROM account WHERE id = 1")
+
+    def read_synchronously() -> list[int]:
+        engine = create_engine(make_url(proxied).set(drivername="postgresql+psycopg"), poolclass=NullPool, isolation_level=isolation)
+        coordinator = SyncCoordinator(service="shop", data=ledger.data)
+        bank = coordinator.database("bank", engine, mode="xa")
+        with coordinator, bank.reading_session() as session:
+            first = session.scalar(query)
+            session.rollback()
+            return [first, session.scalar(query)]
+
+    engine = create_async_engine(proxied, isolation_level=isolation)
+    await ledger.execute("UPDATE account SET balance = 90")
+    async with ledger.application("xa", engine) as application, application.database.reading_session() as session:
+        found = [await session.scalar(query) for _ in range(2)]
+    await engine.dispose()
+
+    assert [90] * 4 == found + await asyncio.to_thread(read_synchronously)
+
+
 async def test_a_write_through_another_address_of_the_database_is_noticed(ledger: Ledger, proxied: str) -> None:
     for declared, other in (proxied, ledger.url), (ledger.url, proxied):
         engine = create_async_engine(other, poolclass=NullPool)
