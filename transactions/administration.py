@@ -25,14 +25,14 @@ from quorate.transactions.owners import REASSIGNED_MAX, names_action, owner_of, 
 from quorate.transactions.records import ACTIVE, OUTCOMES, BranchState, TransactionRecord, describe_row
 from quorate.transactions.sagas.log import SagaLog
 from quorate.transactions.sagas.records import Run, RunState
-from quorate.transactions.status_report import StatusReport
+from quorate.transactions.status_report import PendingBranch, StatusReport
 from quorate.transactions.verdicts import wait_for_verdict
 
 LOCKS_SHOWN_MAX = 1_000
 UNDO_WAIT_S = 2.0
 """How long a request for a rollback waits for the rollback to complete. After this time, the outcome is reported as "rolling back"."""
-REASSIGN_POLL_S = 0.2
-"""The interval at which `reassign` checks its branches. The leader scans them about as often."""
+POLL_S = 0.2
+"""The interval at which a command checks the branches that it waits for. The leader scans them about as often."""
 PAGE_COUNT = 100
 """The number of transactions that one query reads. It is small, because the records include the arguments of actions."""
 
@@ -132,6 +132,20 @@ class Administration(CoordinatorLog):
             return decision
         return (await wait_for_verdict(self, gid, decision, finished={}, wait_s=wait_s)).outcome
 
+    async def wait_for_branches(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> list[PendingBranch]:
+        """Waits for a decided transaction's branches to finish, and returns those that have not.
+
+        The wait lasts up to `timeout` seconds, or only `UNDO_WAIT_S` if a branch has failed or lacks a process.
+        """
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        while True:
+            awaited = [pending for each in (await self.unfinished_report(gid, 1, timeout)).shown for pending in each.awaited]
+            is_stuck = any(each.worker_count == 0 or each.error for each in awaited)
+            if not awaited or loop.time() - began >= (min(UNDO_WAIT_S, timeout) if is_stuck else timeout):
+                return awaited
+            await asyncio.sleep(POLL_S)
+
     async def locks(self, *, timeout: float = CALL_TIMEOUT_S) -> dict[tuple[str, str], str]:
         """Returns a description of the rows that each AT branch has locked, keyed by (gid, branch).
 
@@ -167,7 +181,7 @@ class Administration(CoordinatorLog):
         loop = asyncio.get_running_loop()
         until = loop.time() + timeout
         while left & reassigned and loop.time() < until:
-            await asyncio.sleep(REASSIGN_POLL_S)
+            await asyncio.sleep(POLL_S)
             left = left & await self._branches_of(old, timeout)
             reassigned |= await self._reassign(left, old, new, timeout)  # A new leader does not know the earlier request.
         return Reassignment(len(waiting), len(reassigned), len(left))

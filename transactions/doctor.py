@@ -1,8 +1,9 @@
 """Checks that a database is set up for transactions, and finds prepared branches that no process will finish.
 
-Nothing is changed unless the caller requests it. An orphan is a prepared branch of this coordinator whose transaction is not in the log. A
-branch is reported as an orphan only if it is found in two separate passes. Each pass lists the prepared branches and then performs a
-linearizable read of the log.
+Nothing is changed unless the caller requests it. A branch is reported only if it is prepared in two separate passes. Each pass lists the
+prepared branches and then performs a linearizable read of the log. An orphan is such a branch that the log does not wait for.
+
+Invariant: every such branch is a finding, whichever coordinator it belongs to and whichever other check has failed.
 """
 
 import asyncio
@@ -12,11 +13,14 @@ from typing import Any, NamedTuple
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.errors import BadRequest, QuorateError
+from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.sql_tables import CONTENTS
-from quorate.transactions.administration import Administration, OutcomeLookup
+from quorate.transactions import records
+from quorate.transactions.administration import Administration
+from quorate.transactions.commands import RESOLVED_AS_MIXED
 from quorate.transactions.encoding import ResultTag
 from quorate.transactions.errors import Outcome
+from quorate.transactions.records import ACTIVE, AS_DECIDED, OUTCOMES, RESOLUTIONS, BranchState
 from quorate.transactions.resources import BranchId, BranchResult
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import FINISH_TIMEOUT_S, Mode, SqlDatabase
@@ -25,11 +29,14 @@ from quorate.transactions.sql.evidence import Evidence
 from quorate.transactions.sql.results import Results
 from quorate.transactions.sql.tables import Tables
 from quorate.transactions.sql.witnesses import REMEDY, describe_loss
+from quorate.transactions.status_report import UnfinishedTransaction
 
 PASS_INTERVAL_S = 1.0
 """The delay between the two passes that search for orphans. If a process is already finishing a branch, the delay gives it time
 to do so.
 """
+IN_USE = "tables and rights"
+"""The name of the check that opens the database."""
 
 
 class Finding(NamedTuple):
@@ -44,21 +51,15 @@ class Finding(NamedTuple):
         return self._asdict()
 
 
-class Orphan(NamedTuple):
-    """A prepared branch that no process will finish."""
+class Prepared(NamedTuple):
+    """A prepared branch, and what the log says about it."""
 
     branch: BranchId
-    known: OutcomeLookup
-
-    @property
-    def reason(self) -> str:
-        match self.known.tag:
-            case ResultTag.UNKNOWN:
-                return "the log has no record of its transaction"
-            case ResultTag.FORGOTTEN:
-                return "its transaction is too old, and the outcome is no longer retained"
-            case _:
-                return f"its transaction has ended: {self.known.outcome.value}"
+    reason: str
+    outcome: Outcome
+    """UNDECIDED if the log still waits for the branch. Otherwise, the branch is an orphan, and this is the outcome that it should have."""
+    is_resolved: bool = False
+    """True if an operator has recorded `outcome` for this very branch."""
 
 
 async def examine(
@@ -75,21 +76,35 @@ async def examine(
 
     If `finish` is true, it also commits or rolls back each orphaned branch, according to the outcome of the branch's transaction.
     If the log has no record of that outcome, the databases in `all_addresses` are searched for a commit. Without such proof, the
-    branch stays prepared.
+    branch stays prepared, as it does if the log and the databases disagree.
     """
     try:
         database = SqlDatabase(name, address, mode="xa" if mode == "xa" else "at")
     except QuorateError as error:
         return [Finding(name, "settings", False, error.message)]
     try:
-        return await _examine(database, log, mode, all_addresses, finish=finish, has_sagas=has_sagas)
+        findings = await _check_setup(database, log, mode, has_sagas=has_sagas)
+        is_open = findings[-1].is_fine and findings[-1].what == IN_USE
+        try:
+            found = await _lingering(database, log) if database.dialect.has_xa else []
+        except QuorateError as error:  # The other modes need no privilege to list branches, and an earlier finding may name the cause.
+            is_news = mode == "xa" and all(each.is_fine for each in findings)
+            return [*findings, Finding(name, "orphans", False, error.message)] if is_news else findings
+        if is_open and mode == "xa" and not found:
+            findings.append(Finding(name, "orphans", True, "none"))
+        for each in found:
+            if each.outcome is Outcome.UNDECIDED:
+                findings.append(Finding(name, "prepared", False, f"{each.branch}: {each.reason}"))
+            elif finish:
+                findings.append(await _finish_orphan(database, each, all_addresses, is_open=is_open))
+            else:
+                findings.append(Finding(name, "orphan", False, f"{each.branch}: {each.reason}; run doctor with --finish-orphans"))
+        return findings
     finally:
         await database.close()
 
 
-async def _examine(
-    database: SqlDatabase, log: Administration, mode: Mode, all_addresses: Mapping[str, str], *, finish: bool, has_sagas: bool
-) -> list[Finding]:
+async def _check_setup(database: SqlDatabase, log: Administration, mode: Mode, *, has_sagas: bool) -> list[Finding]:
     name = database.name
     findings: list[Finding] = []
     try:
@@ -119,20 +134,8 @@ async def _examine(
                 return findings
         await database.open(log.id, creates_identity=False)
     except QuorateError as error:
-        return [*findings, Finding(name, "tables and rights" if findings else "settings", False, error.message)]
-    findings.append(Finding(name, "tables and rights", True, f"used by this coordinator, {log.id}; its identity is {database.identity}"))
-    if mode != "xa":
-        return findings
-    orphans = await _orphans(database, log)
-    if not orphans:
-        findings.append(Finding(name, "orphans", True, "none"))
-    for orphan in orphans:
-        findings.append(
-            await _finish_orphan(database, orphan, all_addresses)
-            if finish
-            else Finding(name, "orphan", False, f"{orphan.branch}: {orphan.reason}")
-        )
-    return findings
+        return [*findings, Finding(name, IN_USE if findings else "settings", False, error.message)]
+    return [*findings, Finding(name, IN_USE, True, f"used by this coordinator, {log.id}; its identity is {database.identity}")]
 
 
 async def _lost_tables(database: SqlDatabase, connection: AsyncConnection) -> list[str]:
@@ -162,49 +165,95 @@ async def _dry_run_undo(database: SqlDatabase, tables: Tables, connection: Async
         raise undo.missing_privileges() from None
 
 
-async def _orphans(database: SqlDatabase, log: Administration) -> list[Orphan]:
-    first = {orphan.branch for orphan in await _orphan_candidates(database, log)}
-    if not first:
+async def _lingering(database: SqlDatabase, log: Administration) -> list[Prepared]:
+    """Returns the branches that are prepared in both passes.
+
+    A branch is always registered in the log before it is prepared, so a later read of the log finds its transaction.
+    """
+    if not (first := await _branches(database, log.id)):
         return []
     await asyncio.sleep(PASS_INTERVAL_S)
-    return [orphan for orphan in await _orphan_candidates(database, log) if orphan.branch in first]
+    found = [await _look_up(database, log, branch) for branch in await _branches(database, log.id) if branch in first]
+    remaining = await database.prepared()  # The log may have answered that a transaction has ended because the branch just has.
+    return [each for each in found if each.branch in remaining]
 
 
-async def _orphan_candidates(database: SqlDatabase, log: Administration) -> list[Orphan]:
-    """Performs one pass of the search for orphans.
-
-    The pass lists the prepared branches first and reads the log afterwards. A branch is always registered in the log before it is prepared.
-    If a listed branch belongs to an unfinished transaction, the read therefore finds that transaction.
-    """
-    found = []
-    for branch in await database.prepared():
-        if branch.coordinator == log.id:
-            known = await log.known(branch.gid)
-            if known.tag != ResultTag.OK:
-                found.append(Orphan(branch, known))
-    return found
+async def _branches(database: SqlDatabase, coordinator: str) -> list[BranchId]:
+    """Lists the prepared branches, except those that another coordinator has in another database of the same server."""
+    found = await database.prepared()
+    async with database.connections.control() as connection:
+        tables = await database.connections.tables(connection)
+        return [each for each in found if each.coordinator == coordinator or await tables.may_hold(connection, each)]
 
 
-async def _finish_orphan(database: SqlDatabase, orphan: Orphan, all_addresses: Mapping[str, str]) -> Finding:
+async def _look_up(database: SqlDatabase, log: Administration, branch: BranchId) -> Prepared:
+    if branch.coordinator != log.id:
+        return Prepared(branch, f"it belongs to coordinator {branch.coordinator}, which alone has its decision", Outcome.UNKNOWN)
+    known = await log.known(branch.gid)
+    if known.tag == ResultTag.OK:
+        if shown := (await log.status(gid=branch.gid, limit=1)).shown:
+            return _of_unfinished(database.name, branch, shown[0])
+        known = await log.known(branch.gid)
+    if known.tag == ResultTag.UNKNOWN:
+        return Prepared(branch, "the log has no record of its transaction", Outcome.UNKNOWN)
+    if known.tag == ResultTag.FORGOTTEN:
+        return Prepared(branch, "its transaction is too old, and the outcome is no longer retained", Outcome.UNKNOWN)
+    if known.reason == RESOLVED_AS_MIXED:
+        return Prepared(branch, "an operator has resolved its transaction as mixed, and the log does not retain how", Outcome.MIXED)
+    return Prepared(branch, f"its transaction has ended: {known.outcome.value}", known.outcome)
+
+
+def _of_unfinished(name: str, branch: BranchId, unfinished: UnfinishedTransaction) -> Prepared:
+    transaction, show = unfinished.transaction, f"see `quorate transactions show {branch.gid}`"
+    if transaction.state == ACTIVE:
+        return Prepared(branch, f"its transaction waits for {unfinished.waits_for}; {show}", Outcome.UNDECIDED)
+    decision = OUTCOMES[transaction.state]
+    for pending in unfinished.awaited:
+        if pending.branch == branch.branch:
+            needs_worker = pending.worker_count == 0 and not pending.is_heuristic
+            advice = f"start an application that declares {name}, or run `quorate transactions work` with this --database"
+            reason = f"its transaction is {decision.value}; {pending.reason}; {advice if needs_worker else show}"
+            return Prepared(branch, reason, Outcome.UNDECIDED)
+    for recorded in transaction.branches:
+        if recorded.id != branch.branch:
+            continue
+        if recorded.state == AS_DECIDED[transaction.state]:
+            return Prepared(branch, f"its transaction is {decision.value}", decision)
+        for state, prefix in RESOLUTIONS.items():
+            if recorded.state == BranchState.RESOLVED and recorded.note.startswith(prefix):
+                return Prepared(branch, f"an operator has resolved it as {OUTCOMES[state].value}", OUTCOMES[state], is_resolved=True)
+    return Prepared(branch, f"its transaction is {decision.value}, but the log has no such outcome for this branch", Outcome.MIXED)
+
+
+async def _finish_orphan(database: SqlDatabase, orphan: Prepared, all_addresses: Mapping[str, str], *, is_open: bool) -> Finding:
     """Finishes an orphan if its outcome is proven. That no database shows a commit is no proof, because one may not have been searched."""
-    commit, reason = orphan.known.outcome is Outcome.COMMITTED, orphan.reason
+    branch, outcome, reason = orphan.branch, orphan.outcome, orphan.reason
     try:
-        if orphan.known.outcome is Outcome.UNKNOWN:
-            if not (witness := await _database_that_committed(orphan.branch.gid, all_addresses)):
-                return Finding(database.name, "orphan", False, f"{orphan.branch}: {reason}, {_advice(database, orphan.branch)}")
-            commit, reason = True, f"another branch of its transaction has committed in {witness}"
-        finished = await database.finish(orphan.branch, commit=commit, details={})
+        if outcome in (Outcome.UNKNOWN, Outcome.ROLLED_BACK) and not orphan.is_resolved:
+            witness = await _database_that_committed(branch.gid, all_addresses)
+            proof = f"another branch of its transaction has committed in {witness}"
+            if witness:
+                outcome, reason = (Outcome.COMMITTED, proof) if outcome is Outcome.UNKNOWN else (Outcome.MIXED, f"{reason}, but {proof}")
+            elif outcome is Outcome.UNKNOWN:
+                reason += ", and no given database shows that it committed. Add any other databases of the transaction with --database"
+        if outcome not in (Outcome.COMMITTED, Outcome.ROLLED_BACK):
+            commit, rollback = (database.dialect.finishing(branch, commit=each) for each in (True, False))
+            advice = f"To finish it by hand, check what its other participants did, and run `{commit}` or `{rollback}` in this database"
+            return Finding(database.name, "orphan", False, f"{branch}: {reason}. {advice}")
+        finished = await _finish(database, branch, commit=outcome is Outcome.COMMITTED, is_open=is_open)
     except QuorateError as error:
-        return Finding(database.name, "orphan", False, f"{orphan.branch}: {error.message}")
-    return Finding(database.name, "orphan", finished is not BranchResult.HEURISTIC, f"{orphan.branch}: {finished.value}, because {reason}")
+        return Finding(database.name, "orphan", False, f"{branch}: {error.message}")
+    return Finding(database.name, "orphan", finished is not BranchResult.HEURISTIC, f"{branch}: {finished.value}, because {reason}")
 
 
-def _advice(database: SqlDatabase, branch: BranchId) -> str:
-    commit, rollback = (database.dialect.finishing(branch, commit=each) for each in (True, False))
-    return (
-        "and no given database shows that it committed. Add its other databases with --database. Otherwise, check what its other "
-        f"participants did, and run `{commit}` or `{rollback}` in this database"
-    )
+async def _finish(database: SqlDatabase, branch: BranchId, *, commit: bool, is_open: bool) -> BranchResult:
+    """Also works in a database that this coordinator cannot open, and then writes nothing to Quorate's tables."""
+    if is_open:
+        return await database.finish(branch, commit=commit, details={})
+    await database.finish_again(branch, records.Mode.XA, commit=commit)
+    if branch in await database.prepared():
+        raise Unavailable("another connection still holds the branch; stop the process that prepared it")
+    return BranchResult.COMMITTED if commit else BranchResult.ROLLED_BACK
 
 
 async def _database_that_committed(gid: str, addresses: Mapping[str, str]) -> str | None:
@@ -214,7 +263,7 @@ async def _database_that_committed(gid: str, addresses: Mapping[str, str]) -> st
         try:
             async with connections.control() as connection:
                 tables = await connections.tables(connection)
-                if await tables.coordinator_id(connection):
+                if await tables.has_branches(connection):
                     evidence = await Evidence.open(connections.dialect, tables.branches, connection)
                     async with evidence.transaction(connection, timeout=FINISH_TIMEOUT_S):
                         if await tables.shows_commit(connection, gid):

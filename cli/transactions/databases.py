@@ -67,8 +67,8 @@ def doctor(
 ) -> None:
     """Check that databases are ready for transactions.
 
-    The checks cover settings, privileges, tables, and orphans (prepared branches that no process will finish). The exit code is 1 if a
-    check fails.
+    The checks cover settings, privileges, tables, and branches that stay prepared, including orphans, which no process will finish. The
+    exit code is 1 if a check fails or such a branch remains.
 
     Examples:
 

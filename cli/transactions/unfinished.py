@@ -1,6 +1,6 @@
 """`quorate transactions`: lists unfinished transactions, and lets an operator retry, roll back or resolve them."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from quorate.transactions.administration import Administration
     from quorate.transactions.errors import Outcome
     from quorate.transactions.sagas.records import Run
-    from quorate.transactions.status_report import StatusReport
+    from quorate.transactions.status_report import PendingBranch, StatusReport
 
 
 LIMIT = 100
@@ -186,7 +186,7 @@ def retry(
 ) -> None:
     """Retry the pending branches of a transaction or a database immediately, without waiting for the backoff.
 
-    The exit code is 1 if there are no pending branches.
+    The exit code is 1 if there are no pending branches. If no connected process can finish a branch, it is 5, or 4 if others are retried.
 
     Examples:
 
@@ -197,12 +197,24 @@ def retry(
         raise UsageError("pass either a transaction id or --database")
     if gid is not None:
         _check(gid)
-    count = _with_log(invocation, lambda log: log.retry(gid=gid or "", database=database or "", timeout=invocation.timeout))
+
+    async def ask(log: "Administration") -> "tuple[int, StatusReport]":
+        count = await log.retry(gid=gid or "", database=database or "", timeout=invocation.timeout)
+        return count, await log.status(gid=gid or "", limit=LIMIT_MAX, timeout=invocation.timeout)
+
+    count, found = _with_log(invocation, ask)
+    awaited = [pending for each in found.shown for pending in each.awaited if not pending.is_heuristic]
+    awaited = [pending for pending in awaited if gid or pending.participant == f"database {database}"]
+    ownerless = [pending for pending in awaited if pending.worker_count == 0]
+    is_cut_short = not gid and found.total > len(found.shown)
+    count = 0 if is_cut_short and ownerless and ownerless == awaited else max(0, count - len(ownerless))
     if invocation.json:
         output.document({"branches": count})
-    else:
-        branches = "1 branch" if count == 1 else f"{count:,} branches"
-        output.line(f"retrying {branches} now" if count else "no pending branches")
+    elif count:
+        output.line(f"retrying {'1 branch' if count == 1 else f'{count:,} branches'} now")
+    elif not ownerless:
+        output.line("no pending branches")
+    _require_finished(invocation, ownerless, "cannot be retried", has_acted=count > 0)
     if not count:
         if gid and (saga_run := _with_log(invocation, lambda log: log.run_of(gid, timeout=invocation.timeout))):
             output.error_line(invocation.addressed(_run_advice(saga_run)))
@@ -240,8 +252,8 @@ def reassign(
 def commit(invocation: Invocation, gid: GidArgument) -> None:
     """Commit a transaction that was undecided in the backup from which this cluster was restored.
 
-    First check in its databases and services that it did commit. The exit code is 4 if the outcome is mixed, and 5 for any other
-    transaction.
+    First check in its databases and services that it did commit. The exit code is 4 if the outcome is mixed or a branch has not
+    finished yet, and 5 for any other transaction.
 
     Example:
 
@@ -250,7 +262,7 @@ def commit(invocation: Invocation, gid: GidArgument) -> None:
     _check(gid)
     outcome = _with_log(invocation, lambda log: log.commit_restored(gid, timeout=invocation.timeout))
     invocation.report({"gid": gid, "outcome": outcome.value}, outcome.value)
-    _fail_if_mixed(outcome)
+    _require_followed(invocation, gid, outcome)
 
 
 @transactions_app.command("rollback")
@@ -264,8 +276,8 @@ def rollback(
 ) -> None:
     """Roll back an undecided transaction, or cancel the run of a durable saga that has this id.
 
-    Branches that cannot be reached follow the decision later. The exit code is 1 if the coordinator has no record of the transaction, 4 if
-    the outcome is mixed, and 5 if it has already been committed.
+    The exit code is 1 if the coordinator has no record of the transaction, and 5 if it has already been committed. It is 4 if the outcome
+    is mixed, or if a branch has not finished yet. Such a branch follows the decision later, and keeps its locks until then.
 
     Example:
 
@@ -300,14 +312,25 @@ def rollback(
     )
     if not is_known:
         raise ExitWith(Exit.NO)
-    _fail_if_mixed(outcome)
+    _require_followed(invocation, gid, outcome)
 
 
-def _fail_if_mixed(outcome: "Outcome") -> None:
+def _require_followed(invocation: Invocation, gid: str, outcome: "Outcome") -> None:
+    """Fails the command unless every branch has followed the decision, or does so shortly."""
     from quorate.transactions.errors import Outcome
 
     if outcome is Outcome.MIXED:
         raise ExitWith(Exit.UNCERTAIN)
+    awaited = _with_log(invocation, lambda log: log.wait_for_branches(gid, timeout=invocation.timeout))
+    _require_finished(invocation, awaited, "has not followed the decision yet", has_acted=True)
+
+
+def _require_finished(invocation: Invocation, awaited: "Sequence[PendingBranch]", problem: str, *, has_acted: bool) -> None:
+    omissions = dict.fromkeys(f"{each.participant} {problem} ({each.reason})" for each in awaited)
+    hint = "`quorate transactions` shows the progress"
+    if any(each.worker_count == 0 and not each.is_heuristic for each in awaited):
+        hint = "start the application, or for a database, `quorate transactions work --database NAME=env:VARIABLE`"
+    require_complete(list(omissions), invocation.addressed(hint), has_acted=has_acted)
 
 
 @transactions_app.command("resolve")
@@ -327,8 +350,8 @@ def resolve(
     """Record the outcome of a branch that cannot be finished or that has a heuristic outcome.
 
     The branch is not retried afterwards. This command does not change the database or service, so inspect and repair it first. If the
-    outcome differs from the transaction's decision, the transaction ends as `mixed` and keeps its idempotency key. The exit code is 4 if
-    `mixed` cannot be recorded before an upgrade is finished.
+    outcome differs from the transaction's decision, the transaction ends as `mixed` and keeps its idempotency key. The exit code is then
+    still 0, unless an unfinished upgrade prevents `mixed` from being recorded, which gives 4.
 
     Example:
 
@@ -342,17 +365,19 @@ def resolve(
     _check(gid)
     note = RESOLUTIONS[state] + reason
 
-    async def record(log: "Administration") -> str:
-        """Returns the outcome that will be reported in place of `mixed`, or an empty string."""
+    async def record(log: "Administration") -> tuple[str, bool]:
+        """Returns the decision, and whether the log can record a mixed outcome."""
         await log.alive()
         decision = (await log.known(gid, timeout=invocation.timeout)).outcome.value
         await log.resolve(gid, branch, note, timeout=invocation.timeout)
-        return "" if log.is_upgraded or note.startswith(decision) else decision
+        return decision, log.is_upgraded
 
-    reported = _with_log(invocation, record)
-    invocation.report({"gid": gid, "branch": branch, "note": note}, f"branch {printable(branch)} is resolved")
-    if reported:
-        omission = f"the outcome is mixed, but it will be reported as `{reported}`"
+    decision, records_mixed = _with_log(invocation, record)
+    is_mixed = not note.startswith(decision)
+    remark = f" against the decision ({decision}), so the outcome is mixed" if is_mixed else ""
+    invocation.report({"gid": gid, "branch": branch, "note": note}, f"branch {printable(branch)} is resolved{remark}")
+    if is_mixed and not records_mixed:
+        omission = f"the outcome is mixed, but it will be reported as `{decision}`"
         require_complete([omission], "mixed outcomes are recorded only after `quorate upgrade finish`", has_acted=True)
 
 

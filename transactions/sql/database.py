@@ -119,7 +119,9 @@ class SqlDatabase(DecidingResource, LocalResource):
                 f"the database is used by coordinator {known}, but this process is connected to coordinator {coordinator}. Two "
                 "coordinators cannot share a database, because neither sees the other's transactions. Use the cluster or data "
                 f"directory of coordinator {known}. If it is embedded, `quorate up --from DIR` moves its directory (./.quorate by default) "
-                f"into a new cluster. If that coordinator's data is permanently lost, run: DELETE FROM {tables.coordinator};"
+                f"into a new cluster. If that coordinator's data is permanently lost, first finish its prepared branches, which hold "
+                "locks, with `quorate transactions doctor --finish-orphans` and a --database for each of its databases. Then run: "
+                f"DELETE FROM {tables.coordinator};"
             )
         self._isolation = await self.connections.isolation()
         self._tables, self.results = tables, Results(self.connections, tables)

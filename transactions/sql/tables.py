@@ -222,6 +222,20 @@ class Tables:
         found = connection.scalar(text(select), {"gid": row.gid, "branch": row.branch, "phase": row.phase})
         return None if found is None else str(found)
 
+    async def has_branches(self, connection: AsyncConnection) -> bool:
+        """Returns True if `quorate_branches` exists."""
+        return not await self._lacks_table(connection, f"SELECT 1 FROM {self.branches} WHERE 1 = 0")
+
+    async def may_hold(self, connection: AsyncConnection, branch: BranchId) -> bool:
+        """Returns False if a prepared branch is in another database. MariaDB lists those too, but can show the branch's uncommitted row."""
+        if connection.dialect.name == "postgresql":
+            return True
+        if not await self.has_branches(connection):
+            return False
+        await verbatim(connection, "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")  # This applies only to the next statement.
+        select = f"SELECT COUNT(*) FROM {self.branches} WHERE gid = :gid AND branch = :branch"
+        return bool(await scalar(connection, select, gid=branch.gid, branch=row(branch, Mark.PREPARE).branch))
+
     async def shows_commit(self, connection: AsyncConnection, gid: str) -> bool:
         """Returns True if an XA branch of the transaction has committed here, or one of its TCC actions has been confirmed."""
         select = f"SELECT COUNT(*) FROM {self.branches} WHERE gid = :gid AND operation IN ('{Mark.PREPARE}', '{Mark.CONFIRM}')"

@@ -52,7 +52,7 @@ def test_stuck_transactions_are_listed_first_with_their_pending_participants(typ
     gid, decided, _, *why = rows[0]
     assert (stuck, "committed", ["database bank", "no connected process can finish it"]) == (gid, decided, why)
     assert undecided in [row[0] for row in rows[1:]]
-    assert 0 == typed("rollback", undecided).code
+    assert 4 == typed("rollback", undecided).code
 
 
 def test_a_transaction_is_shown_with_its_branches_until_it_is_resolved(typed: Command, stuck: str) -> None:
@@ -71,7 +71,7 @@ def test_a_branch_that_is_resolved_against_the_decision_leaves_the_transaction_m
     resolved = typed("resolve", stuck, "bank", "rolled-back", "--reason", "restored from a backup")
     shown, refused = json.loads(typed("show", stuck, "--json").out), typed("rollback", stuck)
 
-    assert (0, "") == (resolved.code, resolved.err)
+    assert (0, "") == (resolved.code, resolved.err) and "the outcome is mixed" in resolved.out
     assert "mixed; all branches have finished\n" == typed("show", stuck).out
     assert ("mixed", "mixed", True) == (shown["state"], shown["outcome"], shown["finished"])
     assert 5 == refused.code and "mixed outcome" in refused.err
@@ -81,8 +81,8 @@ def test_locks_and_retries_are_selected_by_database(typed: Command, stuck: str) 
     locks = json.loads(typed("locks", "--json").out)
 
     assert ("bank", stuck) in [(lock["database"], lock["gid"]) for lock in locks]
-    assert 0 == typed("retry", "--database", "bank").code
-    assert 0 == typed("retry", stuck).code
+    for retried in typed("retry", "--database", "bank"), typed("retry", stuck):
+        assert (5, "") == retried[:2] and "database bank cannot be retried (no connected process" in retried.err
     assert (1, "no pending branches\n") == typed("retry", "--database", "shop")[:2]
 
 
@@ -110,7 +110,8 @@ def test_only_undecided_transactions_can_be_rolled_back(typed: Command, undecide
     rolled_back = typed("rollback", undecided, "--reason", "the import was stopped")
     refused = typed("rollback", stuck)
 
-    assert (0, "rolled back: the import was stopped\n") == rolled_back[:2]
+    assert (4, "rolled back: the import was stopped\n") == rolled_back[:2]
+    assert "database bank has not followed the decision" in rolled_back.err and "quorate transactions work" in rolled_back.err
     assert 5 == refused.code
     assert "cannot be rolled back" in refused.err
 

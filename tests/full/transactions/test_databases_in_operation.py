@@ -22,12 +22,12 @@ from quorate import connect
 from quorate.transactions import Coordinator
 from quorate.transactions.administration import Administration
 from quorate.transactions.errors import Outcome
-from quorate.transactions.records import Branch, Mode
+from quorate.transactions.records import RESOLUTIONS, Branch, Mode, State
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.database import SqlDatabase
 from tests.full.transactions.live_cluster import Node, World
 from tests.support.cli.command import Command
-from tests.support.databases import WITH_MYSQL, mariadb, mysql, mysql8, postgresql
+from tests.support.databases import WITH_MYSQL, Server, mariadb, mysql, mysql8, postgresql
 from tests.support.transactions.services import sql
 from tests.support.transactions.sql.account import Account, new_account
 
@@ -172,9 +172,104 @@ async def test_the_doctor_commits_an_orphan_whose_transaction_has_committed_anot
     assert "another branch of its transaction has committed in bank" in found[-1]["detail"]
 
 
+@pytest.mark.exhaustive(keep=4)
+@pytest.mark.parametrize("stage", ["claimed", "released", "adopted"])
+async def test_the_doctor_lists_and_finishes_the_branch_of_a_lost_coordinator(bank: Bank, quorate: Command, stage: str) -> None:
+    branch = BranchId("f" * 16, uuid.uuid4().hex, "bank")
+    lost = SqlDatabase("bank", bank.account.url)
+    await lost.open(branch.coordinator)
+    work = await lost.begin(branch, timeout=10)
+    await work.session.execute(text("UPDATE account SET balance = 5"))
+    await work.prepare()
+    await lost.close()
+    if stage != "claimed":
+        await sql(bank.account.url, "DELETE FROM quorate_coordinator")
+    if stage == "adopted":
+        tx = Coordinator(bank.endpoints)
+        tx.database("bank", bank.account.url, mode="xa")
+        async with tx:
+            pass
+    for words in (), ("--mode", "at"), ("--finish-orphans",):
+        code, found = await examined(quorate, bank, bank.account.url, *words)
+        assert (1, False) == (code, found[-1]["is_fine"]) and str(branch) in found[-1]["detail"]
+    if stage == "claimed":
+        assert "first finish its prepared branches" in found[-2]["detail"]
+    await sql(bank.account.url, f"INSERT INTO quorate_branches VALUES ('{branch.gid}', 'shop', 1, 'prepare')")
+    code, found = await examined(quorate, bank, bank.account.url, "--finish-orphans")
+
+    assert (stage == "claimed", True, 5) == (code, found[-1]["is_fine"], await bank.read())
+
+
+async def test_the_doctor_ignores_the_branch_of_another_coordinator_in_another_database(
+    world: World, mariadb: Server, quorate: Command
+) -> None:
+    async with new_account(mariadb) as own, new_account(mariadb) as other:
+        for account in own, other:
+            database = await account.manager()
+        work = await database.begin(branch := BranchId("f" * 16, uuid.uuid4().hex, "bank"), timeout=10)
+        await work.session.execute(text("UPDATE account SET balance = 5"))
+        await work.prepare()
+        _, found = await examined(quorate, Bank(own, world.cluster.endpoints), own.url)
+        await database.finish(branch, commit=False, details={})
+
+    assert str(branch) not in str(found)
+
+
+@pytest.mark.exhaustive(keep=5)
+@pytest.mark.parametrize(
+    ("commit", "resolved", "has_ended", "balance"),
+    [
+        (True, State.ROLLED_BACK, True, None),
+        (False, State.COMMITTED, True, None),
+        (True, State.COMMITTED, True, 5),
+        (True, State.ROLLED_BACK, False, 0),
+        (False, State.COMMITTED, False, 5),
+    ],
+)
+async def test_the_doctor_follows_a_resolution_or_leaves_the_branch(
+    bank: Bank, quorate: Command, commit: bool, resolved: State, has_ended: bool, balance: int | None
+) -> None:
+    async with connect(bank.endpoints) as client:
+        log = Administration(client)
+        gid, names = await log.begin_without_caller(lasts=60), ["bank", "gone"]
+        await log.register(gid, [Branch(name, Mode.XA, name) for name in names], timeout=5)
+        await bank.leave(is_registered=False, gid=gid)
+        await log.decide(gid, commit=commit, ready=names, timeout=5)
+        for name in names if has_ended else names[:1]:
+            await log.resolve(gid, name, RESOLUTIONS[resolved] + "by hand")
+    code, [*_, found] = await examined(quorate, bank, bank.account.url, "--finish-orphans")
+
+    assert (balance is None, "orphan", balance or 0) == (code, found["what"], await bank.read())
+    if balance is None:
+        await roll_back_as_advised(bank, found)
+
+
+async def roll_back_as_advised(bank: Bank, finding: dict[str, Any]) -> None:
+    engine = create_async_engine(bank.account.url, isolation_level="AUTOCOMMIT")
+    async with engine.connect() as connection:
+        await connection.exec_driver_sql(finding["detail"].split("`")[-2])
+    await engine.dispose()
+
+
 @pytest.mark.exhaustive(keep=2)
-async def test_the_worker_finishes_the_branches_of_a_dead_process(bank: Bank, nodes: list[Node]) -> None:
+async def test_the_doctor_does_not_roll_back_a_branch_whose_sibling_has_committed(bank: Bank, quorate: Command) -> None:
+    async with connect(bank.endpoints) as client:
+        log = Administration(client)
+        gid = await log.begin_without_caller(lasts=60)
+        await log.decide(gid, commit=False, timeout=5)
+    await bank.leave(is_registered=False, gid=gid)
+    await sql(bank.account.url, f"INSERT INTO quorate_branches VALUES ('{gid}', 'shop', 1, 'prepare')")
+    code, [*_, found] = await examined(quorate, bank, bank.account.url, "--finish-orphans")
+
+    assert 1 == code and "rolled back, but another branch" in found["detail"]
+    await roll_back_as_advised(bank, found)
+
+
+@pytest.mark.exhaustive(keep=2)
+async def test_the_worker_finishes_the_branches_of_a_dead_process(bank: Bank, nodes: list[Node], quorate: Command) -> None:
     gid = await bank.leave(is_registered=True)
+    code, [*_, waiting] = await examined(quorate, bank, bank.account.url, "--finish-orphans")
+    assert (1, "prepared") == (code, waiting["what"]) and "quorate transactions work" in waiting["detail"]
     command = [sys.executable, "-m", "quorate.cli.main", "transactions", "work", "--database", "bank=env:BANK"]
     environment = os.environ | {"QUORATE_ENDPOINTS": bank.endpoints, "BANK": bank.account.url}
     worker = await asyncio.create_subprocess_exec(*command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
