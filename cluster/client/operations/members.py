@@ -76,6 +76,7 @@ class MemberOperations(Operations):
         """
         check_flags(promote=promote, force=force)
         check_instance("client_address", client_address, str, "a string")
+        check_instance("storage", storage, str, "a string")
         member = Member(name, number, storage, voter=False, promote=promote, peer_address=peer_address, client_address=client_address)
         return await self._administration.add(member, self._deadline_ms(timeout), force=force)
 
