@@ -114,6 +114,8 @@ async def relay(port: int) -> AsyncIterator[Relay]:
     listener = await asyncio.start_server(made.connect, "127.0.0.1", 0)
     made.port = listener.sockets[0].getsockname()[1]
     async with listener:
-        yield made
-    made.ended.set()
+        try:
+            yield made
+        finally:
+            made.ended.set()  # The listener waits for its connections, and the holder of a lock opens new ones.
     await asyncio.gather(*filter(None, made.connections))
