@@ -14,7 +14,8 @@ to a cluster. A node that was restored from a backup can only bootstrap a new cl
 of waiting to be added.
 
 One or two initial members can be a minority of a cluster that has since grown, and do not know the later members. They therefore give
-those members time to connect before they bootstrap.
+those members time to connect before they bootstrap. All the other initial members may also have left or moved, so a node stops waiting
+for them once a member that connects to it accepts its disk.
 """
 
 import asyncio
@@ -42,6 +43,8 @@ LISTEN_S = REFUSED_BACKOFF_S
 """How long one or two initial members wait for a later member to connect. It is the longest delay between that member's attempts."""
 LOG_ROUNDS = 50
 """The number of bootstrap attempts between log messages that list the missing members."""
+UNREACHABLE = OSError, TimeoutError, ValueError
+"""The errors of a query that did not reach its peer. ValueError means that the host name is invalid."""
 
 
 class Bootstrapper:
@@ -70,9 +73,11 @@ class Bootstrapper:
             found, missing = await self._query_all()
             if found is not None:
                 return found
+            if isinstance(admission := await self._query_dialer(), Configuration):
+                return admission
             self.detail = (
                 f"waiting for {', '.join(missing)}: all initial members must be reachable for the first start, because an "
-                "unreachable member might already belong to a cluster"
+                f"unreachable member might already belong to a cluster{admission}"
             )
             if rounds % LOG_ROUNDS == 0:
                 self._log.info("bootstrapping the cluster", missing=missing)
@@ -135,17 +140,37 @@ class Bootstrapper:
         """
         address = self._config.members[name].peer
         try:
-            async with asyncio.timeout(RESPONSE_S_MAX):
-                stream, welcome = await say_hello(self._identity, name, self._config.routes.get(name, address), resolve=self._resolve)
-        except OSError, TimeoutError, ValueError:  # ValueError means that the host name is invalid.
+            welcome = await self._greet(name, address)
+        except UNREACHABLE:
             return name, address
         except QuorateError as refusal:
             if refusal.message != self._refusal:
                 self._refusal = refusal.message
                 self._log.warning("a member refused this node", peer=name, reason=refusal.message)
             return name, self._wait_to_be_added(name) if "replaced" in refusal.details else refusal.message
-        stream.close("query complete")
         return name, self._join_late(name, welcome) if welcome.bootstrap else welcome
+
+    async def _query_dialer(self) -> Configuration | str:
+        """Returns the initial configuration if a member that has connected accepts this disk, or else a remark for `detail`.
+
+        Its refusal decides nothing, because it may be left over from an earlier cluster of the same name.
+        """
+        name = self._identity.dialed_by
+        if not name or _backup_of(self._identity.storage):
+            return ""
+        try:
+            welcome = await self._greet(name, self._identity.dialed_from)
+        except UNREACHABLE:
+            return ""
+        except QuorateError as refusal:
+            return f". {name} belongs to one, and reports: {refusal.message}"
+        return self._join_late(name, welcome) if welcome.bootstrap else self._wait_to_be_added(name)
+
+    async def _greet(self, name: str, address: str) -> Welcome:
+        async with asyncio.timeout(RESPONSE_S_MAX):
+            stream, welcome = await say_hello(self._identity, name, self._config.routes.get(name, address), resolve=self._resolve)
+        stream.close("query complete")
+        return welcome
 
     def _join_late(self, peer: str, welcome: Welcome) -> Configuration | str:
         initial = Configuration.decode(welcome.bootstrap, 0)

@@ -46,6 +46,8 @@ class PeerIdentity:
         self.member = False
         self.dialed_by: NodeId = ""
         """The latest peer that belongs to a cluster and has connected to this node by name, or an empty string."""
+        self.dialed_from = ""
+        """That peer's advertised address."""
         self.client_address = client_address
         """The advertised client address. It is empty if the cluster should not record this node's addresses, for example because the node
         is behind a proxy.
@@ -112,7 +114,7 @@ class PeerIdentity:
         if hello.destination != ANY_NODE:
             self.check_hello(hello)
             if hello.claim:
-                self.dialed_by = hello.source
+                self.dialed_by, self.dialed_from = hello.source, hello.address
             if self.configuration().get(hello.source) is not None:
                 self._claims[hello.source] = hello.storage, tuple(hello.claim)
         oldest = self.protocols.start

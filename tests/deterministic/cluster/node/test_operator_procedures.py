@@ -67,6 +67,25 @@ def test_a_cluster_outgrows_its_initial_members_only_once_they_have_join(initial
         assert largest_count + 1 == len(do(cluster, client.members()))
 
 
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+def test_a_wiped_node_is_replaced_although_all_the_peers_that_it_lists_have_left(engine: str) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine, nodes=3, joining=2)) as cluster:
+        client, _ = cluster.client("c1")
+        for new, old in ("n4", "n1"), ("n5", "n3"):
+            do(cluster, client.add_member(new, peer_address=f"{new}:7000", client_address=f"{new}:7001", timeout=20))
+            assert cluster.run_until(lambda new=new: cluster.hosts[new].node.is_serving, LIMIT)
+            do(cluster, client.remove_member(old, timeout=20))
+            cluster.hosts[old].crash(power_loss=False)
+        wiped = cluster.hosts["n2"]
+        wiped.crash(power_loss=False)
+        wiped.disk = SimulatedDisk(wiped.rng, lambda: None)
+        wiped.start()
+        assert cluster.run_until(lambda: bool(wiped.node and "member replace n2" in wiped.node.ready()[1]), LIMIT)
+
+        do(cluster, client.replace_member("n2", timeout=20))
+        assert cluster.run_until(lambda: wiped.node.is_serving, LIMIT)
+
+
 def test_a_learner_whose_disk_is_replaced_does_not_become_a_voter() -> None:
     with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
         allow_growth(cluster)
