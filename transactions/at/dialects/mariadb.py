@@ -80,6 +80,7 @@ REFERENCE_COLUMNS = """
 SELECT column_name, referenced_column_name FROM information_schema.key_column_usage
 WHERE table_schema = {0} AND table_name = {1} AND constraint_name = {2} AND referenced_table_name IS NOT NULL ORDER BY ordinal_position
 """
+SYSTEM_KEY = "SELECT 1 FROM information_schema.table_constraints WHERE table_schema = 'mysql' AND table_name = 'db'"
 OPENED_TABLES = "SHOW SESSION STATUS WHERE variable_name IN ('Table_open_cache_hits', 'Table_open_cache_misses')"
 _GRANT = re.compile(r"GRANT (?P<privileges>.+?) ON (?:\*|[`\"](?P<schema>.+?)[`\"])\.\* TO ")
 _REVEALS_FOREIGN_KEYS = {"ALL PRIVILEGES", "INSERT", "UPDATE", "DELETE", "CREATE", "DROP", "REFERENCES", "INDEX", "ALTER", "TRIGGER"}
@@ -198,12 +199,16 @@ class MariaDBImageDialect(ImageDialect):
         """Raises BadRequest if a foreign key that references the table might be invisible to the database user.
 
         InnoDB does not count the rows that a foreign key action changes. In addition, the server shows a foreign key only to users who have
-        a privilege other than SELECT on the referencing table.
+        a privilege other than SELECT on the referencing table. MySQL gives no sign of a hidden one, so it requires a global privilege.
         """
-        grants = [grant for (line,) in sql.rows("SHOW GRANTS") if (grant := _GRANT.match(line))]
+        lines = [line for (line,) in sql.rows("SHOW GRANTS")]
+        grants = [grant for line in lines if (grant := _GRANT.match(line))]
         schemas = [grant["schema"] for grant in grants if _REVEALS_FOREIGN_KEYS & set(grant["privileges"].split(", "))]
-        if None in schemas:
+        # A global privilege is listed at once, but only new connections have it. A partial revoke can hide the proof of it.
+        if None in schemas and (sql.rows(SYSTEM_KEY) or any(line.startswith("REVOKE") for line in lines)):
             return
+        if None in schemas or not getattr(sql.connection.dialect, "is_mariadb", False):
+            raise self._hidden_keys(sql, table, "*")
         if not any(_matches(pattern, table.qualified_name[0]) for pattern in schemas):
             raise self._hidden_keys(sql, table, self.quoted(table.qualified_name[0]))
         column = self.quoted(next(iter(table.stored)))
@@ -216,8 +221,8 @@ class MariaDBImageDialect(ImageDialect):
         user, _, host = account.rpartition("@")
         return cannot_undo(
             table.name,
-            f"the server does not show {user} which foreign keys reference the table. As an administrator, run: GRANT "
-            f"REFERENCES ON {scope}.* TO {self.quoted(user)}@{self.quoted(host)};",
+            f"the server does not show {user} which foreign keys reference the table. Restart the application after an administrator "
+            f"has run: GRANT REFERENCES ON {scope}.* TO {self.quoted(user)}@{self.quoted(host)};",
         )
 
     def read(self, column: Column, expression: str) -> str:
@@ -330,8 +335,6 @@ def _opens_more_tables(sql: SqlExecutor, statement: str, known_count: int) -> bo
     When MariaDB prepares a write, it opens every table that is reachable through triggers and through the foreign key actions for that
     kind of write. This function counts those tables.
     """
-    if not getattr(sql.connection.dialect, "is_mariadb", False):
-        return False
 
     def opened_count(statement: str) -> int:
         before = sum(int(count) for _, count in sql.rows(OPENED_TABLES))

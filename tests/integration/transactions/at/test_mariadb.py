@@ -268,14 +268,13 @@ DML = "SELECT, INSERT, UPDATE, DELETE"
         ("own", ["TRIGGER ON {own}.*", "{DML} ON {own}.item"]),
         ("other", ["{DML} ON {own}.*"]),
         ("other", ["{DML} ON {own}.*", "{DML} ON {other}.*"]),
+        ("other", ["{DML} ON {own}.*", "{DML} ON {other}.*", "REFERENCES ON *.*"]),
     ],
 )
 async def test_a_cascade_is_restored_or_refused_whatever_the_privileges(
     server: Server, tmp_path: Path, statement: str, action: str, child: str, grants: list[str]
 ) -> None:
     """The visible foreign key without an action must not be mistaken for the hidden one."""
-    if (server.kind, child, len(grants)) == ("mysql", "other", 1):
-        pytest.skip("MySQL gives no reliable sign of a hidden foreign key in another database")
     names = {"own": await server.new_database(), "other": await server.new_database(), "DML": DML}
     name, part = names["own"], f"{names[child]}.part"
     await as_administrator(
@@ -303,4 +302,28 @@ async def test_a_cascade_is_restored_or_refused_whatever_the_privileges(
     await owner.close()
 
     assert [(1, 1, 1, 1)] == found
-    assert is_refused == (f"{{DML}} ON {{{child}}}.*" not in grants)
+    needed = {f"{{DML}} ON {{{child}}}.*", *["REFERENCES ON *.*"] * (server.kind == "mysql")}
+    assert is_refused == (not needed <= set(grants))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("grants", [[], ["SELECT ON *.*"]])
+async def test_a_connection_that_is_older_than_the_grant_does_not_miss_a_cascade(server: Server, tmp_path: Path, grants: list[str]) -> None:
+    """SHOW GRANTS lists a global privilege at once, although only new connections have it."""
+    name, other = await server.new_database(), await server.new_database()
+    part = f"CREATE TABLE {other}.part (id INT PRIMARY KEY, FOREIGN KEY (id) REFERENCES {name}.item (id) ON DELETE CASCADE)"
+    await as_administrator(server, ITEM, ITEMS, part, f"INSERT INTO {other}.part VALUES (1)", database=name)
+    user = await new_user(server, f"ALL ON {name}.*", *grants)
+    shop = Shop(server.kind, server.url(name, "asyncmy", user), tmp_path / "log")
+    async with shop.tx:
+        with pytest.raises(BadRequest, match="does not show") as refusal:
+            await shop.rolled_back("DELETE FROM item")
+        await as_administrator(server, str(refusal.value).partition("run: ")[2])
+        with pytest.raises((BadRequest, DBAPIError), match=r"Restart the application|command denied"):
+            await shop.rolled_back("DELETE FROM item")
+    await as_administrator(server, f"GRANT {DML} ON {other}.part TO {user}")
+    async with shop.tx:
+        await shop.assert_undone(f"item, {other}.part", "DELETE FROM item")
+    await shop.close()
+
+    assert [(1,)] == await as_administrator(server, f"SELECT id FROM {other}.part")
