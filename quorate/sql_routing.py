@@ -13,7 +13,7 @@ gets cancel requests again. Tested by tests/full/primitives/backends/test_sql_pr
 import asyncio
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, ref
@@ -52,8 +52,13 @@ def _prefix_statements(session: object, transaction: object, connection: Connect
 
 
 def _with_prefix(connection: Connection, cursor: object, statement: str, parameters: object, *_: object) -> tuple[str, object]:
-    is_hinted = "/*+" in statement  # pg_hint_plan reads only the first comment.
-    return statement if is_hinted or statement.startswith(ON_PRIMARY) else ON_PRIMARY + statement, parameters
+    pooled: Any = connection.connection
+    if "/*+" in statement and not pooled.dbapi_connection.autocommit:
+        # pg_hint_plan reads only the first comment, so an earlier statement of the transaction carries the prefix.
+        with closing(pooled.cursor()) as earlier:
+            earlier.execute(f"{ON_PRIMARY}SELECT 1")
+        return statement, parameters
+    return ON_PRIMARY + statement.removeprefix(ON_PRIMARY), parameters
 
 
 def abort(driver: str, connection: Any) -> None:

@@ -10,16 +10,12 @@ import pytest
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from quorate.transactions import Outbox, OutboxMessage
-from quorate.transactions.outbox.inbox import Inbox
-from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.resources import BranchResult
-from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from tests.contracts.resource_manager import COORDINATOR, new_branch
 from tests.support.databases import Server
 from tests.support.pgbouncer import pgbouncer
-from tests.support.transactions.outbox.backlog import send, until_empty
+from tests.support.transactions.outbox.proxied import assert_relayed_on_notification
 from tests.support.transactions.sql.ledger import Ledger, on, spend
 from tests.support.waiting import PATIENCE_S, until
 
@@ -97,28 +93,4 @@ async def test_a_direct_connection_keeps_its_prepared_statements(ledger: Ledger)
 
 @pytest.mark.parametrize("ledger", ["postgresql"], indirect=True)
 async def test_a_relay_notices_the_messages_of_other_processes_and_the_inbox_works(pooled: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.transactions.outbox.relay.POLL_INTERVAL_S", 3_600)  # Only being woken makes the relay look.
-    monkeypatch.setattr(
-        "quorate.transactions.outbox.notifications.RECONNECT_DELAY_S", 3_600
-    )  # An error while polling would end it permanently.
-    relaying, billed = Connections("bank", pooled), []
-    sending, inbox = Connections("bank", relaying.engine.url), Inbox(relaying)
-
-    async def bill(topic: str, message: OutboxMessage) -> None:
-        for _ in range(2):
-            async with relaying.engine.begin() as connection:
-                if await inbox.is_first_delivery(connection, "billing", message.id):
-                    billed.append(message.body)
-
-    settings = RelaySettings(attempts=1, lease_s=60, backoff_s_max=1)
-    relay, sender = Outbox(relaying, bill, settings), Outbox(sending, None, settings)
-    async with AsyncExitStack() as stack:
-        for connections, outbox in (relaying, relay), (sending, sender):
-            stack.push_async_callback(connections.close)
-            await outbox.start()
-            stack.push_async_callback(outbox.stop)
-        for number in range(8):
-            await send(sender, sending, number)
-            await until_empty(sending)
-
-        assert (list(range(8)), 0) == (billed, (await relay.status()).dead)
+    await assert_relayed_on_notification(pooled, monkeypatch)

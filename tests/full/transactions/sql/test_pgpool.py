@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -13,20 +13,18 @@ from sqlalchemy.orm import sessionmaker
 
 from quorate.sync import Lock, SqlBackend
 from quorate.sync.transactions import Coordinator as SyncCoordinator
-from quorate.transactions import Outbox, OutboxMessage, RolledBack, WriteOutsideAction
+from quorate.transactions import RolledBack, WriteOutsideAction
 from quorate.transactions.administration import OutcomeLookup
 from quorate.transactions.doctor import examine
 from quorate.transactions.encoding import ResultTag
 from quorate.transactions.errors import Outcome
-from quorate.transactions.outbox.inbox import Inbox
-from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.outbox.store import OutboxStore
 from quorate.transactions.resources import Operation
 from quorate.transactions.sql.connections import Connections
 from tests.contracts.resource_manager import COORDINATOR, ResourceManagerContract, new_branch
 from tests.support.databases import as_administrator
 from tests.support.pgpool import SplitReads, pgpool
-from tests.support.transactions.outbox.backlog import send
+from tests.support.transactions.outbox.proxied import assert_relayed_on_notification
 from tests.support.transactions.sql.account import Account, add
 from tests.support.transactions.sql.ledger import WAYS, Ledger, new_ledger, spend
 from tests.support.waiting import PATIENCE_S, until
@@ -167,9 +165,10 @@ async def test_a_serializable_transaction_can_fail_at_its_end_without_harm_to_th
     assert 70 == await ledger.balance()
 
 
+@pytest.mark.parametrize("hint", ["", "/*+ SeqScan(account) */ "])
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "AUTOCOMMIT"])
-async def test_reading_sessions_see_the_latest_commit(ledger: Ledger, proxied: str, isolation: str) -> None:
-    query = text("SELECT balance FROM account WHERE id = 1")
+async def test_reading_sessions_see_the_latest_commit(ledger: Ledger, proxied: str, isolation: str, hint: str) -> None:
+    query = text(f"{hint}SELECT balance FROM account WHERE id = 1")
 
     def read_synchronously() -> list[int]:
         engine = create_engine(make_url(proxied).set(drivername="postgresql+psycopg"), poolclass=NullPool, isolation_level=isolation)
@@ -199,31 +198,7 @@ async def test_a_write_through_another_address_of_the_database_is_noticed(ledger
 
 
 async def test_each_message_is_relayed_and_handled_once(ledger: Ledger, proxied: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.transactions.outbox.relay.POLL_INTERVAL_S", 3_600)  # Only being woken makes the relay look.
-    relaying, sending, billed = Connections("bank", proxied), Connections("bank", proxied), []
-    inbox = Inbox(relaying)
-
-    async def bill(topic: str, message: OutboxMessage) -> None:
-        for _ in range(2):
-            async with relaying.engine.begin() as connection:
-                if await inbox.is_first_delivery(connection, "billing", message.id):
-                    billed.append(message.body)
-
-    async def is_empty() -> bool:
-        return 0 == await ledger.scalar("SELECT count(*) FROM quorate_outbox")
-
-    settings = RelaySettings(attempts=1, lease_s=60, backoff_s_max=1)
-    relay, sender = Outbox(relaying, bill, settings), Outbox(sending, None, settings)
-    async with AsyncExitStack() as stack:
-        for connections, outbox in (relaying, relay), (sending, sender):
-            stack.push_async_callback(connections.close)
-            await outbox.start()
-            stack.push_async_callback(outbox.stop)
-        for number in range(8):
-            await send(sender, sending, number)
-            await until(is_empty)
-
-        assert (list(range(8)), 0) == (billed, (await relay.status()).dead)
+    await assert_relayed_on_notification(proxied, monkeypatch)
 
 
 async def test_a_signal_that_waits_in_the_outbox_is_seen(ledger: Ledger, proxied: str, pgpool: SplitReads) -> None:

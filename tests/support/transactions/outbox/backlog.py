@@ -3,6 +3,7 @@
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from quorate.sql_routing import ON_PRIMARY
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.sql.connections import Connections
 from tests.support.waiting import until
@@ -16,7 +17,7 @@ async def send(outbox: Outbox, shop: Connections, *bodies: object, key: str | No
 
 async def backlog(shop: Connections) -> int:
     async with shop.engine.connect() as connection:
-        return int(await connection.scalar(text("SELECT COUNT(*) FROM quorate_outbox")) or 0)
+        return int(await connection.scalar(text(f"{ON_PRIMARY}SELECT COUNT(*) FROM quorate_outbox")) or 0)
 
 
 async def until_empty(shop: Connections) -> None:
