@@ -1,4 +1,4 @@
-"""How a cluster comes into being, as far as both nodes and clients need to know.
+"""Defines the rules for founding a cluster that both nodes and clients need.
 
 A cluster's *founders* are the nodes that create a new cluster when all of them start with empty disks. Such a node cannot know that it was
 once a member. It asks the other founders, but not the members that were added later. Invariant: the founders are more than half of the

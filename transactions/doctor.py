@@ -247,7 +247,7 @@ async def _finish_orphan(database: SqlDatabase, orphan: Prepared, all_addresses:
 
 
 async def _finish(database: SqlDatabase, branch: BranchId, *, commit: bool, is_open: bool) -> BranchResult:
-    """Also works in a database that this coordinator cannot open, and then writes nothing to Quorate's tables."""
+    """Commits or rolls back a branch. In a database that this coordinator cannot open, it writes nothing to Quorate's tables."""
     if is_open:
         return await database.finish(branch, commit=commit, details={})
     await database.finish_again(branch, records.Mode.XA, commit=commit)

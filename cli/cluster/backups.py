@@ -1,13 +1,12 @@
-"""`quorate backup` and `quorate restore`: back up a whole cluster to one file, and create a new cluster from that file."""
+"""`quorate backup`: back up a whole cluster to one file, and merge or verify such files."""
 
 import os
 import shlex
 import stat
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, BinaryIO
@@ -16,9 +15,10 @@ import typer
 from typer.core import TyperGroup
 
 from quorate.cli import output
+from quorate.cli.cluster.backup_contents import STDIO, FileArgument, accounts, choice_of_users, contents_json, warn_of_missing
 from quorate.cli.exits import Exit, ExitWith, HintedError, UsageError, explain, require_complete
 from quorate.cli.invocation import Invocation
-from quorate.cli.options import ComposeOption, JsonOption, common_options
+from quorate.cli.options import JsonOption, common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.wire.permissions import Verb
@@ -34,9 +34,7 @@ if TYPE_CHECKING:
     from quorate.cluster.backup.merging import MergeChoice
     from quorate.cluster.backup.verification import VerifiedBackup
     from quorate.cluster.client import Client
-    from quorate.cluster.config.settings import NodeConfig
 
-STDIO = "-"
 CHUNK_TIMEOUT_S = 10.0
 """The default timeout for receiving each chunk of a replication group's state. Even a busy node sends a chunk within milliseconds."""
 NICENESS = 10
@@ -67,19 +65,6 @@ Examples:
 - `quorate backup verify cluster.backup`
 """
 backup_app = typer.Typer(cls=_DefaultToCreateGroup, no_args_is_help=True, help=BACKUP_HELP, rich_markup_mode="markdown")
-RestoresUsers = Annotated[
-    bool, typer.Option("--with-users", help="Restore the backup's users and roles, with credentials that were revoked since.")
-]
-SkipsUsers = Annotated[
-    bool,
-    typer.Option("--without-users", help="Exclude the backup's users and roles, so that their credentials are not valid in this cluster."),
-]
-FileArgument = Annotated[
-    str,
-    typer.Argument(
-        metavar="FILE", show_default=False, help="The backup file. Use `-` to write to standard output or read from standard input."
-    ),
-]
 
 
 @backup_app.command("create")
@@ -194,28 +179,9 @@ def create(
             made = verify(new.read, file)
         _show(file, made, json=invocation.json)
         contents = made.contents
-    _warn_of_missing(contents, "--without-users was given")
+    warn_of_missing(contents, "--without-users was given")
     if data is None:
         _report_done(invocation, node)
-
-
-def choice_of_users(with_users: bool, without_users: bool) -> bool | None:
-    """Combines --with-users and --without-users. Returns None if neither was given."""
-    if with_users and without_users:
-        raise UsageError("--with-users and --without-users are mutually exclusive")
-    return with_users if with_users or without_users else None
-
-
-def check_users(contents: "BackupContents", users: bool | None) -> None:
-    """Refuses a restore that would revive users, or do without them, although that was not asked for."""
-    if users is None and contents.user_count:
-        raise UsageError(
-            f"the backup contains {_accounts(contents)}, and restoring them revives the tokens, passwords and permissions that were "
-            "revoked after it was taken; add --with-users or --without-users, the same on every node"
-        )
-    is_lacking = users is not False and ACCESS_GROUP in contents.missing_groups
-    omissions = ["nothing was restored, because the backup lacks the cluster's users and roles"] if is_lacking else []
-    require_complete(omissions, "restore an administrator's backup, or pass --without-users on every node", has_acted=False)
 
 
 def _protect_standard_output() -> None:
@@ -235,32 +201,6 @@ def _protect_standard_output() -> None:
                 "warning: other users can access the file that standard output is redirected to, and it cannot be made "
                 f"private: {error.strerror}"
             )
-
-
-def _warn_of_missing(
-    contents: "BackupContents",
-    no_users_reason: str = "it was created with --without-users, without permission to read them, or by an older release",
-) -> None:
-    """Warns about groups that are missing from the backup. The warnings go to standard error, so they are visible even with --json or a
-    pipe.
-    """
-    for group in contents.missing_groups:
-        if group == ACCESS_GROUP:
-            output.error_line(
-                f"warning: the backup lacks the cluster's users and roles: {no_users_reason}. After a restore, only the "
-                "administrators listed in the configuration can log in until users and roles are added again"
-            )
-        else:
-            output.error_line(f"warning: the backup lacks the cluster's group {group}. After a restore, that group will be empty")
-
-
-def _contents_json(contents: "BackupContents") -> dict[str, Json]:
-    counts: dict[str, Json] = {"user_count": contents.user_count, "role_count": contents.role_count}
-    return {"users": contents.users.value, **counts, "missing_groups": [*contents.missing_groups]}
-
-
-def _accounts(contents: "BackupContents") -> str:
-    return f"{counted(contents.user_count, 'user')} and {counted(contents.role_count, 'role')}"
 
 
 def _report_done(invocation: Invocation, node: str | None) -> None:
@@ -404,7 +344,7 @@ def merge(
         new.seek(0)
         made = verification.verify(new.read, out)
     _show(out, made, json=json, choices=choices)
-    _warn_of_missing(made.contents)
+    warn_of_missing(made.contents)
     for loss in losses:
         output.error_line(f"warning: {loss}")
 
@@ -434,7 +374,7 @@ def verify(file: FileArgument, json: JsonOption = False) -> None:
         output.error_line(explain(damaged))
         raise ExitWith(Exit.NO) from None
     _show("standard input" if file == STDIO else file, found, json=json)
-    _warn_of_missing(found.contents)
+    warn_of_missing(found.contents)
 
 
 def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[str, MergeChoice] | None" = None) -> None:
@@ -457,7 +397,7 @@ def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[
             for group in groups
         ]
         about: dict[str, Json] = {"file": name, "cluster": header.cluster, "node": header.node, "engine": header.engine}
-        about |= {"cluster_id": header.cluster_id, **_contents_json(backup.contents)}
+        about |= {"cluster_id": header.cluster_id, **contents_json(backup.contents)}
         output.document({**about, "release": header.release, "taken": taken.isoformat(), "of_disk": header.is_of_disk, "groups": rows})
         return
     output.line(f"{name} is intact: cluster {header.cluster}, backed up from {header.node} at {taken:%Y-%m-%d %H:%M:%S} UTC")
@@ -468,143 +408,12 @@ def _show(name: str, backup: "VerifiedBackup", *, json: bool, choices: "Mapping[
         output.table(COLUMNS, [[*map(str, row)] for row in shown])
     if ACCESS_GROUP in backup.contents.groups:
         secrets = SECRETS_NOTICE if backup.contents.has_secrets else "but no tokens or passwords."
-        output.line(f"It contains {_accounts(backup.contents)}, {secrets}")
+        output.line(f"It contains {accounts(backup.contents)}, {secrets}")
 
 
 def _source(choice: "MergeChoice") -> dict[str, Json]:
     return {"from": choice.taken.file, "node": choice.taken.node, "diverging": [other.file for other in choice.diverging]}
 
 
-def restore(
-    context: typer.Context,
-    file: FileArgument,
-    config: Annotated[
-        Path | None,
-        typer.Option("--config", metavar="FILE", help="The configuration file of this node in the new cluster.", show_default=False),
-    ] = None,
-    data: Annotated[Path | None, typer.Option("--data", metavar="DIR", help="The data directory to create.", show_default=False)] = None,
-    with_users: RestoresUsers = False,
-    without_users: SkipsUsers = False,
-    compose: ComposeOption = False,
-    replaces: Annotated[bool, typer.Option("--replace", help="With --compose: confirm that the cluster's data is deleted.")] = False,
-    json: JsonOption = False,
-) -> None:
-    """Restore a backup into this node's empty data directory, making the node a member of a new cluster.
-
-    Run this command on every node with the same file, and then start all nodes. The new cluster may reuse the names of the old cluster. It
-    gets a new cluster ID, which prevents the old nodes from joining. Nothing is changed if the directory is in use or the file is damaged.
-
-    Check the clocks of the nodes first. The initial revision, lease ID and fencing token are derived from the time at which the new cluster
-    first starts. These numbers are therefore higher than in any earlier cluster, even one that was restored from the same file.
-
-    If the cluster had users, choose --with-users or --without-users.
-
-    Without --config, a node's QUORATE_* environment variables are used if QUORATE_NODE is set. Otherwise --data is enough for an embedded
-    or single node, which keeps its names and its engine.
-
-    With --compose, the command stops all nodes of the project, replaces their data and starts them. The engine and the size are kept.
-
-    Do not use a backup to recover one member of a working cluster. Use `quorate member replace` instead.
-
-    Examples:
-
-    - `quorate restore cluster.backup --config /etc/quorate/n1.toml --with-users`
-    - `quorate restore app.backup --data ./.quorate`
-    - `quorate --compose restore cluster.backup --replace`
-    """
-    invocation = replace(context.obj, compose=compose or context.obj.compose, json=json)
-    users = choice_of_users(with_users, without_users)
-    check = partial(check_users, users=users)
-    if config or data:
-        invocation.check_options(f"restore {'--config' if config else '--data'}", ())
-    if invocation.compose:
-        with invocation.reporting_waits():
-            _restore_compose(invocation, file, is_confirmed=replaces, with_users=users)
-        return
-    if replaces:
-        raise UsageError("--replace requires --compose; otherwise, the data directory must be empty")
-    from quorate.cluster.backup import restoring
-
-    settings = _node_settings(config, data) if config or os.environ.get("QUORATE_NODE") else None
-    with nullcontext(sys.stdin.buffer) if file == STDIO else open(file, "rb") as opened:
-        name = "standard input" if file == STDIO else file
-        if settings is not None:
-            restored = restoring.restore(opened.read, name, settings, with_users=not without_users, check=check)
-            cluster, node, data = settings.cluster, settings.node, settings.data
-        elif data is not None:
-            restored = restoring.restore_as_source(opened.read, name, data, with_users=not without_users, check=check)
-            cluster, node = restored.header.cluster, restored.header.node
-        else:
-            raise UsageError("specify the node's configuration with --config FILE, or --data DIR for an embedded or single node")
-    header, contents = restored.header, restored.contents
-    has_users = ACCESS_GROUP in contents.groups and not without_users
-    warn_of_restored(settings, contents, has_users=has_users)
-    if json:
-        about: dict[str, Json] = {"node": node, "cluster": cluster, "data": str(data)}
-        output.document({**about, "backup_of": header.cluster, **_contents_json(contents), "users_restored": has_users})
-        return
-    others = [name for name in settings.members if name != node] if settings else []
-    if settings and settings.discover.is_on:
-        others = ["the other members"]
-    output.line(f"Restored the backup of cluster {header.cluster} on {node}, a node of the new cluster {cluster}.")
-    if has_users:
-        output.line(f"Restored {_accounts(contents)}. Their tokens and passwords, as of the backup, are valid in the new cluster.")
-    elif ACCESS_GROUP in contents.groups:
-        output.line(f"Skipped {_accounts(contents)}. Pass --without-users on every node.")
-    output.line(f"Restore it on {', '.join(others)} too, then start all nodes." if others else "Start the node.")
-
-
-def _restore_compose(invocation: Invocation, file: str, *, is_confirmed: bool, with_users: bool | None) -> None:
-    import shutil
-    import tempfile
-
-    from quorate.cluster.storage.backups import BackupReader
-
-    project = invocation.compose_project()
-    if not is_confirmed:
-        raise UsageError(f"restoring deletes the current {project.engine} data of {project.description}; add --replace to confirm")
-    with tempfile.TemporaryFile(buffering=0) as copy:  # Each node reads the backup, which may come from a pipe.
-        with nullcontext(sys.stdin.buffer) if file == STDIO else open(file, "rb") as opened:
-            shutil.copyfileobj(opened, copy)
-        for warning in project.restore(copy, with_users=with_users).splitlines():
-            output.error_line(warning)
-        copy.seek(0)
-        if (engine := BackupReader(copy.read, file).header.engine) != project.engine:
-            output.error_line(f"warning: the backup is of a {engine} cluster, but {project.description} keeps its engine, {project.engine}")
-    project.wait_ready(*project.names)
-    text = f"Restored the backup on {', '.join(project.names)}, which now form a new {project.engine} cluster."
-    invocation.report({"nodes": project.names, "engine": project.engine}, text)
-
-
-def _node_settings(config: Path | None, data: Path | None) -> "NodeConfig":
-    from quorate.cluster.config.loading import load_with_origin
-    from quorate.cluster.node.services import settings_of_services
-
-    settings, location, _ = load_with_origin(config, {"data": str(data)} if data else {}, settings_of_services())
-    location.check()
-    location.record()
-    if warning := location.warning():
-        output.error_line(f"warning: {warning}")
-    return settings
-
-
-def warn_of_restored(settings: "NodeConfig | None", contents: "BackupContents", *, has_users: bool) -> None:
-    """Warns if the backup is incomplete or leaves work to an operator, or if its users do not fit the access mode of the new cluster."""
-    _warn_of_missing(contents)
-    for warning in contents.restore_warnings:
-        output.error_line(f"warning: {warning}")
-    mode = settings.access.mode if settings else None
-    if has_users and mode == "open":
-        output.error_line(
-            'warning: access.mode is "open", so the restored users and roles are not enforced, and backups of the running cluster omit '
-            "their secrets until access control is turned on"
-        )
-    elif mode == "required" and ACCESS_GROUP not in contents.groups | contents.created_groups:
-        output.error_line(
-            'warning: the backup contains no users or roles, and access.mode is "required", so only access.administrators can log in'
-        )
-
-
 def add_to(app: typer.Typer) -> None:
     app.add_typer(backup_app, name="backup", rich_help_panel="Cluster")
-    app.command("restore", rich_help_panel="Cluster")(restore)

@@ -6,7 +6,6 @@ When `quorate up` runs in the foreground, the nodes stop as soon as the command 
 
 import contextlib
 import os
-import re
 import shlex
 import signal
 import sys
@@ -19,9 +18,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from quorate.cli import output
-from quorate.cli.cluster import overview
-from quorate.cli.cluster.node_start import parse_settings
-from quorate.cli.exits import UsageError, require_complete
+from quorate.cli.cluster import local_settings, overview
+from quorate.cli.exits import UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Json
@@ -29,26 +27,16 @@ from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.overview.polling import view_local, view_started
 from quorate.platforms import existing_signals
 from quorate.text import counted, visible
-from quorate.units import LENGTH_MAX
 
 if TYPE_CHECKING:
     from quorate.cluster.local import LocalCluster
-    from quorate.cluster.local.directory import Directory, Settings
+    from quorate.cluster.local.directory import Directory
 
 NODES_DEFAULT = 3
 ENGINE_DEFAULT = "raft"
 DOWN_TIMEOUT_S = 30.0
 """How long to wait for another `quorate up` process to stop its nodes and exit."""
 POLL_S = 0.05
-FAULT_SETTINGS = ("faults.files=true", "faults.admin=true")
-MANAGED_SETTINGS = {
-    "data": "use --data",
-    "engine": "use --engine",
-    "members": "use --nodes",
-    "node": "the nodes are named n1, n2 and so on",
-    "join": "add a node with `quorate start --new`",
-}
-"""The settings that `--set` refuses, with the alternatives. They would separate the nodes from their data."""
 ENGINE_HELP = (
     "The consensus engine of a new cluster: raft, zab, kraft, multipaxos or fastpaxos. logship is also accepted, but it is not "
     "a consensus engine and can lose acknowledged writes.  [default: raft]"
@@ -130,15 +118,13 @@ def up(
     if etcd:
         _require_etcd_extra()
     path = invocation.directory()
-    chosen = _converted(parse_settings([*(FAULT_SETTINGS if faults else ()), *(settings or [])]))
-    if groups is not None:
-        chosen["groups"] = {**_groups(groups), **_mapping(chosen.get("groups"))}
+    chosen = local_settings.requested(settings or [], groups, faults=faults)
     count = nodes or (1 if source else None)
     create = partial(_open_or_create, path, count, engine, chosen, attached=not detach, proxied=proxy, tls=tls, etcd=etcd)
     if source is None:
         cluster = create()
     else:
-        from quorate.cli.cluster.backups import choice_of_users
+        from quorate.cli.cluster.backup_contents import choice_of_users
         from quorate.cli.cluster.seeding import create_from
 
         cluster = create_from(source, path, create, users=choice_of_users(with_users, without_users))
@@ -166,31 +152,6 @@ def _require_etcd_extra() -> None:
         raise UsageError(f"--etcd: {MISSING_EXTRA}")
 
 
-def _converted(settings: Mapping[str, object]) -> dict[str, object]:
-    """Converts the settings to the types stored in the local cluster's `ClusterRecord`. Invalid settings are reported later, by
-    `_check`.
-    """
-    from quorate.cluster.config.setting_values import Converter
-    from quorate.cluster.config.settings import NodeConfig
-
-    return Converter().convert(NodeConfig, settings)
-
-
-def _groups(words: str) -> dict[str, object]:
-    """Returns the groups that `--groups` specifies, each with empty settings."""
-    from quorate.cluster.config.settings import GROUPS_MAX
-
-    if not words.strip().isdecimal():
-        return {name: {} for name in re.split(r"\s*,\s*|\s+", words.strip())}
-    if len(words) > LENGTH_MAX or int(words) > GROUPS_MAX:
-        raise UsageError(f"--groups can create at most {GROUPS_MAX:,} groups, got {words:.40}")
-    return {f"g{number}": {} for number in range(1, int(words) + 1)}
-
-
-def _mapping(value: object) -> Mapping[str, object]:
-    return value if isinstance(value, Mapping) else {}
-
-
 def _open_or_create(
     path: Path,
     nodes: int | None,
@@ -207,13 +168,11 @@ def _open_or_create(
     from quorate.inputs.values import merged
 
     wanted = checked_settings(settings)
-    for name in wanted.keys() & MANAGED_SETTINGS.keys():
-        raise UsageError(f"--set {name}: this command chooses that setting itself; {MANAGED_SETTINGS[name]}")
     try:
         cluster = LocalCluster.open(path, attached=attached)
     except NoLocalCluster:
         first = {name: value for name, value in wanted.items() if not (tls and name in ("tls", "access"))}
-        _check(first, engine or ENGINE_DEFAULT)
+        local_settings.check(first, engine or ENGINE_DEFAULT)
         count, chosen = nodes or NODES_DEFAULT, engine or ENGINE_DEFAULT
         cluster = LocalCluster.create(path, nodes=count, engine=chosen, settings=first, attached=attached, proxied=proxied)
     record = cluster.record
@@ -240,51 +199,12 @@ def _open_or_create(
     if wanted.get("cluster", known := record.settings.get("cluster", record.cluster)) != known:
         raise UsageError(f"the cluster in {path} is named {known}, which cannot be changed; specify another directory with --data")
     if wanted:
-        _check(merged(cluster.record.settings, wanted), record.engine)
-        _require_effect(cluster, wanted)
+        local_settings.check(merged(cluster.record.settings, wanted), record.engine)
+        local_settings.require_effect(cluster, wanted)
         cluster.configure_all(wanted)
     if etcd:
         cluster.enable_etcd()
     return cluster
-
-
-def _require_effect(cluster: "LocalCluster", wanted: "Settings") -> None:
-    """Refuses settings that a node would not get, because it overrides them or is already running with others."""
-    import tomllib
-
-    for name, node in cluster.record.remaining.items():
-        overridden = [f"{name} has its own value of {each}" for each in _differences(wanted, node.settings, absent_differs=False)]
-        require_complete(overridden, f"omit that setting, or change it in {cluster.directory.record_path}", has_acted=False)
-        if node.running:
-            started = tomllib.loads(cluster.directory.config_path(name).read_text("utf-8"))
-            late = [f"{name} is running without the requested {each}" for each in _differences(wanted, started, absent_differs=True)]
-            require_complete(late, "stop the cluster with `quorate down`, and then run this command again", has_acted=False)
-
-
-def _differences(wanted: Mapping[str, object], found: Mapping[str, object], *, absent_differs: bool) -> Iterator[str]:
-    """Yields the dotted names of the wanted settings that have another value in `found`."""
-    for name, value in wanted.items():
-        if isinstance(value, Mapping) and value:
-            yield from (f"{name}.{inner}" for inner in _differences(value, _mapping(found.get(name)), absent_differs=absent_differs))
-        elif (value not in ({}, found[name])) if name in found else absent_differs:
-            yield name
-
-
-def _check(settings: "Settings", engine: str) -> None:
-    """Validates the settings, so that a mistake is reported before any node starts."""
-    from quorate.cluster.config.address_checks import address_problem
-    from quorate.cluster.config.loading import load
-    from quorate.cluster.local.directory import ClusterRecord, NodeRecord, node_settings
-    from quorate.cluster.node.security import check_exposure
-    from quorate.cluster.node.services import settings_of_services
-
-    sample = ClusterRecord("local", engine, {"n1": NodeRecord(1, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")}, dict(settings))
-    config = load(None, node_settings(sample, "n1", Path(os.devnull)), settings_of_services())
-    check_exposure(config)
-    advertised = {"peer.advertise": config.peer.advertise, "client.advertise": config.client.advertise}
-    for name, address in (advertised | {f"routes.{name}": address for name, address in config.routes.items()}).items():
-        if address and (problem := address_problem(address)):
-            raise UsageError(f"{name}: {problem}")
 
 
 def _warn(engine: str, write_line: Callable[[str], None]) -> None:

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from io import BytesIO
 from pathlib import Path
 
-from quorate.cli.cluster.backups import check_users, warn_of_restored
+from quorate.cli.cluster.restore import check_users, warn_of_restored
 from quorate.cli.exits import UsageError
 from quorate.clock import unix_ms
 from quorate.cluster.backup.rescue import Source, take_from_single

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from quorate.clock import sleep
+from quorate.cluster.client.affiliation import admits
 from quorate.cluster.client.attempts import DeadlinePassed
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Endpoint, Network
@@ -286,7 +287,7 @@ class Leader:
         if status.protocol >= LONG_PROTOCOL_VERSION and status.upgrade_finished:  # Until then, the node would split a long batch.
             connection.batch_count_max = LONG_COUNT_MAX
         group = status.groups.get(self._group)
-        if not self._network.admits(endpoint, status, knows_leader=bool(group and group.leader)):
+        if not admits(self._network, endpoint, status, knows_leader=bool(group and group.leader)):
             if endpoint.offered_id and not self._network.affiliation.is_settled:
                 self._undecided[endpoint] = connection, status
             return

@@ -4,7 +4,6 @@ Requests use connections that are already open. New connections are opened while
 """
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -17,7 +16,7 @@ from quorate.cluster.client.affiliation import OTHER_CLUSTER, Affiliation
 from quorate.cluster.client.attempts import ConnectionLost
 from quorate.cluster.client.connection import Connection, ExtraConnection
 from quorate.cluster.client.scheduling import backoff_ms
-from quorate.cluster.client.status import NodeIdentity, NodeStatus, decode
+from quorate.cluster.client.status import NodeIdentity, decode
 from quorate.cluster.security.tls.connecting import CLOSED_AFTER_HANDSHAKE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.security.tls.names import is_encrypted
@@ -52,8 +51,6 @@ LOGIN_MS_MAX = 5000
 """The time added to the connection timeout for the TLS handshake and the login. A busy node queues handshakes and logins, and timing out
 early would only add to its load.
 """
-COMPARE_MS = 250
-"""How long a new client waits for a majority of its endpoints to name the same cluster. One that is down must not delay it further."""
 CANNOT_RELAY = "runs an earlier release, which cannot relay"
 AVOID_MS = 1000
 """How long the client avoids a node that appears to be partitioned. This applies only to reads that any node can serve."""
@@ -140,7 +137,6 @@ class Network:
         self.is_known_down: Callable[[], bool] = lambda: False
         """Returns True if the transport knows that no retry can succeed. TCP never knows that."""
         self.affiliation = Affiliation()
-        self._compare_until_ms = 0
         self.is_shared = False
         """True if several groups share these connections. In that case, a node that is not a member of one group may still be needed for
         another group.
@@ -302,46 +298,6 @@ class Network:
             self.endpoints.remove(endpoint)
             if endpoint.connection is not None:
                 endpoint.connection.close("no longer a member")
-
-    def admits(self, endpoint: Endpoint, status: NodeStatus, *, knows_leader: bool) -> bool:
-        """Returns True if requests may be sent to the node that has reported this status. Disconnects from a node of another cluster."""
-        affiliation, id = self.affiliation, status.cluster_id
-        if not affiliation.is_settled and knows_leader and id and (doubt := self._doubt_about(endpoint, id)):
-            endpoint.is_responsive, endpoint.problem = False, doubt
-            return False
-        if (status.cluster, id) != (affiliation.name, affiliation.id):
-            others = [each for each in self.endpoints if each.is_responsive and each is not endpoint]
-            is_given = any(each.given and (each.host, each.port) == (endpoint.host, endpoint.port) for each in self.endpoints)
-            objection = affiliation.objection_to(
-                status.cluster, id, is_given=is_given, knows_leader=knows_leader, has_alternative=bool(others), now_ms=self.timing.now_ms()
-            )
-            if objection:
-                self.reject(endpoint, objection)
-                return False
-            if affiliation.id and not id:
-                # The connection stays open for `quorate member add`. The node might still create a cluster of its own.
-                endpoint.name, endpoint.is_responsive = status.node, False
-                endpoint.problem = f"is not a member yet: {status.ready_detail}"
-                return False
-            for other in others if id else ():
-                if affiliation.id:
-                    self.reject(other, OTHER_CLUSTER.format(affiliation.id, id))
-                else:
-                    other.is_responsive, other.problem = False, "is not a member yet"
-        affiliation.record(status.cluster, id, knows_leader=knows_leader)
-        return True
-
-    def _doubt_about(self, endpoint: Endpoint, id: str) -> str:
-        """Returns why a new client cannot choose this working cluster, unless more given addresses lead to it than to any other."""
-        endpoint.offered_id = id
-        now_ms, given = self.timing.now_ms(), [each for each in self.endpoints if each.given]
-        self._compare_until_ms = self._compare_until_ms or now_ms + COMPARE_MS
-        counts = Counter(each.offered_id for each in given if each.offered_id)
-        lead = counts.pop(id, 0) - max(counts.values(), default=0)
-        unknown_count = sum(not (each.has_answered or each.failures) for each in given) if now_ms < self._compare_until_ms else 0
-        if counts and lead <= unknown_count:
-            return f"belongs to the cluster {id}, but another endpoint belongs to {', '.join(counts)}; specify the nodes of one cluster"
-        return "the other endpoints have not responded yet" if 0 < unknown_count >= lead else ""
 
     def reject(self, endpoint: Endpoint, problem: str) -> None:
         """Closes the connection to a node of another cluster, and backs off before reconnecting."""

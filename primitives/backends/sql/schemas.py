@@ -1,4 +1,4 @@
-"""Which tables the SQL backend uses in a PostgreSQL database that has several schemas.
+"""Chooses the tables that the SQL backend uses in a PostgreSQL database that has several schemas.
 
 Invariant: the three tables of a process are in one schema, whatever its search path. That is its own schema if it is marked as separate,
 and otherwise the schema of the oldest unmarked tables. Another search path reaches those through views of the same names, which earlier

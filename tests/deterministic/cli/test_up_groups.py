@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cli.application import run
-from quorate.cli.cluster.local_cluster import _groups
+from quorate.cli.cluster.local_settings import _groups
 
 
 def test_groups_are_given_by_name_or_by_number() -> None:
