@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from quorate.clock import sleep
-from quorate.cluster.client.affiliation import admits
+from quorate.cluster.client.admission import admits
 from quorate.cluster.client.attempts import DeadlinePassed
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import Endpoint, Network
