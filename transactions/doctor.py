@@ -151,18 +151,21 @@ async def _lost_tables(database: SqlDatabase, connection: AsyncConnection) -> li
 
 
 async def _dry_run_undo(database: SqlDatabase, tables: Tables, connection: AsyncConnection) -> None:
-    """Raises BadRequest if the database user lacks the privileges to create or use `quorate_undo`.
+    """Raises BadRequest if the database user lacks the privileges to create or use `quorate_undo`, or to see foreign keys.
 
     The message lists the statements that grant the privileges on all of Quorate's tables.
     """
     from quorate.transactions.at.resource_manager import IMAGE_DIALECTS  # Only AT mode needs sqlglot.
+    from quorate.transactions.at.sql import SqlExecutor
     from quorate.transactions.at.undo_table import UndoTable
 
-    undo = UndoTable(database.dialect, IMAGE_DIALECTS[database.engine.dialect.name](), tables)
+    images = IMAGE_DIALECTS[database.engine.dialect.name]()
+    undo = UndoTable(database.dialect, images, tables)
     try:
         await tables.dry_run_statements(connection, undo.probes, [undo.create])
     except BadRequest:
         raise undo.missing_privileges() from None
+    await connection.run_sync(lambda synchronous: images.check_privileges(SqlExecutor(synchronous)))
 
 
 async def _lingering(database: SqlDatabase, log: Administration) -> list[Prepared]:

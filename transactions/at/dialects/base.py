@@ -60,6 +60,9 @@ class ImageDialect(SchemaReader):
         """Returns the isolation level for an undo transaction, which must see the latest rows and should not take gap locks."""
         return None
 
+    def check_privileges(self, sql: SqlExecutor) -> None:
+        """Raises BadRequest if the user lacks a privilege without which most writes are refused, whatever their table."""
+
     # Values
 
     def read(self, column: Column, expression: str) -> str:

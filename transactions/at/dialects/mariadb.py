@@ -7,12 +7,12 @@ An ordinary user cannot see triggers, so every table is assumed to have them.
 import re
 from asyncio import CancelledError
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from itertools import groupby
-from typing import Any
+from typing import Any, NamedTuple
 
 from quorate.errors import BadRequest
 from quorate.transactions.at.catalog import (
@@ -71,10 +71,11 @@ SELECT column_name FROM information_schema.key_column_usage
 WHERE table_schema = {0} AND table_name = {1} AND referenced_table_name IS NOT NULL
 """
 TRIGGERS = "SELECT event_manipulation FROM information_schema.triggers WHERE event_object_schema = {0} AND event_object_table = {1}"
-REFERENCES = """
+SYSTEM_SCHEMAS = "information_schema", "mysql", "performance_schema", "sys"
+REFERENCES = f"""
 SELECT unique_constraint_schema, referenced_table_name, constraint_schema, table_name, constraint_name, delete_rule, update_rule
 FROM information_schema.referential_constraints
-WHERE constraint_schema NOT IN ('information_schema', 'mysql', 'performance_schema', 'sys') ORDER BY 3, 4, 5
+WHERE constraint_schema NOT IN {SYSTEM_SCHEMAS} ORDER BY 3, 4, 5
 """
 REFERENCE_COLUMNS = """
 SELECT column_name, referenced_column_name FROM information_schema.key_column_usage
@@ -82,12 +83,26 @@ WHERE table_schema = {0} AND table_name = {1} AND constraint_name = {2} AND refe
 """
 SYSTEM_KEY = "SELECT 1 FROM information_schema.table_constraints WHERE table_schema = 'mysql' AND table_name = 'db'"
 OPENED_TABLES = "SHOW SESSION STATUS WHERE variable_name IN ('Table_open_cache_hits', 'Table_open_cache_misses')"
-_GRANT = re.compile(r"GRANT (?P<privileges>.+?) ON (?:\*|[`\"](?P<schema>.+?)[`\"])\.\* TO ")
+_GRANT = re.compile(r"(?P<verb>GRANT|REVOKE) (?P<privileges>.+?) ON (?:\*|[`\"](?P<schema>.+?)[`\"])\.\* (?:TO|FROM) ")
 _REVEALS_FOREIGN_KEYS = {"ALL PRIVILEGES", "INSERT", "UPDATE", "DELETE", "CREATE", "DROP", "REFERENCES", "INDEX", "ALTER", "TRIGGER"}
 _NEXT_AUTO_INCREMENT = re.compile(r" AUTO_INCREMENT=\d+")
 
 _Keys = dict[QualifiedName, list[tuple[Any, ...]]]
 """For each referenced table, the schema, table, name, delete rule and update rule of its foreign keys."""
+
+
+class _Visibility(NamedTuple):
+    """The databases whose foreign keys a connection can see."""
+
+    is_complete: bool = False
+    patterns: Sequence[str] = ()
+    """The databases as GRANT names them, if not all are visible."""
+    needed_scope: str = ""
+    """The database, or *, on which the user needs a privilege before any foreign key action can be ruled out."""
+
+
+def _is_mariadb(sql: SqlExecutor) -> bool:
+    return bool(getattr(sql.connection.dialect, "is_mariadb", False))
 
 
 def _timestamp(text: str) -> datetime | str:
@@ -190,7 +205,7 @@ class MariaDBImageDialect(ImageDialect):
             on_delete, on_update = map(ReferentialAction.of, rules)
             if on_delete is not ReferentialAction.NONE or on_update is not ReferentialAction.NONE:
                 if not (pairs := sql.rows(REFERENCE_COLUMNS, schema, name, constraint)):  # MySQL can show a key without its columns.
-                    raise self._hidden_keys(sql, table, self.quoted(schema))
+                    raise self._hidden_keys(sql, table.name, self.quoted(schema))
                 columns, referenced = zip(*pairs)
                 found.append(ForeignKey((schema, name), columns, table.named(referenced), on_delete, on_update))
         return found
@@ -201,28 +216,42 @@ class MariaDBImageDialect(ImageDialect):
         InnoDB does not count the rows that a foreign key action changes. In addition, the server shows a foreign key only to users who have
         a privilege other than SELECT on the referencing table. MySQL gives no sign of a hidden one, so it requires a global privilege.
         """
-        lines = [line for (line,) in sql.rows("SHOW GRANTS")]
-        grants = [grant for line in lines if (grant := _GRANT.match(line))]
-        schemas = [grant["schema"] for grant in grants if _REVEALS_FOREIGN_KEYS & set(grant["privileges"].split(", "))]
-        # A global privilege is listed at once, but only new connections have it. A partial revoke can hide the proof of it.
-        if None in schemas and (sql.rows(SYSTEM_KEY) or any(line.startswith("REVOKE") for line in lines)):
+        if (visibility := self._visibility(sql)).is_complete:
             return
-        if None in schemas or not getattr(sql.connection.dialect, "is_mariadb", False):
-            raise self._hidden_keys(sql, table, "*")
-        if not any(_matches(pattern, table.qualified_name[0]) for pattern in schemas):
-            raise self._hidden_keys(sql, table, self.quoted(table.qualified_name[0]))
+        if visibility.needed_scope:
+            raise self._hidden_keys(sql, table.name, visibility.needed_scope)
+        if not any(_matches(pattern, table.qualified_name[0]) for pattern in visibility.patterns):
+            raise self._hidden_keys(sql, table.name, self.quoted(table.qualified_name[0]))
         column = self.quoted(next(iter(table.stored)))
         statement = f"UPDATE {table.sql} SET {column} = {column}" if is_update else f"DELETE FROM {table.sql}"
         if _opens_more_tables(sql, statement, 1 + len(_reached_by_actions(table, visible, is_update=is_update))):
-            raise self._hidden_keys(sql, table, "*")
+            raise self._hidden_keys(sql, table.name, "*")
 
-    def _hidden_keys(self, sql: SqlExecutor, table: Table, scope: str) -> BadRequest:
+    def check_privileges(self, sql: SqlExecutor) -> None:
+        if scope := self._visibility(sql).needed_scope:
+            raise self._hidden_keys(sql, "any table", scope)
+
+    def _visibility(self, sql: SqlExecutor) -> _Visibility:
+        granted: dict[str | None, set[str]] = {}
+        revoked: dict[str, set[str]] = {}
+        for (line,) in sql.rows("SHOW GRANTS"):
+            if (found := _GRANT.match(line)) and (privileges := _REVEALS_FOREIGN_KEYS & set(found["privileges"].split(", "))):
+                (granted if found["verb"] == "GRANT" else revoked).setdefault(found["schema"], set()).update(privileges)
+        if None not in granted:
+            return _Visibility(patterns=[*filter(None, granted)], needed_scope="" if _is_mariadb(sql) else "*")
+        for schema, privileges in revoked.items():  # These are MySQL's partial revokes.
+            if schema not in SYSTEM_SCHEMAS and ("REFERENCES" in privileges or granted[None] <= privileges):
+                return _Visibility(needed_scope=self.quoted(schema))
+        # A global privilege is listed at once, but only new connections have it.
+        return _Visibility(is_complete=True) if "mysql" in revoked or sql.rows(SYSTEM_KEY) else _Visibility(needed_scope="*")
+
+    def _hidden_keys(self, sql: SqlExecutor, table: str, scope: str) -> BadRequest:
         [(account,)] = sql.rows("SELECT CURRENT_USER()")
         user, _, host = account.rpartition("@")
         return cannot_undo(
-            table.name,
-            f"the server does not show {user} which foreign keys reference the table. Restart the application after an administrator "
-            f"has run: GRANT REFERENCES ON {scope}.* TO {self.quoted(user)}@{self.quoted(host)};",
+            table,
+            f"the server does not show {user} which foreign keys reference it. Restart the application after an administrator has run: "
+            f"GRANT REFERENCES ON {scope}.* TO {self.quoted(user)}@{self.quoted(host)};",
         )
 
     def read(self, column: Column, expression: str) -> str:
@@ -281,7 +310,7 @@ class MariaDBImageDialect(ImageDialect):
         The previous settings are restored even after an error. Otherwise the new settings would outlast the transaction and affect the next
         user of the pooled connection.
         """
-        timeout = "max_statement_time" if getattr(sql.connection.dialect, "is_mariadb", False) else "max_execution_time"
+        timeout = "max_statement_time" if _is_mariadb(sql) else "max_execution_time"
         zone = {"time_zone": settings["time_zone"]} if settings else {}
         wanted: dict[str, object] = {**zone, "sql_mode": UNDO_SQL_MODE, "sql_safe_updates": 0, timeout: 0}
         [previous] = sql.rows(f"SELECT {', '.join(f'@@{name}' for name in wanted)}")

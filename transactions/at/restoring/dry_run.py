@@ -41,6 +41,8 @@ def _is_plain_log(table: Table) -> bool:
 def dry_run_undo(capture: CaptureContext, steps: Sequence[Step], written: Sequence[WrittenRows]) -> None:
     """Performs a dry run of the undo. Raises BadRequest if the undo would currently fail."""
     inserted = {each.table for each in written if Kind.DELETE in forms_of(each)}
+    for table in inserted:
+        capture.catalog.references(table)  # This refuses a DELETE whose cascades are hidden.
     logs = set(filter(_is_plain_log, inserted))
     # The dry run does not delete the new rows of a table without a key. If those rows can reference other new rows, the referenced rows
     # must not be deleted either.
@@ -62,7 +64,6 @@ def _try_undo(capture: CaptureContext, steps: Sequence[Step], keeping: Collectio
     try:
         for table in keeping:
             with attempt(capture):
-                capture.catalog.references(table)
                 capture.sql.execute(f"DELETE FROM {table.sql} WHERE 1 = 0")
     except NotRestored as reason:
         return str(reason)

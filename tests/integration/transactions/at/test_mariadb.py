@@ -10,6 +10,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 
 from quorate.errors import BadRequest
 from quorate.transactions import Outcome, detached
+from quorate.transactions.doctor import examine
 from tests.support.databases import Server, as_administrator, new_user
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
 from tests.support.waiting import PATIENCE_S, until
@@ -304,6 +305,43 @@ async def test_a_cascade_is_restored_or_refused_whatever_the_privileges(
     assert [(1, 1, 1, 1)] == found
     needed = {f"{{DML}} ON {{{child}}}.*", *["REFERENCES ON *.*"] * (server.kind == "mysql")}
     assert is_refused == (not needed <= set(grants))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("revoked", ["other", "mysql"])
+async def test_a_partial_revoke_is_refused_unless_it_hides_only_the_system(mysql: Server, tmp_path: Path, revoked: str) -> None:
+    name, other = await mysql.new_database(), await mysql.new_database()
+    part = f"CREATE TABLE {other}.part (id INT PRIMARY KEY, FOREIGN KEY (id) REFERENCES {name}.item (id) ON DELETE CASCADE)"
+    await as_administrator(mysql, ITEM, ITEMS, part, "SET GLOBAL partial_revokes = ON", database=name)
+    user = await new_user(mysql, f"ALL ON {name}.*", "SELECT, INSERT, UPDATE, DELETE, REFERENCES ON *.*")
+    scope = other if revoked == "other" else revoked
+    await as_administrator(mysql, f"REVOKE SELECT, INSERT, UPDATE, DELETE, REFERENCES ON {scope}.* FROM {user}")
+    shop = Shop("mysql", mysql.url(name, "asyncmy", user), tmp_path / "log")
+    try:
+        async with shop.tx:
+            if revoked == "other":
+                await shop.assert_refused(f"GRANT REFERENCES ON `{other}`", "DELETE FROM item")
+            else:
+                await shop.assert_undone("item", "DELETE FROM item")
+    finally:
+        await shop.close()
+        await as_administrator(mysql, f"DROP USER {user}", "SET GLOBAL partial_revokes = OFF")
+
+
+@pytest.mark.full
+async def test_the_doctor_names_the_grant_that_at_mode_needs_on_mysql(mysql: Server) -> None:
+    class Log:
+        id = "0" * 16
+
+    async def problems() -> list[str]:
+        return [each.detail for each in await examine("shop", url, Log(), finish=False, mode="at", all_addresses={}) if not each.is_fine]
+
+    name = await mysql.new_database()
+    url = mysql.url(name, "asyncmy", await new_user(mysql, f"ALL ON {name}.*"))
+    [problem] = await problems()
+    await as_administrator(mysql, problem.partition("run: ")[2])
+
+    assert [] == await problems()
 
 
 @pytest.mark.full
