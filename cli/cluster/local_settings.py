@@ -21,8 +21,9 @@ MANAGED_SETTINGS = {
     "members": "use --nodes",
     "node": "the nodes are named n1, n2 and so on",
     "join": "add a node with `quorate start --new`",
+    **{f"{port}.listen": "to choose addresses, run each node with `quorate node`" for port in ("peer", "client", "http")},
 }
-"""The settings that `--set` refuses, with the alternatives. They would separate the nodes from their data."""
+"""The settings that `--set` refuses, with the alternatives. They would contradict the cluster's record of its nodes."""
 
 
 def requested(settings: Sequence[str], groups: str | None, *, faults: bool) -> dict[str, object]:
@@ -31,7 +32,8 @@ def requested(settings: Sequence[str], groups: str | None, *, faults: bool) -> d
     from quorate.cluster.config.settings import NodeConfig
 
     chosen = Converter().convert(NodeConfig, parse_settings([*(FAULT_SETTINGS if faults else ()), *settings]))
-    for name in chosen.keys() & MANAGED_SETTINGS.keys():
+    given = {*chosen, *(f"{name}.{inner}" for name, section in chosen.items() for inner in _mapping(section))}
+    for name in given & MANAGED_SETTINGS.keys():
         raise UsageError(f"--set {name}: this command chooses that setting itself; {MANAGED_SETTINGS[name]}")
     if groups is not None:
         chosen["groups"] = {**_groups(groups), **_mapping(chosen.get("groups"))}

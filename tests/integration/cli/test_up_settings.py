@@ -12,7 +12,8 @@ REFUSALS = {
     "engine=zab": "use --engine",
     "join=true": "start --new",
     "cluster=other": "cannot be changed",
-    "client.listen=0.0.0.0:7801": "insecure",
+    **{f"{port}.listen=127.0.0.1:7801": "quorate node" for port in ("peer", "client", "http")},
+    "services.etcd.listen=0.0.0.0:7801": "insecure",
 }
 
 
