@@ -217,6 +217,7 @@ class Node(WiredNode):
         clocks = ClockComparison(network, self.alarms, self.unix_ms)  # It answers the probes of the peers while the groups are loading.
         recovered = journal.group(DEFAULT_GROUP).load()
         initial = await self._initial_configuration(recovered)
+        network.identity.is_joining = not initial.members
         if directory.files.exists(directory.restored_path) and (recovered.promise is not None or recovered.entries):
             directory.remove_restored()  # The node has taken part since the restore, so an earlier copy has left the file behind.
         if initial.members and await install_restored(directory, journal, initial):

@@ -199,6 +199,7 @@ class WiredNode(ServingNode):
         )
         describe_cluster(identity, directory)
         identity.member = bool(directory.suspension)  # Empty peers must not form a new cluster with a suspended node.
+        identity.is_joining = config.join
         return identity
 
     def _disk_queue(self) -> DiskQueue:

@@ -13,9 +13,9 @@ The first start therefore requires all initial members to be reachable at the sa
 to a cluster. A node that was restored from a backup can only bootstrap a new cluster. In the third case, such a node keeps retrying instead
 of waiting to be added.
 
-One or two initial members can be a minority of a cluster that has since grown, and do not know the later members. They therefore give
-those members time to connect before they bootstrap. All the other initial members may also have left or moved, so a node stops waiting
-for them once a member that connects to it accepts its disk.
+The initial members may since have been joined by others, or have left or moved, and a node does not know the later members. A node that
+one of those has connected to therefore creates no cluster, and waits until that member accepts its disk. One or two initial members give
+them time to connect. A node that waits declines to be an initial member, because it would never learn the initial configuration.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ import asyncio
 from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.peers.dialing import HELLO_S_MAX, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
-from quorate.cluster.peers.hello import PROTOCOL_VERSION, Welcome
+from quorate.cluster.peers.hello import PROTOCOL_VERSION, Hello, Welcome
 from quorate.cluster.peers.member_discovery import MemberDiscovery
 from quorate.cluster.peers.peers import REFUSED_BACKOFF_S
 from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
@@ -43,6 +43,7 @@ LISTEN_S = REFUSED_BACKOFF_S
 """How long one or two initial members wait for a later member to connect. It is the longest delay between that member's attempts."""
 LOG_ROUNDS = 50
 """The number of bootstrap attempts between log messages that list the missing members."""
+DECLINES = "creates no cluster, because it has join = true or has met a member of an existing one; see its status"
 UNREACHABLE = OSError, TimeoutError, ValueError
 """The errors of a query that did not reach its peer. ValueError means that the host name is invalid."""
 
@@ -59,6 +60,7 @@ class Bootstrapper:
         self._identity = identity
         self._log = logger()
         self._refusal = ""
+        self._has_reported = False
         self._discovery = MemberDiscovery(config.discover, identity, resolve) if config.discover.is_on else None
         self.commands_version = FIRST_COMMANDS_VERSION
         """The newest command version that all of the cluster's initial members support."""
@@ -73,14 +75,16 @@ class Bootstrapper:
             found, missing = await self._query_all()
             if found is not None:
                 return found
-            if isinstance(admission := await self._query_dialer(), Configuration):
-                return admission
-            self.detail = (
-                f"waiting for {', '.join(missing)}: all initial members must be reachable for the first start, because an "
-                f"unreachable member might already belong to a cluster{admission}"
-            )
-            if rounds % LOG_ROUNDS == 0:
-                self._log.info("bootstrapping the cluster", missing=missing)
+            if identity.dialer is not None and not identity.may_found:
+                if (found := await self._query_dialer(identity.dialer)) is not None:
+                    return found
+            else:
+                self.detail = (
+                    f"waiting for {', '.join(missing)}: all initial members must be reachable for the first start, because an "
+                    "unreachable member might already belong to a cluster"
+                )
+                if rounds % LOG_ROUNDS == 0:
+                    self._log.info("bootstrapping the cluster", missing=missing)
             rounds += 1
             await asyncio.sleep(ROUND_S if self._discovery is None else DISCOVERY_ROUND_S)
 
@@ -114,6 +118,8 @@ class Bootstrapper:
                 if isinstance(outcome := self._wait_to_be_added(name), Configuration):
                     return outcome, []
                 responses[name] = outcome
+            elif welcome.declines_founding:
+                responses[name] = DECLINES
         if problem:
             return None, [problem]
         if missing := [f"{name} ({response})" for name in others if isinstance(response := responses[name], str)]:
@@ -126,9 +132,8 @@ class Bootstrapper:
             return None, [
                 f"{name} ({reason}: run `quorate restore` with the same file, groups and release on every node)" for name in differing
             ]
-        if len(storages) <= 2 and not mine and self._identity.dialed_by not in ("", *storages):
-            self._wait_to_be_added(self._identity.dialed_by)
-            return Configuration(), []
+        if not self._identity.may_found:
+            return None, []
         self.commands_version = commands_version_of(min((welcome.protocol for welcome in welcomes.values()), default=PROTOCOL_VERSION))
         return self._config.configuration(storages), []
 
@@ -150,21 +155,16 @@ class Bootstrapper:
             return name, self._wait_to_be_added(name) if "replaced" in refusal.details else refusal.message
         return name, self._join_late(name, welcome) if welcome.bootstrap else welcome
 
-    async def _query_dialer(self) -> Configuration | str:
-        """Returns the initial configuration if a member that has connected accepts this disk, or else a remark for `detail`.
-
-        Its refusal decides nothing, because it may be left over from an earlier cluster of the same name.
-        """
-        name = self._identity.dialed_by
-        if not name or _backup_of(self._identity.storage):
-            return ""
+    async def _query_dialer(self, dialer: Hello) -> Configuration | None:
+        """Returns the initial configuration once a member that has connected to this node accepts its disk."""
         try:
-            welcome = await self._greet(name, self._identity.dialed_from)
-        except UNREACHABLE:
-            return ""
-        except QuorateError as refusal:
-            return f". {name} belongs to one, and reports: {refusal.message}"
-        return self._join_late(name, welcome) if welcome.bootstrap else self._wait_to_be_added(name)
+            welcome = await self._greet(dialer.source, dialer.address)
+        except (*UNREACHABLE, QuorateError):
+            self._report_new_disk(dialer.source)
+            return None
+        outcome = self._join_late(dialer.source, welcome) if welcome.bootstrap else Configuration()
+        assert isinstance(outcome, Configuration), "a restored node does not ask its dialer"
+        return outcome
 
     async def _greet(self, name: str, address: str) -> Welcome:
         async with asyncio.timeout(RESPONSE_S_MAX):
@@ -188,12 +188,23 @@ class Bootstrapper:
                 f"the address. If only {node} was lost, start it with an empty data directory and run `quorate member replace "
                 f"{node}`"
             )
+        self._identity.is_joining = True
+        self._report_new_disk(peer)
+        return Configuration()
+
+    def _report_new_disk(self, peer: str) -> None:
+        if self._has_reported:
+            return
+        self._has_reported = True
+        node, dialer, listed = self._config.node, self._identity.dialer, self._config.members.get(peer)
+        address = dialer.client_address if dialer is not None and dialer.source == peer else listed and listed.client
+        where = f" --endpoints {address}" if address else ""
         self.detail = (
-            f"{peer} belongs to the cluster, but does not recognize this disk: if {node} lost its disk, run `quorate member "
-            f"replace {node}`; if it is new, run `quorate member add {node}`"
+            f"{peer} belongs to the cluster, but does not recognize this disk: if {node} lost its disk, run `quorate member replace "
+            f"{node}{where}`; if it is new, run `quorate member add {node}{where}`; to create a new cluster instead, stop all nodes of "
+            f"the old one, and restart {node}"
         )
         self._log.warning("this disk is new to the cluster", detail=self.detail)
-        return Configuration()
 
 
 def commands_version_of(protocol: int) -> int:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from quorate.cluster.peers.hello import ANY_NODE, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Hello, Welcome
 from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
 from quorate.cluster.security.tls.node import NodeTls
-from quorate.cluster.storage.storage_ids import supersedes
+from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR, supersedes
 from quorate.errors import BadRequest
 from quorate.protocols.core import Configuration, NodeId
 
@@ -44,10 +44,10 @@ class PeerIdentity:
         self._groups = groups
         self.bootstrap = b""
         self.member = False
-        self.dialed_by: NodeId = ""
-        """The latest peer that belongs to a cluster and has connected to this node by name, or an empty string."""
-        self.dialed_from = ""
-        """That peer's advertised address."""
+        self.is_joining = False
+        """True if this node has no initial configuration, and enters a cluster only by being added."""
+        self.dialer: Hello | None = None
+        """The `Hello` of the latest peer that belongs to a cluster and has connected to this node by name."""
         self.client_address = client_address
         """The advertised client address. It is empty if the cluster should not record this node's addresses, for example because the node
         is behind a proxy.
@@ -67,6 +67,11 @@ class PeerIdentity:
     def protocols(self) -> range:
         """The protocol versions that this node currently supports. They exclude the releases that cannot apply the cluster's commands."""
         return range(max(FORMATS[self.commands_version].protocol, OLDEST_PROTOCOL_VERSION), PROTOCOL_VERSION + 1)
+
+    @property
+    def may_found(self) -> bool:
+        """True while this node would create a cluster with its initial members. Only a restore does so beside an existing cluster."""
+        return not self.is_joining and (self.dialer is None or BACKUP_SEPARATOR in self.storage)
 
     def hello_to(self, destination: NodeId) -> Hello:
         return Hello(
@@ -114,12 +119,20 @@ class PeerIdentity:
         if hello.destination != ANY_NODE:
             self.check_hello(hello)
             if hello.claim:
-                self.dialed_by, self.dialed_from = hello.source, hello.address
+                self.dialer = hello
             if self.configuration().get(hello.source) is not None:
                 self._claims[hello.source] = hello.storage, tuple(hello.claim)
-        oldest = self.protocols.start
         return Welcome(
-            self.storage, self.bootstrap, self.member, protocol, oldest, self.cluster_id, self.node, self.address, self.client_address
+            self.storage,
+            self.bootstrap,
+            self.member,
+            protocol,
+            self.protocols.start,
+            self.cluster_id,
+            self.node,
+            self.address,
+            self.client_address,
+            declines_founding=not self.may_found,
         )
 
     def common_protocol(self, peer: NodeId, theirs: range) -> int:

@@ -25,7 +25,7 @@ PROTOCOL_VERSION = FORMATS[COMMANDS_VERSION].protocol
   It also added the frames that report clocks (clocks.py) and slow disks (node/disk/stalls.py), and tunnels (peers.py).
 - Version 9 added the reports of sleeping groups (protocols/shared/sleeping.py).
 - Version 10 added progress reports on links, relayed client connections and forwarded lease renewals.
-- Version 11 has the same messages as version 10, and stands for command version 7.
+- Version 11 added `Welcome.declines_founding`, and stands for command version 7.
 """
 OLDEST_PROTOCOL_VERSION = 6
 """The oldest protocol version from which a rolling upgrade is possible (node/upgrade.py)."""
@@ -117,6 +117,8 @@ class Welcome:
     """
     replaces: str = ""
     """In the leader's response to a suspended node, the storage id that the node may replace (node/suspension.py)."""
+    declines_founding: bool = False
+    """True if the responding node would not take part in a new cluster (bootstrap.py). Earlier versions always appear to."""
 
 
 def to_row(message: Hello | Welcome) -> list[object]:

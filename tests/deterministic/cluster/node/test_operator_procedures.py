@@ -1,5 +1,7 @@
 """Procedures from the manual, on complete nodes in virtual time. None of them may split or stall the cluster."""
 
+import re
+
 import pytest
 
 from quorate.cluster.backup.taking import take
@@ -14,6 +16,13 @@ from quorate.testkit.node_simulator.disk import SimulatedDisk
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 from tests.deterministic.cluster.node.steps import LIMIT, allow_growth, do
 from tests.support.seeds import first_in_gate
+
+
+def wipe(host) -> None:
+    if host.is_up:
+        host.crash(power_loss=False)
+    host.disk = SimulatedDisk(host.rng, lambda: None)
+    host.start()
 
 
 def become_ready(cluster: SimulatedCluster) -> bool:
@@ -68,7 +77,8 @@ def test_a_cluster_outgrows_its_initial_members_only_once_they_have_join(initial
 
 
 @pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
-def test_a_wiped_node_is_replaced_although_all_the_peers_that_it_lists_have_left(engine: str) -> None:
+@pytest.mark.parametrize("do_they_return", first_in_gate([True, False]))
+def test_a_wiped_node_is_replaced_although_all_the_peers_that_it_lists_have_left(engine: str, do_they_return: bool) -> None:
     with quiet_cluster(1, RunSettings(engine=engine, nodes=3, joining=2)) as cluster:
         client, _ = cluster.client("c1")
         for new, old in ("n4", "n1"), ("n5", "n3"):
@@ -76,14 +86,43 @@ def test_a_wiped_node_is_replaced_although_all_the_peers_that_it_lists_have_left
             assert cluster.run_until(lambda new=new: cluster.hosts[new].node.is_serving, LIMIT)
             do(cluster, client.remove_member(old, timeout=20))
             cluster.hosts[old].crash(power_loss=False)
-        wiped = cluster.hosts["n2"]
-        wiped.crash(power_loss=False)
-        wiped.disk = SimulatedDisk(wiped.rng, lambda: None)
-        wiped.start()
+        wipe(wiped := cluster.hosts["n2"])
         assert cluster.run_until(lambda: bool(wiped.node and "member replace n2" in wiped.node.ready()[1]), LIMIT)
+        assert re.search("replace n2 --endpoints n[45]:7001`", wiped.node.ready()[1])
+        retired = [cluster.hosts[name] for name in ("n1", "n3") if do_they_return]
+        for host in retired:
+            wipe(host)
+        assert not cluster.run_until(lambda: any(host.node and host.node.cluster_id for host in (wiped, *retired)), 3 * SECOND)
 
         do(cluster, client.replace_member("n2", timeout=20))
         assert cluster.run_until(lambda: wiped.node.is_serving, LIMIT)
+
+
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+@pytest.mark.parametrize("reason", ["met the old cluster", "join"])
+def test_a_node_that_waits_to_be_added_is_not_made_an_initial_member(engine: str, reason: str) -> None:
+    """It would count as a voter without ever learning the configuration."""
+    with quiet_cluster(1, RunSettings(engine=engine)) as cluster:
+        assert become_ready(cluster)
+        *waiting, last = cluster.hosts.values()
+        configs = [host.config for host in waiting]
+        if reason == "join":
+            last.crash(power_loss=False)
+        for host in waiting:
+            host.crash(power_loss=False)
+        for host in waiting:
+            host.config = host.config.model_copy(update={"join": reason == "join"})
+            wipe(host)
+        cluster.run_for(3 * SECOND)
+        wipe(last)
+        assert not cluster.run_until(lambda: bool(last.node and last.node.cluster_id), 3 * SECOND)
+        assert "n1 (creates no cluster" in last.node.ready()[1]
+
+        for host, config in zip(waiting, configs):
+            host.crash(power_loss=False)
+            host.config = config
+            host.start()
+        assert become_ready(cluster)
 
 
 def test_a_learner_whose_disk_is_replaced_does_not_become_a_voter() -> None:
