@@ -8,6 +8,7 @@ from collections.abc import Callable
 from random import Random
 
 from quorate.cluster.config.settings import Listener
+from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import ChangeRefused
 from quorate.testkit.engine_simulator.swarm import SLOWNESSES, Slowness
 from quorate.testkit.engine_simulator.world.schedule import SECOND
@@ -291,12 +292,20 @@ class Operator:
     def move(self) -> None:
         self.heal()
         machine, port = self._rng.choice(self._members), self._rng.randrange(8_000, 30_000)
+        self._deployment.wait("the record of an earlier move", lambda: self._knows_a_peer(machine))
         self._tell(f"restart {machine.name} on ports {port} and {port + 1}")
         self._deployment.stop([machine])
         peer, client = (Listener(listen=f"{machine.name}:{each}") for each in (port, port + 1))
         machine.host.config = machine.host.config.model_copy(update={"peer": peer, "client": client})
         machine.start()
         self._deployment.reconnect()
+
+    def _knows_a_peer(self, machine: Machine) -> bool:
+        """Returns False while a node could find no other member after a move, because all of them have just moved themselves."""
+        addresses = {each.host.config.peer.listen for each in self._members if each is not machine}
+        node = machine.host.node
+        recorded = node.groups[DEFAULT_GROUP].applier.configuration.members if node and DEFAULT_GROUP in node.groups else ()
+        return not addresses or any(member.peer_address in addresses for member in recorded)
 
     def add(self) -> None:
         self.heal()
