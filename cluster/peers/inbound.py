@@ -24,6 +24,8 @@ from quorate.protocols.core import Message, NodeId
 
 FRAME_TIMEOUT_S: Final = 4.0
 """The interval over which an incomplete frame must arrive at the minimum rate."""
+HELLO_WAIT_S: Final = 2 * HELLO_S_MAX
+"""How long an accepted connection may stay silent. A peer on a slow link extends its own timeout (peers.py)."""
 READ_BYTES_MAX: Final = 512 << 10
 """The amount of data after which a connection waits for the next iteration of the event loop. libuv would read 8 MB at once."""
 
@@ -83,7 +85,7 @@ class PeerInbound(Stream):
         if refusal := self._network.refusal(descriptor(transport)):
             self.close(refusal)
             return
-        self._hello_timer = asyncio.get_running_loop().call_later(HELLO_S_MAX, self._on_hello_timeout)
+        self._hello_timer = asyncio.get_running_loop().call_later(HELLO_WAIT_S, self._on_hello_timeout)
 
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
@@ -108,7 +110,7 @@ class PeerInbound(Stream):
 
     def _on_hello_timeout(self) -> None:
         if self.hello is None:
-            self.close(f"no hello received within {HELLO_S_MAX:g} s")
+            self.close(f"no hello received within {HELLO_WAIT_S:g} s")
 
     def _on_closed(self, error: Exception | None) -> None:
         if self._hello_timer is not None:
@@ -210,6 +212,12 @@ class PeerInbound(Stream):
     def _refuse(self, request_id: int, refusal: BadRequest) -> None:
         self.send(pack((RESPONSE, request_id, to_wire(refusal), None)))
         self.close(refusal.message)
+
+    def measure_round_trip(self) -> float:
+        """Returns the round-trip time in seconds that the previous call has measured, or 0, and begins another measurement."""
+        if self.is_open and self.hello is not None and self.hello.protocol >= DELIVERY_PROTOCOL_VERSION:
+            self._pings.measure(self)
+        return self._pings.round_trip_s
 
     def is_rival_of(self, newcomer: Hello) -> bool:
         return self.hello is not None and self.is_open and are_rivals(self.hello, newcomer)

@@ -52,6 +52,10 @@ STUCK_BACKOFF_S: Final = 1.0
 """The delay before reconnecting a link that was stuck, in addition to the leader lease. If this node leads, its followers elect another
 leader meanwhile. On a new connection, its heartbeats would pass again until the next large packet.
 """
+HANDSHAKE_ROUND_TRIPS: Final = 3
+"""The round trips of TCP, TLS and `Hello`."""
+HANDSHAKE_WAIT_S_MAX: Final = 20.0
+"""The most extra time that a handshake gets on a slow link. It bounds the effect of a measurement that included a pause of the peer."""
 SLOW_DISK_PROTOCOL: Final = 8
 """The first peer protocol with the notification "slow_disk". An older peer would close the connection."""
 UNANSWERED_MAX: Final = 2
@@ -77,6 +81,8 @@ class PeerLink:
         """What has arrived on the open connection. It is None while the link is down, or if the peer's release sends no reports."""
         self.inbound: PeerInbound | None = None
         """The latest connection that the peer has opened."""
+        self._handshake_wait_s = 0.0
+        """The extra time for the next handshake, after one has timed out although the peer's own connection works."""
         self._is_stuck = False
         self._is_suspect = False
         """True if the link was stuck, and no connection has carried much data since."""
@@ -198,7 +204,11 @@ class PeerLink:
             try:
                 await self._connect_once()
                 return REDIAL_BACKOFF_S.first
-            except OSError, TimeoutError:
+            except TimeoutError:
+                # Waiting longer without this evidence would delay the recovery from a partition.
+                round_trip_s = self.inbound.measure_round_trip() if self.inbound is not None else 0.0
+                self._handshake_wait_s = min(HANDSHAKE_ROUND_TRIPS * round_trip_s, HANDSHAKE_WAIT_S_MAX)
+            except OSError:
                 continue
             except (QuorateError, ValueError) as error:
                 # ValueError means that the address is invalid. If it were not caught, it would end this task and the link permanently.
@@ -214,11 +224,14 @@ class PeerLink:
         network = self._network
         history = network.clone_detector.introduction if network.clone_detector else bytes
         try:
-            stream, welcome = await say_hello(network.identity, self.peer, self.address, network.outbox, network.resolve, history)
+            stream, welcome = await say_hello(
+                network.identity, self.peer, self.address, network.outbox, network.resolve, history, wait_s=self._handshake_wait_s
+            )
         except BadRequest as refusal:
             if network.clone_detector and (verdict := network.clone_detector.verdict_in(self.peer, refusal)):
                 network.on_disqualified(verdict)
             raise
+        self._handshake_wait_s = 0.0
         was_up = False
         try:
             self._network.identity.check_welcome(self.peer, welcome)

@@ -30,6 +30,12 @@ class Pings:
     def __init__(self) -> None:
         self._count = 0
         self._waiting: dict[int, asyncio.Future[bool]] = {}
+        self.round_trip_s = 0.0
+        """The result of the latest `measure` that was answered."""
+
+    def measure(self, stream: Stream) -> None:
+        """Sends a ping whose number is the negative time, so that its answer needs no record however late it is."""
+        stream.send(pack((NOTIFICATION, "ping", (-round(asyncio.get_running_loop().time() * 1000),))))
 
     async def is_alive(self, stream: Stream) -> bool:
         """Returns True if the process at the other end responds to a new ping."""
@@ -44,6 +50,8 @@ class Pings:
     def on_pong(self, number: int) -> None:
         if (pong := self._waiting.pop(number, None)) is not None:
             pong.set_result(True)
+        elif number < 0:
+            self.round_trip_s = max(0.0, asyncio.get_running_loop().time() + number / 1000)
 
     def on_closed(self) -> None:
         while self._waiting:

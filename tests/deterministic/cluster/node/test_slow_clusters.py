@@ -42,6 +42,17 @@ def test_a_slow_cluster_accepts_writes_after_its_leader_has_crashed(engine: str,
         do(cluster, client.put("key", "slow"))
 
 
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
+def test_a_link_reconnects_although_its_round_trip_exceeds_the_timeout_of_a_handshake(engine: str) -> None:
+    with quiet_cluster(1, RunSettings(engine=engine, nodes=2)) as cluster:
+        assert cluster.run_until(lambda: is_quiet(cluster), 30 * SECOND)
+        link = cluster.hosts["n1"].node.opened.network.links["n2"]
+        cluster.slow_down(Slowness(links=5))
+        cluster.hosts["n1"].process.call(lambda: link.drop("a test has closed it"))
+        assert cluster.run_until(lambda: not link.is_up, SECOND)
+        assert cluster.run_until(lambda: link.is_up, 30 * SECOND)
+
+
 @pytest.mark.parametrize("nodes", first_in_gate((3, 2, 5)))
 def test_a_stall_of_all_disks_fails_the_readiness_probes_but_no_liveness_probe(nodes: int) -> None:
     with quiet_cluster(1, RunSettings(nodes=nodes)) as cluster:
