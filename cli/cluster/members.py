@@ -344,7 +344,8 @@ def replace(invocation: Invocation, name: NameArgument) -> None:
     """Replace a member whose disk was lost.
 
     A node with an empty disk must not vote under its old identity. First start the node with the empty disk. This command then removes it
-    and adds it again as a learner. A former voter is promoted once it has caught up.
+    and adds it again as a learner. A former voter is promoted once it has caught up. If its address has changed too, run
+    `quorate member move` first.
 
     Example:
 

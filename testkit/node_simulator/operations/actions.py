@@ -272,7 +272,14 @@ class Operator:
             machine.start()
         self._tell(f"replace {first.name}")
         deployment.write()
-        deployment.request(f"replacing {first.name}", lambda: deployment.client.replace_member(first.name))
+
+        async def replace() -> None:
+            client, peer_address = deployment.client, first.host.config.peer.listen
+            if any(each.name == first.name and each.peer_address != peer_address for each in await client.members()):
+                await client.move_member(first.name, peer_address=peer_address, client_address=first.host.address)
+            await client.replace_member(first.name)
+
+        deployment.request(f"replacing {first.name}", replace)
 
     def drop_tunnel(self) -> None:
         self.heal()
