@@ -106,7 +106,7 @@ ABLATIONS = {
         "Open-ended ranges and watches are checked in full", [PermissionSet], "allow", open_range_as_one_key, 2, SERVED + "(range|watch)"
     ),
     "PlainPutUnchecked": Ablation(
-        "The fast path for puts checks the key", [PermissionSet], "allow_writing", lambda *_: True, 0, SERVED + "put by"
+        "The fast path for puts checks the key", [PermissionSet], "allow_writing", lambda *_: True, 1, SERVED + "put by"
     ),
     "OneBranchOnly": Ablation(
         "Both branches of a transaction are checked", [permissions], "_operation_permissions", without_otherwise, 2, SERVED + "txn"
