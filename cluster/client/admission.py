@@ -8,6 +8,7 @@ from quorate.cluster.client.status import NodeStatus
 
 COMPARE_MS = 250
 """How long a new client waits for a majority of its endpoints to name the same cluster. One that is down must not delay it further."""
+UNCOMPARED = "the other endpoints have not responded yet"
 
 
 def admits(network: Network, endpoint: Endpoint, status: NodeStatus, *, knows_leader: bool) -> bool:
@@ -39,6 +40,11 @@ def admits(network: Network, endpoint: Endpoint, status: NodeStatus, *, knows_le
     return True
 
 
+def awaits_comparison(endpoint: Endpoint) -> bool:
+    """Returns True if only the answers of the other endpoints, or `COMPARE_MS`, stand between this node and its admission."""
+    return endpoint.has_answered and not endpoint.is_responsive and endpoint.problem == UNCOMPARED
+
+
 def _doubt_about(network: Network, endpoint: Endpoint, id: str) -> str:
     """Returns why a new client cannot choose this working cluster, unless more given addresses lead to it than to any other."""
     endpoint.offered_id = id
@@ -50,4 +56,4 @@ def _doubt_about(network: Network, endpoint: Endpoint, id: str) -> str:
     unknown_count = sum(not (each.has_answered or each.failures) for each in given) if now_ms < affiliation.compare_until_ms else 0
     if counts and lead <= unknown_count:
         return f"belongs to the cluster {id}, but another endpoint belongs to {', '.join(counts)}; specify the nodes of one cluster"
-    return "the other endpoints have not responded yet" if 0 < unknown_count >= lead else ""
+    return UNCOMPARED if 0 < unknown_count >= lead else ""

@@ -281,6 +281,20 @@ def test_a_node_is_not_ready_with_a_new_group_that_cannot_start_or_lacks_the_nod
         assert cluster.run_until(lambda: "orders: this node is not in the group" in later.ready()[1], LIMIT)
 
 
+@pytest.mark.parametrize("other", ["running", "crashed", "paused"])
+def test_a_new_client_backs_up_a_node_that_is_given_by_its_address(other: str) -> None:
+    async def discard(data: bytes) -> None:
+        pass
+
+    with quiet_cluster(1, RunSettings()) as cluster:
+        assert become_ready(cluster)
+        source, second = (host for host in cluster.hosts.values() if host.name != cluster.leader())
+        {"running": lambda: None, "crashed": lambda: second.crash(power_loss=True), "paused": second.pause}[other]()
+        client, _ = cluster.client("c1", endpoints=[source.address, second.address])
+
+        assert "default" in do(cluster, take(client, discard, node=source.address, taken_unix_ms=0, timeout=10)).groups
+
+
 def test_a_node_that_has_never_heard_of_a_group_gives_no_backup() -> None:
     async def discard(data: bytes) -> None:
         pass

@@ -79,10 +79,10 @@ def apply_across_gaps(machine, snapshot, entries):
 ABLATIONS = {
     backups_hold_all_writes: {
         "BacksUpAtOnce": Ablation(
-            "A backup contains every previously acknowledged write", [BackupService], "_begin", begin_at_once, 2, "backup lacks a write"
+            "A backup contains every previously acknowledged write", [BackupService], "_begin", begin_at_once, 1, "backup lacks a write"
         ),
         "BacksUpNewestValues": Ablation(
-            "Each group is saved at one point in time", [FrozenView], "pairs", newest_pairs, 35, "inconsistent backup"
+            "Each group is saved at one point in time", [FrozenView], "pairs", newest_pairs, 5, "inconsistent backup"
         ),
     },
     damaged_backups_are_refused: {
