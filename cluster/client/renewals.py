@@ -3,10 +3,11 @@
 A renewal goes to the leader if that connection is clear, and otherwise to any other node, which forwards it (kv/forwarding.py). No search
 for the leader precedes it. If no confirmation arrives soon, the renewal is also sent on the next connection, and the first confirmation
 counts. Copies are harmless, because they have the same serial number and nonce. The last resort is an ordinary request to the leader.
+That has to wait if the leader's status is behind a backlog, so the renewal then passes each backlog on a spare connection.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import NamedTuple
 
 from quorate.cluster.client.attempts import ConnectionLost, DeadlinePassed, NotSent
@@ -55,7 +56,7 @@ class _Response(asyncio.Future[object]):
 class Renewal:
     """One renewal of a lease. `ownership` is empty, or the serial number and the nonce of a renewal by the lease's owner."""
 
-    __slots__ = ("_attempts", "_deadline_ms", "_id", "_ownership", "_requests", "_tried", "_woken")
+    __slots__ = ("_attempts", "_bypassed", "_deadline_ms", "_id", "_ownership", "_requests", "_tried", "_woken")
 
     def __init__(self, requests: Requests, id: int, deadline_ms: int, *ownership: int) -> None:
         self._requests = requests
@@ -64,6 +65,7 @@ class Renewal:
         self._ownership = ownership
         self._attempts: dict[asyncio.Future[object], _Attempt] = {}
         self._tried: list[Connection | None] = []
+        self._bypassed: tuple[Connection, ...] = ()
 
     async def run(self, *, needed_by_ms: int = 0, is_idle: bool = False) -> Confirmation:
         """Returns the first confirmation. Raises LeaseNotFound if the lease has expired or was revoked.
@@ -116,13 +118,19 @@ class Renewal:
             self._attempts[connection.call("keep_alive", params, self._deadline_ms, response)] = _Attempt(connection, now_ms)
             if is_idle and connection.in_flight <= FLUSHED_COUNT_MAX:
                 connection.flush()
-        elif None in self._tried or self._is_waiting_for_leader():
-            return
+        elif None not in self._tried and not self._is_waiting_for_leader():
+            self._spawn(self._ask_leader(*self._ownership), _Attempt(None, now_ms))
+        elif may_forward and (connection := self._next_congested()) is not None:
+            self._bypassed += (connection,)
+            self._spawn(self._ask_beside(connection), _Attempt(connection, now_ms))
         else:
-            last_resort = requests.network.tasks.spawn(self._ask_leader(*self._ownership))
-            last_resort.add_done_callback(self._wake)
-            self._attempts[last_resort] = _Attempt(None, now_ms)
+            return
         self._tried.append(connection)
+
+    def _spawn(self, request: Coroutine[object, object, object], attempt: _Attempt) -> None:
+        task = self._requests.network.tasks.spawn(request)
+        task.add_done_callback(self._wake)
+        self._attempts[task] = attempt
 
     def _next_connection(self) -> Connection | None:
         """Returns the best connection that has not been tried, or None if the last resort is better."""
@@ -138,6 +146,13 @@ class Renewal:
                     return connection
                 silent = silent or connection
         return silent
+
+    def _next_congested(self) -> Connection | None:
+        """Returns a connection whose backlog has not been passed. The last resort passes that of the leader."""
+        excluded = self._requests.leader.connection, *self._bypassed
+        responsive = [each.connection for each in self._requests.network.endpoints if each.is_responsive and each.connection]
+        usable = [each for each in responsive if each.protocol >= RENEWAL_PROTOCOL_VERSION and each not in excluded]
+        return next((each for each in usable if each.is_congested), None)
 
     def _is_waiting_for_leader(self) -> bool:
         """Returns True if the last resort would only repeat a request that is in flight."""
@@ -162,6 +177,12 @@ class Renewal:
                 self._requests.leader.refused(connection, error)
             return True
         return not is_final
+
+    async def _ask_beside(self, congested: Connection) -> object:
+        requests = self._requests
+        if (spare := await requests.network.spare_for(congested, self._deadline_ms)) is None:
+            raise NotSent
+        return await requests.send(spare, "keep_alive", (requests.group, self._id, *(self._ownership or (0, 0)), False), self._deadline_ms)
 
     async def _ask_leader(self, *ownership: int) -> object:
         requests = self._requests

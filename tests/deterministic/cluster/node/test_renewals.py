@@ -6,10 +6,12 @@ from contextlib import contextmanager
 
 import pytest
 
+from quorate import Consistency
 from quorate.cluster.client import Client
 from quorate.cluster.client.leader import Leader
 from quorate.cluster.config.settings import TimingConfig
 from quorate.cluster.kv import forwarding
+from quorate.cluster.kv_api import commands
 from quorate.cluster.replica.barriers import IDLE_BARRIER_MS, ReadBarriers
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import LeaseNotFound, NotLeader
@@ -194,6 +196,26 @@ def test_a_renewal_passes_a_large_transfer_on_the_link_of_its_client(running, di
         world.do(world.client.put("large", LARGE) if direction == "put" else world.client.get("large"))
 
         assert world.keeps(lease, 1)
+
+
+@pytest.mark.parametrize("fault", ["killed", *(pytest.param(each, marks=pytest.mark.full) for each in FAULTS if each != "killed")])
+def test_a_renewal_passes_large_transfers_from_the_followers_when_the_leader_is_lost(running, fault):
+    with running(packet_level=True) as world:
+        world.do(world.client.put("large", LARGE))
+        lease = world.lease(8)
+        world.cluster.paths.limit("c1", 200_000)
+
+        async def read_from_each_follower():
+            for name in world.followers:
+                connection = world.client._network.find(name, None).connection
+                response = connection.call("query", ("default", int(Consistency.LOCAL), commands.encode(commands.get("large"))), NEVER_MS)
+                response.add_done_callback(lambda each: each.exception())
+
+        world.do(read_from_each_follower())
+        FAULTS[fault](world)
+
+        assert world.keeps(lease, 10)
+        assert any(world.client._network.find(name, None).connection.is_receiving for name in world.followers)
 
 
 @pytest.mark.full(keep=1)
