@@ -4,6 +4,7 @@ Invariant: outside tests, no hook is called and nothing reads the registry, whic
 """
 
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from itertools import count
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
@@ -18,6 +19,8 @@ test_finalizers: list[Callable[[], None]] = []
 """The functions that the pytest plugin calls after every test, whether or not it uses a cluster."""
 database_ids: dict[object, str] = {}
 """The unique id of each database that was read while `redirect` was set. A database keeps it when a test empties all its tables."""
+simulated_process: ContextVar[str] = ContextVar("name of the simulated process", default="")
+"""The name by which a lock describes its holder in a simulation. The length of the real one would change the timing of a seed."""
 
 
 class Resettable(Protocol):

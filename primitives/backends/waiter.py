@@ -13,6 +13,7 @@ from typing import Protocol
 from quorate.clock import Timing, to_ms, unix_ms
 from quorate.errors import BadRequest, QuorateError
 from quorate.forks import after_fork
+from quorate.isolation import simulated_process
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend, Contender, LockHandle, LockRequest
 from quorate.primitives.blocks import BlockCancellation
@@ -148,13 +149,17 @@ class Waiter(ABC):
         )
 
 
-@cache
 def this_process() -> str:
     """Returns a human-readable name for this process."""
+    return simulated_process.get() or _host_and_pid()
+
+
+@cache
+def _host_and_pid() -> str:
     return f"{socket.gethostname()} (pid {os.getpid()})"
 
 
-after_fork(this_process.cache_clear)
+after_fork(_host_and_pid.cache_clear)
 
 
 def contender_of(description: str | bytes, token: int) -> Contender:

@@ -18,6 +18,7 @@ from contextvars import Context, ContextVar, copy_context
 from itertools import count
 from typing import Any, Protocol
 
+from quorate.isolation import simulated_process
 from quorate.testkit.engine_simulator.world.schedule import SECOND, Schedule
 from quorate.testkit.node_faults.faulty_files import Crash
 
@@ -55,6 +56,7 @@ class Process:
         self.is_paused = False
         self.context = Context()
         self.context.run(_PROCESS.set, self)
+        self.context.run(simulated_process.set, name)
         self.backlog: list[Call] = []
         """The callbacks that became due while the process was paused."""
         self.tasks: dict[asyncio.Task[Any], None] = {}

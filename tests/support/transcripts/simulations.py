@@ -73,7 +73,7 @@ def observed(run: Callable[[], str]) -> list[str]:
         close(cluster, *exception)
 
     with (
-        patch.multiple(waiter, this_process=lambda: "simulated", unix_ms=lambda: 1),  # A lock describes its real process.
+        patch.object(waiter, "unix_ms", lambda: 1),  # A lock records the real time.
         patch.object(snapshots, "SystemRandom", return_value=Random(0)),  # It names the first snapshot after a restore.
         patch.object(Trace, "arrives", on_arrival),
         patch.object(MemoryFiles, "remove", on_removal),

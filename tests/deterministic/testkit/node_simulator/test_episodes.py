@@ -11,6 +11,7 @@ from quorate.cluster.client.relays import Relays
 from quorate.cluster.client.renewals import Renewal
 from quorate.cluster.config.settings import TimingConfig
 from quorate.cluster.peers.delivery import Delivery
+from quorate.primitives.backends import waiter
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.verdict import Budget
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
@@ -54,6 +55,16 @@ ABLATIONS = {
 
 def run_seed(seed: int, settings: RunSettings) -> Result:
     return run(seed, settings, check=lambda history: check(history, MODEL, Budget(seconds=inf)))
+
+
+@pytest.mark.full
+def test_a_seed_does_not_depend_on_the_host_that_runs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiter, "unix_ms", lambda: 1)  # The real time changes the bytes of a lock's description, but not their number.
+    hashes = set()
+    for name in ("a (pid 1)", "a-longer-name (pid 1234567)"):
+        monkeypatch.setattr(waiter, "_host_and_pid", name.__str__)
+        hashes.add(run_seed(8, replace(SETTINGS, clients=3)).trace_hash)
+    assert len(hashes) == 1
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.full if index else ()) for index, name in enumerate(ABLATIONS)])
