@@ -27,7 +27,14 @@ from quorate.cluster.peers.delivery import POSITION_BYTES, Delivery
 from quorate.cluster.peers.dialing import PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message
-from quorate.cluster.peers.hello import ANY_NODE, DELIVERY_PROTOCOL_VERSION, POSITION_PROTOCOL_VERSION, TUNNEL_PROTOCOL_VERSION, Hello
+from quorate.cluster.peers.hello import (
+    ANY_NODE,
+    DELIVERY_PROTOCOL_VERSION,
+    POSITION_PROTOCOL_VERSION,
+    TUNNEL_PROTOCOL_VERSION,
+    Hello,
+    Welcome,
+)
 from quorate.cluster.peers.inbound import PeerInbound
 from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, listen
@@ -143,6 +150,21 @@ class PeerLink:
     def received_bytes(self) -> int:
         return (self._stream._received_bytes if self._stream else 0) + (self.inbound._received_bytes if self.inbound else 0)
 
+    async def say_hello(
+        self, address: str, outbox: StreamFlusher | None = None, history: Callable[[], bytes] = bytes, method: str = "hello"
+    ) -> tuple[PeerOutbound, Welcome]:
+        """Opens a connection to the peer. After a timeout, the next attempt gets the time that the measured round trip requires."""
+        network = self._network
+        try:
+            opened = await say_hello(network.identity, self.peer, address, outbox, network.resolve, history, method, self._handshake_wait_s)
+        except TimeoutError:
+            # Waiting longer without this evidence would delay the recovery from a partition.
+            round_trip_s = self.inbound.measure_round_trip() if self.inbound is not None else 0.0
+            self._handshake_wait_s = min(HANDSHAKE_ROUND_TRIPS * round_trip_s, HANDSHAKE_WAIT_S_MAX)
+            raise
+        self._handshake_wait_s = 0.0
+        return opened
+
     async def query(self) -> bool:
         try:
             stream, _ = await say_hello(self._network.identity, ANY_NODE, self.address, resolve=self._network.resolve)
@@ -204,10 +226,6 @@ class PeerLink:
             try:
                 await self._connect_once()
                 return REDIAL_BACKOFF_S.first
-            except TimeoutError:
-                # Waiting longer without this evidence would delay the recovery from a partition.
-                round_trip_s = self.inbound.measure_round_trip() if self.inbound is not None else 0.0
-                self._handshake_wait_s = min(HANDSHAKE_ROUND_TRIPS * round_trip_s, HANDSHAKE_WAIT_S_MAX)
             except OSError:
                 continue
             except (QuorateError, ValueError) as error:
@@ -224,14 +242,11 @@ class PeerLink:
         network = self._network
         history = network.clone_detector.introduction if network.clone_detector else bytes
         try:
-            stream, welcome = await say_hello(
-                network.identity, self.peer, self.address, network.outbox, network.resolve, history, wait_s=self._handshake_wait_s
-            )
+            stream, welcome = await self.say_hello(self.address, network.outbox, history)
         except BadRequest as refusal:
             if network.clone_detector and (verdict := network.clone_detector.verdict_in(self.peer, refusal)):
                 network.on_disqualified(verdict)
             raise
-        self._handshake_wait_s = 0.0
         was_up = False
         try:
             self._network.identity.check_welcome(self.peer, welcome)
@@ -500,7 +515,10 @@ class PeerNetwork:
                 raise ConnectionError("its peer port is not connected")
             address = self.links[peer].address
         try:
-            stream, welcome = await say_hello(self.identity, peer, address, resolve=self.resolve, method="tunnel")
+            if (link := self.links.get(peer)) is not None:
+                stream, welcome = await link.say_hello(address, method="tunnel")
+            else:
+                stream, welcome = await say_hello(self.identity, peer, address, resolve=self.resolve, method="tunnel")
         except OSError as error:
             raise ConnectionError(f"cannot connect to its peer port {address}: {error!r}") from error
         try:

@@ -1,6 +1,7 @@
 """Whole nodes whose disks and links are all slow or stalled, in virtual time."""
 
-from contextlib import nullcontext
+import asyncio
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -51,6 +52,24 @@ def test_a_link_reconnects_although_its_round_trip_exceeds_the_timeout_of_a_hand
         cluster.hosts["n1"].process.call(lambda: link.drop("a test has closed it"))
         assert cluster.run_until(lambda: not link.is_up, SECOND)
         assert cluster.run_until(lambda: link.is_up, 30 * SECOND)
+
+
+def test_a_tunnel_opens_although_its_round_trip_exceeds_the_timeout_of_a_handshake() -> None:
+    with quiet_cluster(1, RunSettings(nodes=2)) as cluster:
+        assert cluster.run_until(lambda: is_quiet(cluster), 30 * SECOND)
+        host = cluster.hosts["n1"]
+        cluster.slow_down(Slowness(links=5))
+
+        async def count_failures() -> int:
+            for count in range(10):
+                with suppress(ConnectionError):
+                    await host.node.opened.network.tunnel_to("n2")(asyncio.Protocol())
+                    return count
+            return 10
+
+        attempts = host.process.spawn(count_failures())
+        assert cluster.run_until(attempts.done, 60 * SECOND)
+        assert 0 < attempts.result() < 10
 
 
 @pytest.mark.parametrize("nodes", first_in_gate((3, 2, 5)))
