@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import replace
 
 from quorate.clock import sleep
-from quorate.cluster.client.admission import awaits_comparison
 from quorate.cluster.client.attempts import ConnectionLost, DeadlinePassed, NotSent
 from quorate.cluster.client.change_checks import VoterChange, objection_to, subject_of
 from quorate.cluster.client.connection import Connection
@@ -279,7 +278,7 @@ class Administration:
                 self._relays.reach(member)
                 if member in self._relays.problems:
                     self._relays.explore()
-            if endpoint is not None and awaits_comparison(endpoint):
+            if endpoint is not None and endpoint.awaits_comparison:
                 self._network.open_all()
                 self._network.request_status(endpoint)
             elif endpoint is not None:

@@ -15,8 +15,9 @@ def admits(network: Network, endpoint: Endpoint, status: NodeStatus, *, knows_le
     """Returns True if requests may be sent to the node that has reported this status. Disconnects from a node of another cluster."""
     affiliation, id = network.affiliation, status.cluster_id
     if not affiliation.is_settled and knows_leader and id and (doubt := _doubt_about(network, endpoint, id)):
-        endpoint.is_responsive, endpoint.problem = False, doubt
+        endpoint.is_responsive, endpoint.problem, endpoint.awaits_comparison = False, doubt, doubt is UNCOMPARED
         return False
+    endpoint.awaits_comparison = False
     if (status.cluster, id) != (affiliation.name, affiliation.id):
         others = [each for each in network.endpoints if each.is_responsive and each is not endpoint]
         is_given = any(each.given and (each.host, each.port) == (endpoint.host, endpoint.port) for each in network.endpoints)
@@ -38,11 +39,6 @@ def admits(network: Network, endpoint: Endpoint, status: NodeStatus, *, knows_le
                 other.is_responsive, other.problem = False, "is not a member yet"
     affiliation.record(status.cluster, id, knows_leader=knows_leader)
     return True
-
-
-def awaits_comparison(endpoint: Endpoint) -> bool:
-    """Returns True if only the answers of the other endpoints, or `COMPARE_MS`, stand between this node and its admission."""
-    return endpoint.has_answered and not endpoint.is_responsive and endpoint.problem == UNCOMPARED
 
 
 def _doubt_about(network: Network, endpoint: Endpoint, id: str) -> str:

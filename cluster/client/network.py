@@ -82,6 +82,10 @@ class Endpoint:
     """True once the node has answered a status request on this connection, even if it belongs to no cluster or has refused the request."""
     offered_id: str = ""
     """The ID of the cluster with a leader that the node has reported on this connection, while the client was choosing its cluster."""
+    awaits_comparison: bool = False
+    """True while only the answers of the other endpoints, or the time limit for them, delay the node's admission (admission.py)."""
+    is_foreign: bool = False
+    """True if the node was last found to belong to another cluster."""
     connecting: bool = False
     is_handshaking: bool = False
     """True while a connection attempt waits for the TCP or TLS handshake, and therefore has no sign that a node is at the other end."""
@@ -285,6 +289,7 @@ class Network:
     def identify(self, endpoint: Endpoint, name: str) -> None:
         """Records the name of the node at this endpoint, and removes other discovered addresses of the same node."""
         endpoint.name, endpoint.is_responsive, endpoint.refusal = name, endpoint.connection is not None, None
+        endpoint.is_foreign = False
         for other in [other for other in self.endpoints if other.name == name and other is not endpoint and not other.given]:
             if other.connection is None and not other.connecting and not endpoint.relayed_to:
                 self.endpoints.remove(other)
@@ -305,6 +310,7 @@ class Network:
             endpoint.connection.close(problem)
         endpoint.is_responsive = endpoint.has_answered = False  # The connection reports its end only later.
         self._on_unreachable(endpoint, problem)
+        endpoint.is_foreign = True
 
     def describe(self, advice: str = "start the others or check the endpoints") -> str:
         """Describes the state of the endpoints for an error message. `advice` applies if only some of them respond."""
@@ -319,7 +325,9 @@ class Network:
         if any(connection.is_transferring and not connection.is_silent for connection in self.open_connections()):
             text += "; a large transfer is unfinished, so if a link is slow, raise the timeout"
         elif silent:
-            text += f"; {'; '.join(silent)}; {advice if responsive else 'start them or check the endpoints'}"
+            text += f"; {'; '.join(silent)}"
+            if any(not (each.is_responsive or each.is_foreign) for each in best):  # A foreign node is already running.
+                text += f"; {advice if responsive else 'start them or check the endpoints'}"
         return text
 
     # Connecting
@@ -428,7 +436,7 @@ class Network:
             call(endpoint)
 
     def _on_unreachable(self, endpoint: Endpoint, problem: str, refusal: QuorateError | None = None) -> None:
-        endpoint.problem, endpoint.refusal = problem, refusal
+        endpoint.problem, endpoint.refusal, endpoint.is_foreign = problem, refusal, False
         endpoint.retry_at_ms = self.timing.now_ms() + backoff_ms(endpoint.failures, self.rng)
         endpoint.failures += 1
 
@@ -440,7 +448,7 @@ class Network:
             elif endpoint.is_responsive and connection.is_silent:
                 self._on_gone_silent(endpoint)
             endpoint.connection, endpoint.offered_id = None, ""
-            endpoint.is_responsive = endpoint.has_answered = False
+            endpoint.is_responsive = endpoint.has_answered = endpoint.awaits_comparison = False
             if endpoint.spare is not None and endpoint.spare.connection is not None:
                 endpoint.spare.connection.abort(reason)
             for call in () if endpoint.is_spare else self.on_lost:

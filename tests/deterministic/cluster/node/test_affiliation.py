@@ -96,7 +96,7 @@ def test_a_client_refuses_an_empty_successor_until_it_is_closed() -> None:
             lambda: client.put("key", ""),
             lambda: client.snapshot("n1"),
         ):
-            with pytest.raises(Unavailable, match=r"belongs to another cluster .* restart this program"):
+            with pytest.raises(Unavailable, match=r"belongs to another cluster .* restart this program(?!.*start them)"):
                 do(cluster, request())
 
         do(cluster, client.close())
