@@ -325,7 +325,30 @@ async def test_a_partial_revoke_is_refused_unless_it_hides_only_the_system(mysql
                 await shop.assert_undone("item", "DELETE FROM item")
     finally:
         await shop.close()
-        await as_administrator(mysql, f"DROP USER {user}", "SET GLOBAL partial_revokes = OFF")
+        await as_administrator(mysql, f"DROP USER {user}")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("revoked", [["mysql"], ["mysql", "sys"]])
+async def test_a_partial_revoke_does_not_hide_that_a_connection_is_older_than_the_grant(
+    mysql: Server, tmp_path: Path, revoked: list[str]
+) -> None:
+    name, other = await mysql.new_database(), await mysql.new_database()
+    part = f"CREATE TABLE {other}.part (id INT PRIMARY KEY, FOREIGN KEY (id) REFERENCES {name}.item (id) ON DELETE CASCADE)"
+    await as_administrator(mysql, ITEM, ITEMS, part, "SET GLOBAL partial_revokes = ON", database=name)
+    user = await new_user(mysql, f"ALL ON {name}.*")
+    shop = Shop("mysql", mysql.url(name, "asyncmy", user), tmp_path / "log")
+    try:
+        async with shop.tx:
+            await shop.assert_refused("does not show", "DELETE FROM item")
+            revokes = (f"REVOKE {DML}, REFERENCES ON {each}.* FROM {user}" for each in revoked)
+            await as_administrator(mysql, f"GRANT {DML}, REFERENCES ON *.* TO {user}", *revokes)
+            await shop.assert_refused("Restart the application", "DELETE FROM item")
+        async with shop.tx:
+            await shop.assert_undone("item", "DELETE FROM item")
+    finally:
+        await shop.close()
+        await as_administrator(mysql, f"DROP USER {user}")
 
 
 @pytest.mark.full
