@@ -430,5 +430,6 @@ async def test_asyncio_run_releases_the_locks_of_the_tasks_that_it_cancels_and_l
 
     # aiosqlite drops the new, unused sqlite3 connection of a cancelled `connect`. It has its own warning for one that Quorate has received.
     faults = "pending|never|unclosed(?! database in <sqlite3)|deleted before being closed|Traceback"
-    assert 0 == ended.returncode and not re.search(faults, ended.stderr), ended.stderr
+    reported = re.sub(r"(?m)^Executing <.* took [\d.]+ seconds$", "", ended.stderr)  # asyncio's report of a slow callback shows its task.
+    assert 0 == ended.returncode and not re.search(faults, reported), ended.stderr
     assert [] == await new_sql_world.execute("SELECT name FROM quorate_locks WHERE token > 0")
