@@ -165,6 +165,7 @@ def _check_agreement(cluster: SimulatedCluster, workload: Workload) -> None:
             f"{[replica.core.status for replica in cluster.replicas()]}; changes seen by each watch: {lengths}"
         )
     _final_reads(cluster, workload)
+    cluster.run_until(cluster.has_converged, AGREEMENT_NS_MAX)  # The leader may have written meanwhile, for example to expire a session.
     _raise_failures(cluster)
     if len(set((states := cluster.states()).values())) > 1:
         raise _Violation(f"agreement: the nodes' states differ: {states}")
