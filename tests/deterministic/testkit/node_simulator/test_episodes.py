@@ -93,3 +93,15 @@ def test_network_seeds_pass_on_all_engines_and_reach_every_fault() -> None:
 @pytest.mark.full
 def test_a_network_seed_repeats_exactly() -> None:
     assert 1 == len({run(1, network_swarm(1)).trace_hash for _ in range(2)})
+
+
+@pytest.mark.full
+def test_a_write_that_only_the_leader_has_applied_at_the_end_is_no_disagreement(monkeypatch: pytest.MonkeyPatch) -> None:
+    def begin_a_write(cluster, workload) -> None:
+        client, process = cluster.client("late")
+        process.spawn(client.put("late", ""))
+        assert cluster.run_until(lambda: len(set(cluster.states().values())) > 1, 5_000 * MILLISECOND, MILLISECOND // 10)
+
+    monkeypatch.setattr("quorate.testkit.node_simulator.run._final_reads", begin_a_write)
+
+    assert "" == run(1, replace(SETTINGS, large_count=0)).violation
