@@ -54,7 +54,8 @@ class Nodes:
 
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
         endpoints = ",".join(self.clients[name] for name in self.processes)
-        return subprocess.run([*QUORATE, "--endpoints", endpoints, *words, "--timeout", str(PATIENCE_S)], capture_output=True, text=True)
+        patience = () if words == ("status",) else ("--timeout", str(PATIENCE_S))  # `status` has no such option.
+        return subprocess.run([*QUORATE, "--endpoints", endpoints, *words, *patience], capture_output=True, text=True)
 
     def add(self, name: str) -> subprocess.CompletedProcess[str]:
         return self.run("member", "add", name, "--client", self.clients[name])
@@ -103,7 +104,7 @@ def test_a_cluster_that_outgrew_its_first_node_earlier_finishes_its_upgrade_only
         nodes.start(name, join=name != "n1")
     nodes.wait_ready("n1", "n2")
 
-    assert "Alarm: n1 would create a second cluster" in nodes.run("status").stdout
+    wait_until(lambda: "Alarm: n1 would create a second cluster" in nodes.run("status").stdout, "the alarm is shown")
     refused = nodes.run("upgrade", "finish")
     assert (5, True) == (refused.returncode, "set join = true" in refused.stderr), refused
     nodes.start("n1", join=True)
