@@ -63,7 +63,7 @@ def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
             check_lease_count(machine, owner)
             return commands.encode(commands.lease_grant_to(owner, ttl_ms, id=id))
     if missing := [id for id in leases_in(encoded) if machine.leases.get(id) is None]:
-        return commands.encode(decoder.with_leases(unpackb(encoded), lambda id: UNUSED_LEASE_ID if id in missing else id))
+        return commands.encode(decoder.with_leases(tuple(unpackb(encoded)), lambda id: UNUSED_LEASE_ID if id in missing else id))
     return None
 
 
