@@ -102,7 +102,7 @@ async def test_a_hanging_lookup_does_not_block_others(names: NameServer) -> None
 
 
 async def test_a_slow_lookup_times_out_and_the_next_one_starts_afresh(names: NameServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp, "LOOKUP_S_MAX", 0.001)
+    monkeypatch.setattr(tcp, "LOOKUP_S_MAX", 0.0)  # With a longer limit, the next request could still join the same lookup.
     for _ in range(3):
         with pytest.raises(NotResolved, match="the DNS server is not responding"):
             await resolve(SILENT, 1)
