@@ -12,6 +12,7 @@ import pytest
 from quorate import connect
 from quorate.cluster.kv_api import commands
 from quorate.cluster.local import LocalCluster
+from quorate.cluster.wire.stream import BUSY_ID
 from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S
 
@@ -118,10 +119,12 @@ async def test_an_incomplete_frame_does_no_harm(cluster: LocalCluster) -> None:
     await serves(cluster)
     writer.write(whole[3:])
     async with asyncio.timeout(PATIENCE_S):
-        answer = await reader.read(100)
+        frames = msgpack.Unpacker()
+        while not (answers := [each for each in frames if each[1] != BUSY_ID]):  # A loaded node first reports that it is busy.
+            frames.feed(await reader.readexactly(1))
     writer.close()
 
-    assert [1, 1, None, "pong"] == msgpack.unpackb(answer)
+    assert [[1, 1, None, "pong"]] == answers
 
 
 async def test_thousands_of_idle_connections_do_no_harm(cluster: LocalCluster) -> None:
