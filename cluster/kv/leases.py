@@ -180,6 +180,7 @@ class _Checkpoint(NamedTuple):
     command: bytes = b""
     expiries: Mapping[int, int] = {}
     clock_ms: int = 0
+    renewed: frozenset[int] = frozenset()
 
 
 class Deadlines:
@@ -240,15 +241,20 @@ class Deadlines:
     def recorded_ms(self, id: int, now_ms: int) -> int:
         """Returns the time that every later leader would still give a lease whose renewal is PENDING, or 0 if that is unknown.
 
-        The time does not run down while a checkpoint is on its way, because the next one removes the lease's record as it moves the clock.
+        The time does not run down, because only checkpoints move the replicated clock, and the next one removes the lease's record.
         """
         if (lease := self._leases.get(id)) is None or lease.timer is None or lease.timer.is_expiry_proposed:
             return 0
-        proposed = self._checkpoint.expiries if self._is_checkpointing else {}
-        expiry_ms = min((each[id] for each in (self._leases.expiries, proposed) if id in each), default=None)
-        is_in_next = self._is_checkpointing and id in self._outdated and len(self._outdated) <= CHECKPOINT_LEASES_MAX
-        clock_ms = self._checkpoint.clock_ms if is_in_next else now_ms + self._offset_ms
-        return 0 if expiry_ms is None else max(0, min(lease.ttl_ms, expiry_ms - clock_ms))
+        # A later leader starts from the applied state, from the checkpoint in flight, or from one that is yet to be proposed.
+        expiry_ms = self._leases.expiries.get(id)
+        states = [(expiry_ms, self._leases.clock_ms)]
+        if self._is_checkpointing:
+            expiry_ms = self._checkpoint.expiries.get(id, None if id in self._checkpoint.renewed else expiry_ms)
+            states.append((expiry_ms, self._checkpoint.clock_ms))
+        if id not in self._outdated or len(self._outdated) > CHECKPOINT_LEASES_MAX:
+            states.append((expiry_ms, now_ms + self._offset_ms))
+        left_ms = min((expiry - clock for expiry, clock in states if expiry is not None), default=0)
+        return max(0, min(lease.ttl_ms, left_ms))
 
     def remaining_ms(self, id: int, now_ms: int, term: int) -> int:
         """Returns the remaining lifetime of a lease on the leader of `term`, or 0 if the lease does not exist."""
@@ -304,7 +310,8 @@ class Deadlines:
                 return []
             number = self._leases.checkpoint_count
             command = encode(lease_checkpoint(term, number, clock_ms := now_ms + self._offset_ms, renewed, recorded))
-            self._checkpoint = _Checkpoint(number, command, dict(zip(recorded[::3], recorded[2::3], strict=True)), clock_ms)
+            expiries = dict(zip(recorded[::3], recorded[2::3], strict=True))
+            self._checkpoint = _Checkpoint(number, command, expiries, clock_ms, frozenset(renewed))
         self._checkpointed_ms = now_ms
         return [self._checkpoint.command]
 

@@ -100,6 +100,23 @@ def test_the_recorded_time_stands_still_if_the_next_checkpoint_must_remove_the_r
     assert expected_ms == world.machine.deadlines.recorded_ms(count, world.now_ms)
 
 
+def test_the_recorded_time_stands_still_while_two_checkpoints_in_a_row_are_slow() -> None:
+    world = World()
+    world.grant(1, 10_000)
+    world.elect()
+    [recording] = world.due()
+    world.true_ms += 7_000
+    world.renew(1)
+    world.commit(recording)
+    between_ms = world.machine.deadlines.recorded_ms(1, world.now_ms)
+
+    assert world.due(), "the checkpoint that removes the record is on its way"
+    world.true_ms += 3_000
+    world.renew(1)
+
+    assert (10_000, 10_000) == (between_ms, world.machine.deadlines.recorded_ms(1, world.now_ms))
+
+
 def expires_early(seed: int) -> bool:
     """Delays, reorders, repeats and loses proposals, and compares each lease with what its holder has been promised."""
     rng, world, in_flight, promised = Random(seed), World(), [], {}
