@@ -114,8 +114,8 @@ class Renewal:
         if (connection := self._next_connection() if may_forward else None) is not None:
             response = _Response(loop=self._woken.get_loop())
             response.wake = self._wake
-            params = requests.group, self._id, *(self._ownership or (0, 0)), is_idle
-            self._attempts[connection.call("keep_alive", params, self._deadline_ms, response)] = _Attempt(connection, now_ms)
+            connection.call("keep_alive", self._parameters(is_idle), self._deadline_ms, response)
+            self._attempts[response] = _Attempt(connection, now_ms)
             if is_idle and connection.in_flight <= FLUSHED_COUNT_MAX:
                 connection.flush()
         elif None not in self._tried and not self._is_waiting_for_leader():
@@ -126,6 +126,9 @@ class Renewal:
         else:
             return
         self._tried.append(connection)
+
+    def _parameters(self, is_idle: bool) -> tuple[object, ...]:
+        return self._requests.group, self._id, *(self._ownership or (0, 0)), is_idle
 
     def _spawn(self, request: Coroutine[object, object, object], attempt: _Attempt) -> None:
         task = self._requests.network.tasks.spawn(request)
@@ -182,7 +185,7 @@ class Renewal:
         requests = self._requests
         if (spare := await requests.network.spare_for(congested, self._deadline_ms)) is None:
             raise NotSent
-        return await requests.send(spare, "keep_alive", (requests.group, self._id, *(self._ownership or (0, 0)), False), self._deadline_ms)
+        return await requests.send(spare, "keep_alive", self._parameters(False), self._deadline_ms)
 
     async def _ask_leader(self, *ownership: int) -> object:
         requests = self._requests
