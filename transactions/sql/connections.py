@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
@@ -254,9 +255,10 @@ class Connections:
         return f"database {self.name} at {url.host}:{url.port or '(default port)'}" if url.host else f"database {self.name}"
 
     def _redacted_message(self, error: Exception) -> str:
+        """Masks the password only where it is quoted as one. Masking the same letters in a known text would reveal them."""
         line = first_line(error)
         password = self.engine.url.password
-        return line.replace(str(password), "***") if password else line
+        return re.sub(rf"(password=['\"]?|://[^:/]*:){re.escape(password)}", r"\1***", line) if password else line
 
 
 def replace_inherited_connections(engine: AsyncEngine) -> None:

@@ -62,6 +62,26 @@ async def test_a_server_that_does_not_answer_is_named_without_its_password(tmp_p
         await database.close()
 
 
+@pytest.mark.parametrize(
+    ("message", "shown"),
+    [
+        ("refused for user ada", "refused for user ada"),
+        ("invalid dsn: user=bob password='ada'", "invalid dsn: user=bob password='***'"),
+        ("cannot parse postgresql://bob:ada@host/bank", "cannot parse postgresql://bob:***@host/bank"),
+    ],
+)
+async def test_a_password_is_masked_only_where_it_is_quoted_as_one(message: str, shown: str) -> None:
+    async def connect() -> None:
+        raise OSError(message)
+
+    database = SqlDatabase("bank", create_async_engine("postgresql+asyncpg://bob:ada@host/bank", async_creator=connect))
+    with pytest.raises(Unavailable) as error:
+        await database.open(COORDINATOR)
+    await database.close()
+
+    assert shown in str(error.value)
+
+
 async def test_a_database_that_does_not_exist_is_named(server: Server) -> None:
     database = SqlDatabase("bank", server.url("nowhere", server.drivers[0]))
     with pytest.raises(QuorateError, match="nowhere"):
