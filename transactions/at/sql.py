@@ -60,6 +60,10 @@ class SqlExecutor:
         self.has_packet_limit = connection.dialect.name in ("mariadb", "mysql")
         self._style = connection.dialect.paramstyle
 
+    @property
+    def is_mariadb(self) -> bool:
+        return bool(getattr(self.connection.dialect, "is_mariadb", False))
+
     def bind(self, value: object) -> str:
         """Stores the value as a bound parameter, and returns the marker that represents it in SQL text."""
         self.values.append(value)

@@ -225,7 +225,7 @@ class MariaDBImageDialect(ImageDialect):
         The previous settings are restored even after an error. Otherwise the new settings would outlast the transaction and affect the next
         user of the pooled connection.
         """
-        timeout = "max_statement_time" if mariadb_foreign_keys.is_mariadb(sql) else "max_execution_time"
+        timeout = "max_statement_time" if sql.is_mariadb else "max_execution_time"
         zone = {"time_zone": settings["time_zone"]} if settings else {}
         wanted: dict[str, object] = {**zone, "sql_mode": UNDO_SQL_MODE, "sql_safe_updates": 0, timeout: 0}
         [previous] = sql.rows(f"SELECT {', '.join(f'@@{name}' for name in wanted)}")

@@ -40,10 +40,6 @@ class _Visibility(NamedTuple):
     """The database, or *, on which the user needs a privilege before any foreign key action can be ruled out."""
 
 
-def is_mariadb(sql: SqlExecutor) -> bool:
-    return bool(getattr(sql.connection.dialect, "is_mariadb", False))
-
-
 def references(sql: SqlExecutor, table: Table, quoted: Quote, *, is_update: bool) -> list[ForeignKey]:
     """Returns the foreign keys with an action that reference the table."""
     keys: _Keys = {}
@@ -91,13 +87,13 @@ def _visibility(sql: SqlExecutor, quoted: Quote) -> _Visibility:
         if (found := _GRANT.match(line)) and (privileges := _REVEALS_FOREIGN_KEYS & set(found["privileges"].split(", "))):
             (granted if found["verb"] == "GRANT" else revoked).setdefault(found["schema"], set()).update(privileges)
     if None not in granted:
-        return _Visibility(patterns=[*filter(None, granted)], needed_scope="" if is_mariadb(sql) else "*")
+        return _Visibility(patterns=[*filter(None, granted)], needed_scope="" if sql.is_mariadb else "*")
     for schema, privileges in revoked.items():  # These are MySQL's partial revokes.
         if schema not in SYSTEM_SCHEMAS and ("REFERENCES" in privileges or granted[None] <= privileges):
             return _Visibility(needed_scope=quoted(schema))
     # A global privilege is listed at once, but only new connections have it.
-    witness = next((table for table in SYSTEM_TABLES if table[0] not in revoked), None)
-    return _Visibility(is_complete=True) if witness is None or sql.rows(TABLE_KEYS, *witness) else _Visibility(needed_scope="*")
+    witness = next((table for table in SYSTEM_TABLES if granted[None] - revoked.get(table[0], set())), None)
+    return _Visibility(is_complete=True) if witness and sql.rows(TABLE_KEYS, *witness) else _Visibility(needed_scope="*")
 
 
 def _hidden_keys(sql: SqlExecutor, quoted: Quote, table: str, scope: str) -> BadRequest:

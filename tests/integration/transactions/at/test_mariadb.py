@@ -352,6 +352,25 @@ async def test_a_partial_revoke_does_not_hide_that_a_connection_is_older_than_th
 
 
 @pytest.mark.full
+async def test_a_user_without_any_system_schema_is_refused_until_the_advice_is_followed(mysql: Server, tmp_path: Path) -> None:
+    name = await mysql.new_database()
+    part = "CREATE TABLE part (id INT PRIMARY KEY, FOREIGN KEY (id) REFERENCES item (id) ON DELETE CASCADE)"
+    await as_administrator(mysql, ITEM, ITEMS, part, "SET GLOBAL partial_revokes = ON", database=name)
+    user = await new_user(mysql, f"ALL ON {name}.*", f"{DML} ON *.*")
+    await as_administrator(mysql, *(f"REVOKE {DML} ON {each}.* FROM {user}" for each in ("mysql", "sys", "performance_schema")))
+    shop = Shop("mysql", mysql.url(name, "asyncmy", user), tmp_path / "log")
+    try:
+        async with shop.tx:
+            await shop.assert_refused("GRANT REFERENCES ON ", "DELETE FROM item")
+        await as_administrator(mysql, f"GRANT REFERENCES ON *.* TO {user}")
+        async with shop.tx:
+            await shop.assert_undone("item", "DELETE FROM item")
+    finally:
+        await shop.close()
+        await as_administrator(mysql, f"DROP USER {user}")
+
+
+@pytest.mark.full
 async def test_the_doctor_names_the_grant_that_at_mode_needs_on_mysql(mysql: Server) -> None:
     class Log:
         id = "0" * 16
