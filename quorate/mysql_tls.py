@@ -12,8 +12,7 @@ import os
 import re
 import ssl
 from collections.abc import Callable, Mapping
-from configparser import Error as ParserError
-from configparser import RawConfigParser
+from configparser import Error as ParserError, RawConfigParser
 from functools import cache, partial
 from importlib import import_module
 from typing import Any

@@ -4,7 +4,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from quorate import _renamed
 from quorate.cluster.http.samples import Distribution, Sample
 from quorate.cluster.node.services import HostingNode, Service, ServicePort, StatusLine
 from quorate.cluster.replica.life_cycle import ReplicaState
@@ -61,18 +60,3 @@ def with_client[T](context: "Context", work: "Callable[[Client], Awaitable[T]]",
     """
     invocation: Invocation = context.obj
     return replace(invocation, timeout=timeout).with_client(work)
-
-
-if not TYPE_CHECKING:  # A type checker accepts any name, even a mistyped one, from a module that has __getattr__.
-
-    def __getattr__(name: str) -> object:
-        """Imports `Replica` on first use, so that the CLI commands of a service do not load it. The class is slow to import and is needed
-        only for type annotations.
-        """
-        if name != "Replica":
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from quorate.cluster.replica.replica import Replica
-
-        return Replica
-
-    __getattr__, __dir__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)

@@ -10,8 +10,7 @@ from typing import Any
 from urllib.parse import unquote, urlencode
 
 from sqlalchemy import create_engine, event
-from sqlalchemy.engine import URL, Engine, make_url
-from sqlalchemy.engine import Dialect as EngineDialect
+from sqlalchemy.engine import URL, Dialect as EngineDialect, Engine, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 

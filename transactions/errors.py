@@ -2,8 +2,7 @@
 
 from enum import Enum
 
-from quorate.errors import BadRequest, QuorateError, Uncertain
-from quorate.errors import Refused as Refused
+from quorate.errors import BadRequest, QuorateError, Refused as Refused, Uncertain
 
 
 class Outcome(Enum):

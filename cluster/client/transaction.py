@@ -17,9 +17,7 @@ Example:
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
-from quorate import _renamed
 from quorate.awaiting import decision
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import (
@@ -255,7 +253,3 @@ class KeyValueTransaction:
             Whether the conditions were true, and the result of each operation that ran.
         """
         return await self._commit(self._comparisons, self._then, self._otherwise)
-
-
-if not TYPE_CHECKING:  # A type checker would accept any name, even a misspelled one, in a module with __getattr__.
-    __getattr__, __dir__, __all__ = _renamed.with_old_exports(__name__, __all__)

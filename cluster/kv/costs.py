@@ -3,8 +3,7 @@
 from itertools import islice
 from typing import Final
 
-from quorate.cluster.kv import lock_operations
-from quorate.cluster.kv import operations as op
+from quorate.cluster.kv import lock_operations, operations as op
 from quorate.cluster.kv.decoder import decode_request
 from quorate.cluster.kv.store import Store
 from quorate.cluster.kv.work import BYTES_PER_EFFORT, OPERATION_EFFORT

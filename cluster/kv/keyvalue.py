@@ -12,8 +12,7 @@ from dataclasses import replace
 from operator import methodcaller
 from typing import ClassVar, Final
 
-from quorate.cluster.kv import costs, decoder, lock_operations
-from quorate.cluster.kv import operations as op
+from quorate.cluster.kv import costs, decoder, lock_operations, operations as op
 from quorate.cluster.kv.drafts import Draft
 from quorate.cluster.kv.encoding import pack_pair, result_of
 from quorate.cluster.kv.evaluator import Evaluator, compare_and_put

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgpack import unpackb
 
-from quorate.cluster.kv import decoder
-from quorate.cluster.kv import operations as op
+from quorate.cluster.kv import decoder, operations as op
 from quorate.cluster.kv.history import HistoryLimits
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import Lease

@@ -6,6 +6,12 @@ existing cluster. All calls block, so an asynchronous test should run the slow o
 The names in this package are imported lazily, because most commands only read `cluster.json`.
 """
 
-from quorate._exports import attach_stub
+lazy from quorate.cluster.local.cluster import LocalCluster as LocalCluster, call as call, identity as identity, status as status
+lazy from quorate.cluster.local.directory import (
+    LocalError as LocalError,
+    NodeRecord as NodeRecord,
+    NoLocalCluster as NoLocalCluster,
+    NotReady as NotReady,
+)
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.

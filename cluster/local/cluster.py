@@ -12,10 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 
-from quorate._renamed import RenamedMembers
-from quorate.cluster.client.probe import call as call
-from quorate.cluster.client.probe import identity as identity
-from quorate.cluster.client.probe import status as status
+from quorate.cluster.client.probe import call as call, identity as identity, status as status
 from quorate.cluster.local.directory import (
     ADMINISTRATOR,
     NODES_MAX,
@@ -50,7 +47,7 @@ REMEDIES = {
 }
 
 
-class LocalCluster(Target, RenamedMembers):
+class LocalCluster(Target):
     """A cluster of real node processes on this machine, with all of its files in one directory.
 
     Use `create` or `open` to get an instance. The nodes are named `n1`, `n2` and so on. Methods that take `*names` apply to all nodes if no

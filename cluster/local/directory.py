@@ -24,9 +24,7 @@ from quorate.cluster.local.process import Identity, is_paused, is_running, proce
 from quorate.cluster.security.file_modes import DIRECTORY_MODE, FILE_MODE, make_private
 from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
-from quorate.cluster.targets.records import LocalError as LocalError
-from quorate.cluster.targets.records import NotReady as NotReady
-from quorate.cluster.targets.records import Process
+from quorate.cluster.targets.records import LocalError as LocalError, NotReady as NotReady, Process
 from quorate.inputs.files import exists
 from quorate.inputs.values import merged
 from quorate.platforms import lock_file

@@ -153,9 +153,7 @@ def leave_to_parent(child: "subprocess.Popen[bytes]") -> None:
 
 def node_command(config: Path, *, attached: bool) -> list[str]:
     """Returns the command that runs one node with the current Python interpreter."""
-    # This module exists in every release, so the node's environment variables can make it run a different Quorate release than this process
-    # does.
-    command = [sys.executable, "-m", "quorate.cluster.cli.main", "node", "--config", str(config)]
+    command = [sys.executable, "-m", "quorate.cli.main", "node", "--config", str(config)]
     return [*command, "--until-stdin-closes"] if attached else command
 
 

@@ -79,7 +79,7 @@ class LocalProxy:
         path.mkdir(parents=True, exist_ok=True)
         config = self._directory.proxy_config_path
         config.write_text("# Generated from cluster.json on every start. Do not edit.\n" + tomli_w.dumps(proxy_settings(record)), "utf-8")
-        command = [sys.executable, "-m", "quorate.cluster.cli.main", "proxy", str(config), "--json"]
+        command = [sys.executable, "-m", "quorate.cli.main", "proxy", str(config), "--json"]
         command += ["--until-stdin-closes"] if self._attached else []
         # The proxy needs credentials to query the nodes for the leader.
         credentials = dict.fromkeys(VARIABLES.values(), "") | record.credentials.as_environment()

@@ -4,6 +4,9 @@ A target has endpoints, optionally a fault proxy, and optionally control of its 
 `RemoteCluster` and `quorate.cluster.local.LocalCluster` implement it.
 """
 
-from quorate._exports import attach_stub
+lazy from quorate.cluster.targets.compose import ComposeCluster as ComposeCluster
+lazy from quorate.cluster.targets.records import Capability as Capability, Process as Process
+lazy from quorate.cluster.targets.remote import RemoteCluster as RemoteCluster
+lazy from quorate.cluster.targets.target import Target as Target
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.

@@ -6,13 +6,15 @@ from typing import NamedTuple, Protocol
 
 from quorate.cluster.wire.paced import CLIENT_ELEMENTS_MAX as CLIENT_ELEMENTS_MAX
 from quorate.cluster.wire.permissions import RequiredPermissions
-from quorate.cluster.wire.stream import DECODER_BYTES as DECODER_BYTES
-from quorate.cluster.wire.stream import FEED_BYTES_MAX as FEED_BYTES_MAX
-from quorate.cluster.wire.stream import TLS_RECORD as TLS_RECORD
-from quorate.cluster.wire.stream import UNEXPECTED_TLS as UNEXPECTED_TLS
-from quorate.cluster.wire.stream import WRITE_HIGH_WATER as WRITE_HIGH_WATER
-from quorate.cluster.wire.stream import Stream as Stream
-from quorate.cluster.wire.stream import StreamFlusher as StreamFlusher
+from quorate.cluster.wire.stream import (
+    DECODER_BYTES as DECODER_BYTES,
+    FEED_BYTES_MAX as FEED_BYTES_MAX,
+    TLS_RECORD as TLS_RECORD,
+    UNEXPECTED_TLS as UNEXPECTED_TLS,
+    WRITE_HIGH_WATER as WRITE_HIGH_WATER,
+    Stream as Stream,
+    StreamFlusher as StreamFlusher,
+)
 
 
 class Method(NamedTuple):

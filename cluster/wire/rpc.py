@@ -5,31 +5,33 @@ stream.py frames the bytes, paced.py bounds the time and the memory that a clien
 
 from collections.abc import Callable
 
-from quorate.cluster.wire.dispatch import CLIENT_FRAME_MAX as CLIENT_FRAME_MAX
-from quorate.cluster.wire.dispatch import CLOSING_ID as CLOSING_ID
-from quorate.cluster.wire.dispatch import DRAINED_ID as DRAINED_ID
-from quorate.cluster.wire.dispatch import HEAD_BYTES as HEAD_BYTES
-from quorate.cluster.wire.dispatch import IN_FLIGHT_MAX as IN_FLIGHT_MAX
-from quorate.cluster.wire.dispatch import NOTIFICATION as NOTIFICATION
-from quorate.cluster.wire.dispatch import PEER_FRAME_MAX as PEER_FRAME_MAX
-from quorate.cluster.wire.dispatch import REQUEST as REQUEST
-from quorate.cluster.wire.dispatch import RESPONSE as RESPONSE
-from quorate.cluster.wire.dispatch import RequestStream
-from quorate.cluster.wire.dispatch import closing_frame as closing_frame
-from quorate.cluster.wire.dispatch import id_of as id_of
-from quorate.cluster.wire.dispatch import pack as pack
-from quorate.cluster.wire.dispatch import unexpected_failure as unexpected_failure
-from quorate.cluster.wire.methods import Caller as Caller
-from quorate.cluster.wire.methods import ExtendedTypes as ExtendedTypes
-from quorate.cluster.wire.methods import Method as Method
+from quorate.cluster.wire.dispatch import (
+    CLIENT_FRAME_MAX as CLIENT_FRAME_MAX,
+    CLOSING_ID as CLOSING_ID,
+    DRAINED_ID as DRAINED_ID,
+    HEAD_BYTES as HEAD_BYTES,
+    IN_FLIGHT_MAX as IN_FLIGHT_MAX,
+    NOTIFICATION as NOTIFICATION,
+    PEER_FRAME_MAX as PEER_FRAME_MAX,
+    REQUEST as REQUEST,
+    RESPONSE as RESPONSE,
+    RequestStream,
+    closing_frame as closing_frame,
+    id_of as id_of,
+    pack as pack,
+    unexpected_failure as unexpected_failure,
+)
+from quorate.cluster.wire.methods import Caller as Caller, ExtendedTypes as ExtendedTypes, Method as Method
 from quorate.cluster.wire.paced import CLIENT_ELEMENTS_MAX as CLIENT_ELEMENTS_MAX
-from quorate.cluster.wire.stream import DECODER_BYTES as DECODER_BYTES
-from quorate.cluster.wire.stream import FEED_BYTES_MAX as FEED_BYTES_MAX
-from quorate.cluster.wire.stream import TLS_RECORD as TLS_RECORD
-from quorate.cluster.wire.stream import UNEXPECTED_TLS as UNEXPECTED_TLS
-from quorate.cluster.wire.stream import WRITE_HIGH_WATER as WRITE_HIGH_WATER
-from quorate.cluster.wire.stream import Stream as Stream
-from quorate.cluster.wire.stream import StreamFlusher as StreamFlusher
+from quorate.cluster.wire.stream import (
+    DECODER_BYTES as DECODER_BYTES,
+    FEED_BYTES_MAX as FEED_BYTES_MAX,
+    TLS_RECORD as TLS_RECORD,
+    UNEXPECTED_TLS as UNEXPECTED_TLS,
+    WRITE_HIGH_WATER as WRITE_HIGH_WATER,
+    Stream as Stream,
+    StreamFlusher as StreamFlusher,
+)
 from quorate.errors import QuorateError, Unavailable
 
 

@@ -16,10 +16,12 @@ from sphinx.transforms.post_transforms import SphinxPostTransform
 from sphinx.util import logging
 
 from quorate import Client
-from quorate._renamed import ARGUMENTS, EXPORTS, MEMBERS
 from quorate.sync.bridge.wrappers import Attribute
 
-PUBLIC_MODULES = (*EXPORTS, "quorate.cluster.local", "quorate.cluster.targets", "quorate.sync", "quorate.sync.transactions")
+PUBLIC_MODULES = (
+    *("quorate", "quorate.cluster.client.transaction", "quorate.cluster.local", "quorate.cluster.targets", "quorate.protocols.core"),
+    *("quorate.services", "quorate.sync", "quorate.sync.transactions", "quorate.transactions"),
+)
 SYNCHRONOUS_PACKAGES = ("quorate.sync", "quorate.django")
 SYNCHRONOUS_PAGES = ("docs/reference/api/sync", "docs/reference/api/django")
 INTERNAL_ARGUMENT = re.compile(r"\((inner|make|lifetime|runtime): ")
@@ -37,8 +39,7 @@ def expand_names(app: Sphinx, page: str, source: list[str]) -> None:
 def _directive(module: str, name: str) -> str:
     value = resolve_name(f"{module}.{name}")
     if inspect.isclass(value):
-        old_names = [old for base in value.__mro__ for old in MEMBERS.get(base.__name__, ())]
-        options = [":members:", ":undoc-members:", f":exclude-members: {', '.join(['code', *old_names])}"]
+        options = [":members:", ":undoc-members:", ":exclude-members: code"]
         if any(map(_is_public, value.__bases__)):
             options.append(":show-inheritance:")
         if value.__module__.startswith("quorate.sync.") or value is Client:  # These inherit public members from internal base classes.
@@ -96,11 +97,6 @@ def _with_links(text: str) -> str:
     return QUALIFIED_NAME.sub(r":py:obj:\g<0>", text)
 
 
-def hide_old_arguments(app: Sphinx, value: Any, is_bound: bool) -> None:
-    if getattr(value, "__qualname__", "").removesuffix(".__init__") in ARGUMENTS:
-        vars(value).pop("__signature__", None)
-
-
 def format_signature(
     app: Sphinx, kind: str, name: str, value: Any, options: Any, signature: str | None, returns: str | None
 ) -> tuple[str | None, str | None]:
@@ -132,7 +128,6 @@ class QualifyNames(SphinxPostTransform):
 
 def setup(app: Sphinx) -> dict[str, bool]:
     app.connect("source-read", expand_names)
-    app.connect("autodoc-before-process-signature", hide_old_arguments)
     app.connect("autodoc-process-signature", format_signature)
     app.connect("autodoc-process-docstring", convert_markdown, priority=400)  # It must run before Napoleon.
     app.connect("autodoc-process-docstring", link_counterparts)

@@ -11,9 +11,16 @@ Example:
     ```
 
 Rows that must commit together with the application's data are written on Django's own connection. Background work, such as relaying
-messages, runs on the event loop of `quorate.sync` with connections of its own. The public names are listed in `__init__.pyi`.
+messages, runs on the event loop of `quorate.sync` with connections of its own.
 """
 
-from quorate._exports import attach_stub
+lazy from quorate.django.actions import action as action
+lazy from quorate.django.http import TransactionMiddleware as TransactionMiddleware, client_host as client_host, rate_limit as rate_limit
+lazy from quorate.django.locks import async_backend as async_backend, backend as backend
+lazy from quorate.django.messages import Outbox as Outbox, is_first_delivery as is_first_delivery, outbox as outbox
+lazy from quorate.django.project import client as client, coordinator as coordinator
+lazy from quorate.django.worker import run_worker as run_worker
+lazy from quorate.sync.transactions import detached as detached
+lazy from quorate.transactions import WriteOutsideAction as WriteOutsideAction, allow_writes as allow_writes
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.

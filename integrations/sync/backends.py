@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 from quorate.clock import Timing
 from quorate.errors import BadRequest
 from quorate.inputs.signatures import signature_of
-from quorate.primitives.backends import interface as aio
-from quorate.primitives.backends import memory
+from quorate.primitives.backends import interface as aio, memory
 from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.errors import LockLost

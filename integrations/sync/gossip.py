@@ -6,8 +6,7 @@ from os import PathLike
 from random import Random
 
 from quorate.clock import Timing
-from quorate.primitives.gossip import collections
-from quorate.primitives.gossip import gossip as aio
+from quorate.primitives.gossip import collections, gossip as aio
 from quorate.primitives.gossip.format import Value
 from quorate.primitives.gossip.sockets import Network
 from quorate.protocols.gossip import GossipOptions, Peer

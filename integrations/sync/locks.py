@@ -11,8 +11,7 @@ from typing import Any, cast
 
 from quorate.errors import BadRequest
 from quorate.primitives.backends.interface import LockRequest
-from quorate.primitives.coordination import fencing
-from quorate.primitives.coordination import locks as aio
+from quorate.primitives.coordination import fencing, locks as aio
 from quorate.primitives.coordination.lock_names import named_by_arguments
 from quorate.primitives.coordination.locks import TTL_S, OnLoss
 from quorate.primitives.decorators import Function, Policy

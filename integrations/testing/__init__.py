@@ -1,8 +1,10 @@
 """Support for the tests of applications: an in-process cluster, the pytest fixture `quorate_cluster`, and a mixin for unittest and Django.
 
-pytest imports this package in every project that has Quorate installed, so the names in `__init__.pyi` are imported on first use.
+pytest imports this package in every project that has Quorate installed, so its names are imported on first use.
 """
 
-from quorate._exports import attach_stub
+lazy from quorate.testing.cluster import InProcessCluster as InProcessCluster
+lazy from quorate.testing.mixin import ClusterMixin as ClusterMixin
+lazy from quorate.testing.transactions import SimulatedCrash as SimulatedCrash
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.

@@ -13,7 +13,6 @@ from quorate.cluster.node.node import Node
 from quorate.steps import run_at_once
 from quorate.testing.application import POLL_S
 from quorate.transactions.client.life_cycle import LifeCycle, Status
-from quorate.transactions.client.scopes import Stage
 from quorate.transactions.client.transaction import Transaction
 from quorate.transactions.commands import Decision, Expiry
 from quorate.transactions.coordinator.driver import SCAN_INTERVAL_MS, PhaseTwoDriver
@@ -54,16 +53,13 @@ class Transactions:
         transaction = next((each for each in self.begun if each._life is life), None) if status is self.crash_at else None
         if transaction is not None and self.crash_label in (None, transaction._registrar.label):
             self.crash_at = None
-            held = {BranchId(transaction.log.id, transaction.gid, branch) for branch in transaction.branches}
+            held = {BranchId(life.log.id, life.gid, branch) for branch in transaction._registrar.branches}
             self._crashed.append((transaction, held))
-            life.status = Status.IN_DOUBT
-            life.scopes.advance(Stage.REVOKED)
-            transaction.log.own_outcomes.pop(transaction.gid, None)
-            if status is Status.COMMITTING:
-                transaction.outcome = Outcome.COMMITTED
-            elif status is Status.DECIDING:
-                transaction.log.spawn(transaction.abandon())  # A database rolls back the unprepared work of a process that has died.
-            transaction.participants.finishing |= held  # The worker ignores the orders for these branches.
+            life.simulate_crash(Outcome.COMMITTED if status is Status.COMMITTING else life.outcome)
+            life.log.own_outcomes.pop(life.gid, None)
+            if status is Status.DECIDING:
+                life.log.spawn(transaction._branches.abandon())  # A database rolls back the unprepared work of a process that has died.
+            transaction._registrar.participants.finishing |= held  # The worker ignores the orders for these branches.
             raise SimulatedCrash(f"the test has crashed transaction {transaction.gid}")
 
     async def recover(self, timeout_s: float, advance: Callable[[int], Awaitable[None]]) -> None:
@@ -71,28 +67,28 @@ class Transactions:
         machine, deadline = self.driver.machine, clock.monotonic() + timeout_s
         ended = [each for each in self.begun if each._life.status in (Status.IN_DOUBT, Status.COMMITTED, Status.ROLLED_BACK)]
         self.release_branches()
-        abandoned = [Expiry(each.gid, each.log.worker) for each in ended if each.gid in machine.unfinished]
+        abandoned = [Expiry(each.gid, each._life.log.worker) for each in ended if each.gid in machine.unfinished]
         await expire(self._node, self._node.replica(GROUP), abandoned)
         run_at_once(self.driver.retry(self._node.clock.now_ms()))
         while problems := [f"transaction {each.gid}: {problem}" for each in ended for problem in self._unfinished_work(each.gid)]:
             if clock.monotonic() > deadline:
                 raise AssertionError(f"recovery did not finish within {timeout_s:g} s: {'; '.join(problems)}")
-            if not any(each.participants.finishing for each in ended):  # Otherwise, skipping time could make a handler time out.
+            if not any(each._registrar.participants.finishing for each in ended):  # Otherwise, skipping time could make a handler time out.
                 await advance(SCAN_INTERVAL_MS)
             await asyncio.sleep(POLL_S)
         for each in ended:
             if each.gid in machine.unfinished:
-                each.outcome = Outcome.MIXED
+                each._life.learn(Outcome.MIXED)
             elif each.outcome not in (Outcome.COMMITTED, Outcome.MIXED):
                 decision = machine.outcome(each.gid)
                 is_committed = isinstance(decision, Decision) and decision.state == State.COMMITTED
-                each.outcome = Outcome.COMMITTED if is_committed else Outcome.ROLLED_BACK
+                each._life.learn(Outcome.COMMITTED if is_committed else Outcome.ROLLED_BACK)
 
     def release_branches(self) -> None:
         """Lets the workers finish the branches of the crashed transactions."""
         while self._crashed:
             transaction, held = self._crashed.pop()
-            transaction.participants.finishing -= held
+            transaction._registrar.participants.finishing -= held
 
     def _unfinished_work(self, gid: str) -> Iterator[str]:
         record = self.driver.machine.unfinished.get(gid)

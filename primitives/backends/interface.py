@@ -16,7 +16,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from quorate._renamed import RenamedMembers
 from quorate.clock import TIMEOUT_S_MAX, to_ms
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX, LEASE_TTL_MS_MAX
 from quorate.cluster.kv_api.loss import LossEvent
@@ -113,7 +112,7 @@ class QueueState(NamedTuple):
     """The fencing token of the contender named in the query, or 0 if that contender has not acquired the lock."""
 
 
-class LockHandle(RenamedMembers, ABC):
+class LockHandle(ABC):
     """A backend's handle for one acquisition of a lock, valid until the lock is released or lost.
 
     Applications normally use the `Grant` that wraps this handle.
@@ -216,7 +215,7 @@ class JobRecords(ABC):
         raise Uncertain(f"the server did not confirm the record of the job {name} within {left_ms / 1000:.1f} s")
 
 
-class Backend(RenamedMembers, ABC):
+class Backend(ABC):
     """The base class of the backends that store locks, semaphores and elections in a Quorate cluster, a SQL database, Redis, ZooKeeper or
     process memory.
 

@@ -11,7 +11,6 @@ from random import Random
 from types import TracebackType
 from typing import Self
 
-from quorate._renamed import RenamedMembers
 from quorate.clock import LoopTiming, Timing
 from quorate.cluster.client.lease import KEEP_ALIVES_PER_TTL
 from quorate.cluster.kv.keyvalue import KeyValueMachine
@@ -225,7 +224,7 @@ class MemoryWatch(MemoryStream[WatchEvent], Sink):
         raise AssertionError(f"an in-memory watch cannot fall behind: {error}")
 
 
-class InMemoryBackend(KeyBackend, RenamedMembers):
+class InMemoryBackend(KeyBackend):
     """A backend that keeps its state in the memory of this process, for tests.
 
     It supports the same primitives as a cluster. Each instance is independent, so primitives that should interact must share one instance.
@@ -243,26 +242,10 @@ class InMemoryBackend(KeyBackend, RenamedMembers):
 
     caveat = "within this process only"
     """A warning, shown in `repr`, that locks on this backend do not exclude other processes."""
-    rules = None
-    """An unused attribute that is kept for compatibility.
-
-    :meta private:
-    """
 
     def __init__(self, *, clock: Timing | None = None) -> None:
         self._memory = MemoryStore(clock or LoopTiming())
         super().__init__(self._memory, settled_ms=0)
-        self.successors: dict[bytes, object] = {}
-        """An unused, empty dictionary that is kept for backward compatibility.
-
-        :meta private:
-        """
-
-    def wake_successor(self, key: bytes, *, is_in: bool = False) -> None:
-        """Does nothing. This method is kept for backward compatibility; the store itself notifies the next waiter.
-
-        :meta private:
-        """
 
     async def close(self) -> None:
         """Ends the backend's leases and background tasks, for tests that check for leaked tasks. Locks that are still held are lost.

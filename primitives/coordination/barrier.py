@@ -21,7 +21,6 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from types import TracebackType
 
-from quorate._renamed import RenamedMembers
 from quorate.clock import to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.client.transaction import create_revision, version
@@ -50,7 +49,7 @@ BEGIN, END = 1, 2
 """The two phases of a barrier, entry and exit. A phase is complete when the counter reaches `phase * parties`."""
 
 
-class Barrier(RenamedMembers):
+class Barrier:
     """A distributed double barrier, which makes a fixed number of tasks enter and leave an `async with` block together.
 
     Each task is called a party. Entering the `async with` block returns the party's index, starting from 0. The barrier can be reused

@@ -8,7 +8,7 @@ check by rejecting smaller tokens.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AsyncContextDecorator, AsyncExitStack
+from contextlib import AsyncExitStack
 from contextvars import ContextVar
 from dataclasses import replace
 from types import TracebackType
@@ -172,7 +172,7 @@ class GrantBlock:
         return self._cancellation.end(error)
 
 
-class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The second base class is kept for compatibility.
+class BaseLock(BlockPolicy):
     """The base class of `Lock` and `Semaphore`, and the type of the read side of a `ReadWriteLock`.
 
     Use it in an `async with` statement, which returns a `Grant`, or as a decorator of an async function. Any number of tasks can share one

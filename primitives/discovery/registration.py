@@ -11,7 +11,6 @@ from contextlib import suppress
 from inspect import isawaitable
 from types import TracebackType
 
-from quorate._renamed import RenamedMembers
 from quorate.clock import sleep, to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import backoff_ms
@@ -47,7 +46,7 @@ CHECK_TIMEOUT_S = 3.0
 """The timeout for a health check. A check that takes longer counts as failed."""
 
 
-class Registration(RenamedMembers):
+class Registration:
     """Registers an instance of a service while its `async with` block runs, so that clients can discover it.
 
     If the registration expires during an outage, it is restored automatically.

@@ -11,7 +11,6 @@ from typing import Literal, get_args
 from uuid import UUID
 
 from quorate import awaiting
-from quorate._renamed import RenamedMembers
 from quorate.clock import sleep
 from quorate.cluster.client import Client
 from quorate.enclosing import must_be_awaited
@@ -66,7 +65,7 @@ class LimiterReconnected:
     """A `DistributedRateLimiter` event reporting that the cluster is responding again."""
 
 
-class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
+class DistributedRateLimiter(WaitingLimiter):
     """A rate limiter that is shared by all processes that use the same name on a cluster. It applies the rate to each key separately.
 
     `allow`, `take` and `require` return as soon as the decision is known. `wait`, `async with limiter` and a decorated `async def` wait

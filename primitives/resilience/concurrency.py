@@ -10,7 +10,6 @@ from math import log10
 from types import TracebackType
 from typing import Literal
 
-from quorate._renamed import renamed_arguments
 from quorate.clock import Timing, boot_ns
 from quorate.errors import BadRequest, Refused
 from quorate.forks import call_in_forked_child
@@ -176,7 +175,6 @@ class ConcurrencyLimiter(BlockPolicy):
         ```
     """
 
-    @renamed_arguments
     def __init__(
         self,
         name: str,

@@ -13,7 +13,6 @@ from functools import partial
 from random import Random
 from typing import NamedTuple, cast, overload
 
-from quorate._renamed import renamed_arguments
 from quorate.backoff import Backoff
 from quorate.clock import Clock, LoopTiming, ManualClock, Timing, boot_ns, sleep, sleep_blocking
 from quorate.errors import BadRequest, Refused, add_note
@@ -142,7 +141,6 @@ class Retry(Policy):
         BadRequest: An argument is invalid.
     """
 
-    @renamed_arguments
     def __init__(
         self,
         *,
@@ -253,7 +251,6 @@ def retry(
 ) -> Retry: ...
 
 
-@renamed_arguments
 def retry[**P, R](
     function: Callable[P, R] | None = None,
     /,

@@ -1,8 +1,5 @@
 """The interface between consensus engines and the code that drives them."""
 
-from typing import TYPE_CHECKING
-
-from quorate._renamed import with_old_exports
 from quorate.protocols.core.interface import (
     Core,
     CoreFactory,
@@ -112,6 +109,3 @@ __all__ = [
     "original",
     "proposed_again",
 ]
-
-if not TYPE_CHECKING:  # A type checker would accept any name, even a misspelled one, in a module with __getattr__.
-    __getattr__, __dir__, __all__ = with_old_exports(__name__, __all__)

@@ -14,6 +14,9 @@ Example:
 Names are imported on first use, because the command line and the watchdogs need only a few of them and must start quickly.
 """
 
-from quorate._exports import attach_stub
+lazy from quorate.testkit.chaos.faults.injection import Injection as Injection
+lazy from quorate.testkit.chaos.faults.injector import FaultInjector as FaultInjector
+lazy from quorate.testkit.chaos.faults.vocabulary import parse as parse
+lazy from quorate.testkit.chaos.workloads.workload import Workload as Workload
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.

@@ -1,5 +1,8 @@
 """Records histories of concurrent operations and checks them against consistency models."""
 
-from quorate._exports import attach_stub
+lazy from quorate.testkit.checkers.checks import check as check
+lazy from quorate.testkit.checkers.histories.files import read as read
+lazy from quorate.testkit.checkers.histories.recorded_client import RecordedClient as RecordedClient
+lazy from quorate.testkit.checkers.histories.recorder import Recorder as Recorder
 
-__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
+globals()["__all__"] = [name for name in dir() if not name.startswith("_")]  # Type checkers read the imports instead.

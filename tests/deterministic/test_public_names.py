@@ -13,7 +13,6 @@ import httpx
 import pytest
 
 import quorate
-from quorate._renamed import EXPORTS
 
 LIBRARIES = {"aiohttp": aiohttp, "httpx": httpx}
 """Modules that quorate imports lazily, and whose names appear in annotations."""
@@ -60,12 +59,13 @@ def test_every_type_in_a_public_signature_has_a_public_name(name: str) -> None:
 def test_every_public_name_resolves_to_what_type_checkers_see(package: str) -> None:
     module = import_module(package)
     declared = {}
-    for node in ast.parse(Path(module.__file__).with_suffix(".pyi").read_text()).body:
+    for node in ast.parse(Path(module.__file__).read_text()).body:
         for alias in node.names if isinstance(node, ast.ImportFrom) else ():
             assert alias.name == alias.asname, "Type checkers export only the form `name as name`."
-            declared[alias.name] = getattr(import_module("." * node.level + node.module, package), alias.name)
+            assert node.is_lazy, alias.name
+            declared[alias.name] = getattr(import_module(node.module), alias.name)
 
-    assert declared == {name: getattr(module, name) for name in module.__all__ if name not in EXPORTS.get(package, ())}
+    assert declared == {name: getattr(module, name) for name in module.__all__}
 
 
 @pytest.mark.parametrize("package", [*LAZY_PACKAGES, "quorate.django"])

@@ -12,7 +12,7 @@ from tests.support.checkout import LAYERS, tracked
 from tests.support.paths import ROOT
 
 PURE_FOLDERS = ("protocols/", "testkit/engine_simulator/", "testkit/fault_names.py")
-PURE_BASE = ("quorate.steps", "quorate._renamed", "quorate.inputs.signatures", "quorate.quantiles", "quorate.text")
+PURE_BASE = ("quorate.steps", "quorate.quantiles", "quorate.text")
 """The modules of the base that pure code uses. The same rule holds for them."""
 IMPURE = frozenset(
     {"asyncio", "concurrent", "datetime", "io", "logging", "multiprocessing", "os", "pathlib", "secrets", "select", "selectors"}

@@ -147,8 +147,8 @@ def test_a_client_imports_neither_the_server_nor_the_command_line(statement: str
 
 
 def test_local_primitives_import_no_client() -> None:
-    names = "Balancer, Breaker, Bulkhead, ConcurrencyLimiter, Guard, Limiter, RateLimit, Throttle, retry"
-    imported = imported_by("-c", f"from quorate import {names}, Ketama, Maglev, Rendezvous, Ring, jump")
+    names = "Balancer, Bulkhead, CircuitBreaker, ConcurrencyLimiter, Guard, RateLimiter, RateLimitMiddleware, Throttle, retry"
+    imported = imported_by("-c", f"from quorate import {names}, HashRing, Ketama, Maglev, Rendezvous, jump_hash")
 
     assert "quorate.primitives.hashing.ring" in imported
     assert [] == among(imported, (*NOT_FOR_CLIENTS, "msgpack", "quorate.cluster.client"))

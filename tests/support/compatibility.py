@@ -5,7 +5,7 @@
     quorate get --revision: option value
     [timing.lease_ms]: setting optional
 
-Old names, old import paths and hidden options are left out, because the manual does not teach them.
+Hidden options are left out, because the manual does not teach them.
 """
 
 import dataclasses
@@ -21,7 +21,6 @@ from typing import Literal, get_args, get_origin
 import typer
 from pydantic import BaseModel
 
-from quorate._renamed import ARGUMENTS, EXPORTS
 from quorate.cli import application
 from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.node.services import settings_of_services
@@ -49,7 +48,7 @@ def _imported_names() -> Iterator[str]:
 
 def _reexported_names() -> Iterator[str]:
     for module in REEXPORTING_MODULES:
-        yield from (f"{module}.{name}" for name in import_module(module).__all__ if name not in EXPORTS.get(module, ()))
+        yield from (f"{module}.{name}" for name in import_module(module).__all__)
 
 
 def describe_interface() -> str:
@@ -84,11 +83,9 @@ def describe_names(names: Iterable[str]) -> Iterator[str]:
 
 
 def _describe_function(name, function, *, takes_self=False) -> str:
-    old_names = ARGUMENTS.get(function.__qualname__.removesuffix(".__init__"), ())
     parameters = [
         each.replace(annotation=each.empty, default=each.default if _is_literal(each.default) else ...)
         for each in inspect.signature(function).parameters.values()
-        if each.name not in old_names
     ]
     if takes_self and parameters[0].kind is not inspect.Parameter.VAR_POSITIONAL:
         del parameters[0]

@@ -11,7 +11,6 @@ from types import ModuleType
 
 import pytest
 
-from quorate import _renamed
 from quorate.errors import WrongStatement
 
 PROTOCOLS = {"__aenter__": "__enter__", "__aexit__": "__exit__", "__aiter__": "__iter__", "__anext__": "__next__"}
@@ -31,7 +30,7 @@ def differences(asyncio_api: ModuleType, sync_api: ModuleType, exceptions: Mappi
 
 
 def _compare_packages(asyncio_api: ModuleType, sync_api: ModuleType) -> Iterator[tuple[list[str], str]]:
-    names = set(asyncio_api.__all__) - set(_renamed.EXPORTS.get(asyncio_api.__name__, ()))
+    names = set(asyncio_api.__all__)
     for name in sorted(names ^ set(sync_api.__all__)):
         yield [name], f"{name} is missing from {(sync_api if name in names else asyncio_api).__name__}"
     for name in sorted(names & set(sync_api.__all__)):
@@ -78,22 +77,19 @@ def _compare_functions(original: Callable, counterpart: object) -> Iterator[str]
 
 
 def _parameters(function: Callable) -> str:
-    old_names = _renamed.ARGUMENTS.get(getattr(function, "__qualname__", ""), ())
     parameters = [each.replace(annotation=each.empty) for each in inspect.signature(function).parameters.values()]
     # A default that is a function, such as `client_host`, can have a counterpart of its own, so only its name is compared.
-    return re.sub(r" at 0x\w+", "", str(inspect.Signature([each for each in parameters if each.name not in old_names])))
+    return re.sub(r" at 0x\w+", "", str(inspect.Signature(parameters)))
 
 
 def public_members(cls: type) -> set[str]:
     """Returns the names of a class's public methods, properties, documented attributes, operators and protocol methods."""
     names = {*dir(cls), *vars(cls)}  # `dir` omits the properties of an enumeration.
     docs = {name: inspect.getdoc(getattr(cls, name, None)) or "" for name in names if not _is_stand_in(cls, name)}
-    old_names: set[str] = set()
     for base in reversed(cls.__mro__):
         docs.update(_documented_attributes(base))
-        old_names.update(() if _is_wrapper(base) else _renamed.MEMBERS.get(base.__name__, ()))
     special = {*PROTOCOLS, *PROTOCOLS.values(), *OPERATORS}
-    return {name for name, doc in docs.items() if (name[0] != "_" or name in special) and ":meta private:" not in doc} - old_names
+    return {name for name, doc in docs.items() if (name[0] != "_" or name in special) and ":meta private:" not in doc}
 
 
 def _is_stand_in(cls: type, name: str) -> bool:

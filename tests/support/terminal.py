@@ -14,7 +14,7 @@ from quorate.cli.exits import Exit
 from quorate.cluster.local import LocalCluster, NoLocalCluster
 from tests.support.waiting import TimedOut
 
-COMMAND = [sys.executable, "-m", "quorate.cluster.cli.main"]
+COMMAND = [sys.executable, "-m", "quorate.cli.main"]
 RUN_S = 60
 
 

@@ -302,12 +302,12 @@ class SagaStep[**P, T](CompensableAction[P, T]):
 
     async def run(self, branches: Branches, branch: BranchId, args: tuple[object, ...], kwargs: Mapping[str, object]) -> T:
         """:meta private:"""
-        branches.life.running_step_count += 1
+        branches.life.count_running_steps(+1)
         try:
             result = await self._call(branches, branch, args, kwargs)
             await self._store_result(branches, branch, kwargs, result)
         finally:
-            branches.life.running_step_count -= 1
+            branches.life.count_running_steps(-1)
             registered = branches.registrar.branches.get(branch.branch)
             if registered is not None and branches.life.scopes.is_joined:  # The caller learns the decision when its block ends.
                 branches.registrar.participants.watch_steps(branches.life.log, branches.life.gid, [registered])

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
-from quorate._renamed import RenamedMembers, renamed_arguments
 from quorate.awaiting import decision
 from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest
@@ -38,7 +37,7 @@ if TYPE_CHECKING:
     from quorate.transactions.at.resource_manager import ATDatabase
 
 
-class Database[S: AsyncSession = AsyncSession](RenamedMembers):
+class Database[S: AsyncSession = AsyncSession]:
     """A database that takes part in transactions. Create it with `Coordinator.database`.
 
     The type parameter `S` is the class of its sessions.
@@ -169,7 +168,6 @@ class Database[S: AsyncSession = AsyncSession](RenamedMembers):
         self._participants.add_action(reservation)
         return reservation
 
-    @renamed_arguments
     def outbox(
         self,
         publisher: Publisher | Publish | None = None,

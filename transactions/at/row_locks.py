@@ -29,13 +29,8 @@ async def lock(registrar: Registrar, branch: BranchId, resource: str, keys: Sequ
     registered, until = Branch(branch.branch, Mode.AT, name, worker=life.log.worker, trace=life.span.carried), _deadline(registrar, wait_s)
     while True:
         async with registrar.writing:
-            try:
-                answer = await registrar.write_lock(registered, keys)
-            except asyncio.CancelledError:
-                registrar.branches[registered.id] = registered  # The locks may have been granted, so the rollback must release them.
-                raise
+            answer = await registrar.write_lock(registered, keys)
         if isinstance(answer, int):
-            registrar.branches[registered.id] = registered
             return answer
         await _wait_for_holder(life.log, answer, until)
 
@@ -48,7 +43,7 @@ async def check_free(registrar: Registrar, keys: Sequence[bytes], *, wait_s: flo
 
 
 def _deadline(registrar: Registrar, wait_s: float) -> float:
-    return min(registrar.life.until, asyncio.get_running_loop().time() + (wait_s if registrar.lock_s is None else registrar.lock_s))
+    return min(registrar.life.until, asyncio.get_running_loop().time() + wait_s)
 
 
 async def _wait_for_holder(log: CoordinatorLog, taken: LockConflict, until: float) -> None:

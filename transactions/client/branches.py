@@ -138,7 +138,7 @@ class Branches:
         self.check_compatible(resource)
         self._requested[resource.name] = resource
         if resource.decides:
-            self.registrar.local = resource
+            self.registrar.decide_by(resource)
         self._register_early(resource)
         async with self._opening:
             open_branch = self.open.get(resource.name)

@@ -85,7 +85,7 @@ def record_vote(transaction: ActionHost, header: str | None, service: str, statu
     if "failed" in values:
         life.fail(RolledBack(f"{service} failed and voted no"))
     _record_branches(transaction.join(), service, values)
-    registrar.refused.extend(voted_branches(values, "refused"))
+    registrar.record_remote(refused=voted_branches(values, "refused"))
     if "failed" in values and life.is_closed:  # The block can no longer report this failure, and the status might be 200.
         raise Closed(f"{service} voted no after the block of transaction {life.gid} had ended; await the request inside the block")
 
@@ -104,8 +104,6 @@ def _record_branches(branches: Branches, service: str, vote: Mapping[str, str]) 
     registrar, ids, written = branches.registrar, voted_branches(vote), voted_branches(vote, "wrote")
     if written and not branches.written().isdisjoint(written):  # The requests were concurrent, so neither header named the other's writes.
         branches.life.fail(BadRequest(f"two requests have written to one database of {service}, {SECOND_BRANCH}"))
-    registrar.written_elsewhere.update(written)
+    registrar.record_remote(written=written, votes=ids)
     if ids and "readonly" not in vote:
-        registrar.remote_writes.add(service)
-        registrar.life.scopes.record(Effect(f"a call to {service}"))
-    registrar.votes.extend(ids)
+        registrar.record_remote_write(service)

@@ -49,7 +49,7 @@ def is_unfinished(status: int) -> bool:
 
 async def vote_for(joined: JoinedTransaction, status: int, *, has_failed: bool) -> str:
     """Returns the vote for a response. A failed request votes no if it has done any work, because that work might be incomplete."""
-    if is_unfinished(status) and (joined.branches or joined.open_branches or joined.votes or joined.working_tasks):
+    if is_unfinished(status) and joined.has_worked:
         joined.fail(RolledBack(f"the response has status {status}"))
     elif has_failed:
         on_request_failed(f"the response has status {status}")

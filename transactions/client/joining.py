@@ -41,6 +41,18 @@ class JoinedLifeCycle(LifeCycle):
     is_responding = True
     """True until the response is complete. The caller might need all of it before it decides."""
 
+    def __init__(self, log: CoordinatorLog, invitation: TransactionHeader) -> None:
+        super().__init__(log, invitation.gid)
+        self.call_ids = invitation.calls
+        self.scopes.mark_joined()
+
+    def vote_yes(self) -> None:
+        self.voted_at = self.log.loop.time()
+        self.advance(Status.VOTED)
+
+    def set_responding(self, is_responding: bool) -> None:
+        self.is_responding = is_responding
+
     async def wait_for_decision(self) -> None:
         await super().wait_for_decision()
         pause_s = DECISION_BACKOFF_S.first
@@ -82,23 +94,21 @@ class JoinedTransaction(TransactionContext):
     _life: JoinedLifeCycle
 
     def __init__(self, log: CoordinatorLog, participants: Participants, invitation: TransactionHeader, suffix: str) -> None:
-        super().__init__(Branches(Registrar(JoinedLifeCycle(log, invitation.gid), participants), f".{suffix}"))
-        self._registrar.is_in_log = True
+        super().__init__(Branches(Registrar(JoinedLifeCycle(log, invitation), participants), f".{suffix}"))
+        self._registrar.mark_in_log()
         self._left = invitation.left
         self._caller = invitation.trace
-        self._life.call_ids = invitation.calls
         self._inherited_writes = invitation.wrote
-        self._registrar.written_elsewhere.update(invitation.wrote)
+        self._registrar.record_remote(written=invitation.wrote)
         self._vote = ""
-        self._life.scopes.is_joined = True
         self._life.become(Status.ACTIVE)
 
     async def __aenter__(self) -> "JoinedTransaction":
-        self._life.until = asyncio.get_running_loop().time() + self._left
+        self._life.set_timeout(self._left)
         self._registrar.participants.transactions.add(self._life, self)
         self._outer = current.get()
         current.set(self._host)
-        self._life.span = tracing.request_span("join transaction", {"quorate.transaction.id": self.gid}, self._caller)
+        self._life.trace(tracing.request_span("join transaction", {"quorate.transaction.id": self.gid}, self._caller))
         self._life.span.activate()
         return self
 
@@ -106,7 +116,7 @@ class JoinedTransaction(TransactionContext):
         if current.get() is self._host:  # A generator may be closed in another context.
             current.set(self._outer)
         self._life.span.deactivate()
-        self._life.is_responding = False
+        self._life.set_responding(False)
         try:
             if not self._vote:
                 await self._leave_without_vote(kind, error)
@@ -123,14 +133,30 @@ class JoinedTransaction(TransactionContext):
         if kind is not GeneratorExit:
             await run_to_completion(self.abandon())
         elif running_loop() is not None:  # Without an event loop, no cleanup is possible.
-            self.log.spawn(self.abandon())
+            self._life.log.spawn(self.abandon())
+
+    @property
+    def has_worked(self) -> bool:
+        """True if the request has begun any work in the transaction.
+
+        :meta private:
+        """
+        return bool(self._registrar.branches or self._branches.open or self._registrar.votes or self._life.scopes.working_tasks)
+
+    def fail(self, error: BaseException) -> None:
+        """Makes this service vote no.
+
+        :meta private:
+        """
+        self._life.fail(error)
 
     def on_responded(self) -> None:
         """Notes that the caller has the whole response, so that the remaining work of the request can wait for the decision.
 
         :meta private:
         """
-        self._life.is_responding &= self._outer is not None  # A caller in the same task continues only when the request has ended.
+        if self._outer is None:  # A caller in the same task continues only when the request has ended.
+            self._life.set_responding(False)
 
     async def abandon(self) -> None:
         """Rolls back the branches that are not being prepared, and logs any changes that could not be undone.
@@ -166,7 +192,7 @@ class JoinedTransaction(TransactionContext):
                     "vote() must not be called inside an action or an AT session, because it waits for them to end; call it "
                     "after the action or session"
                 )
-            self._life.ended_by = asyncio.current_task()
+            self._life.end_block()
             if self._life.scopes.failure is None:
                 try:
                     async with asyncio.timeout(self._life.left):
@@ -184,8 +210,7 @@ class JoinedTransaction(TransactionContext):
                 if voted and not self._branches.has_written:
                     self._vote += "; readonly=1"
                 self._vote += wrote_parameter(self._branches.written().difference(self._inherited_writes))
-                self._life.voted_at = self.log.loop.time()
-                self._life.advance(Status.VOTED)
+                self._life.vote_yes()
             if self._registrar.refused:
                 self._vote += f"; refused={','.join(self._registrar.refused)}"
             self._life.span.end(self._life.scopes.failure)

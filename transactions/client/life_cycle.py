@@ -1,6 +1,6 @@
 """The life cycle of a transaction in one process. scopes.py decides, from its `Stage`, which work the transaction accepts.
 
-Invariant: only `LifeCycle` changes the status, and the status alone determines the stage.
+Invariant: only `LifeCycle` changes the status and the outcome, and the status alone determines the stage.
 """
 
 import asyncio
@@ -15,6 +15,7 @@ from quorate.transactions.client.scopes import ScopeTree, Stage
 from quorate.transactions.client.unawaited import UnawaitedCalls
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.verdicts import Verdict
 
 FINISH_BACKOFF_S = Backoff(0.005, 0.1)
 """The delays between the queries for branches that other processes finish. Each delay can keep the next holder of a lock waiting."""
@@ -108,6 +109,61 @@ class LifeCycle:
         """Works like `become`, but does nothing if another task has already taken the transaction elsewhere."""
         if status in TRANSITIONS[self.status][1]:
             self.become(status)
+
+    def set_timeout(self, timeout_s: float) -> None:
+        self.until = asyncio.get_running_loop().time() + timeout_s
+
+    def begin(self) -> None:
+        """Names a transaction that this process begins."""
+        self.gid = self.log.new_gid()
+
+    def number(self, ordinal: int) -> None:
+        self.ordinal = ordinal
+
+    def nest_in(self, outer: "LifeCycle") -> None:
+        self.gid = outer.gid
+
+    def trace(self, span: tracing.Span) -> None:
+        self.span = span
+
+    def end_block(self) -> None:
+        """Notes that the calling task ends the transaction, and therefore must not be awaited as a child."""
+        self.ended_by = asyncio.current_task()
+
+    def mark_stale(self) -> None:
+        self.is_stale = True
+
+    def count_running_steps(self, change: int) -> None:
+        self.running_step_count += change
+
+    def begin_rollback(self) -> None:
+        self.outcome = Outcome.ROLLING_BACK
+
+    def decide(self, *, commit: bool) -> None:
+        """Begins phase two."""
+        self.become(Status.COMMITTING if commit else Status.ROLLING_BACK)
+        self.outcome = Outcome.COMMITTED if commit else Outcome.ROLLING_BACK
+
+    def finish(self, verdict: Verdict, *, commit: bool) -> None:
+        """Ends phase two with what has become of the branches."""
+        self.outcome, self.differences = verdict
+        self.become(Status.COMMITTED if commit else Status.ROLLED_BACK)
+
+    def simulate_crash(self, outcome: Outcome) -> None:
+        """Leaves the transaction as a crash of the process would, for `quorate.testing`. `outcome` is what is known about it."""
+        self.status = Status.IN_DOUBT
+        self.outcome = outcome
+        self.scopes.advance(Stage.REVOKED)
+
+    def learn(self, outcome: Outcome) -> None:
+        """Records the outcome of a transaction that another process has finished."""
+        self.outcome = outcome
+
+    def take_listeners(self) -> list[Callable[[], Awaitable[object]]]:
+        """Removes all listeners, and returns those of the decision. If it is in doubt, there are none."""
+        on_commit, on_rollback = self.commit_listeners, self.rollback_listeners
+        self.commit_listeners, self.rollback_listeners = [], []
+        return {Status.COMMITTED: on_commit, Status.ROLLED_BACK: on_rollback, Status.ABANDONED: on_rollback}.get(self.status, [])
 
     def abort(self) -> None:
         """Refuses further work, unless the transaction has committed."""

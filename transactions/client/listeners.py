@@ -14,11 +14,8 @@ from quorate.transactions.client.life_cycle import LifeCycle, Status
 
 
 async def call_listeners(life: LifeCycle) -> None:
-    """Calls the listeners of the decision. If the decision is in doubt, none are called."""
-    on_commit, on_rollback = life.commit_listeners, life.rollback_listeners
-    life.commit_listeners, life.rollback_listeners = [], []
     with detached():
-        for listener in {Status.COMMITTED: on_commit, Status.ROLLED_BACK: on_rollback, Status.ABANDONED: on_rollback}.get(life.status, ()):
+        for listener in life.take_listeners():
             await call_listener(listener)
 
 

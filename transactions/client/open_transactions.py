@@ -29,7 +29,7 @@ class OpenTransactions:
     def add(self, life: LifeCycle, block: object) -> None:
         if self._is_closing:
             raise Unavailable("no transaction can begin, because the Coordinator is closing")
-        life.scopes.gid, life.scopes.until, life.scopes.holder = life.gid, life.until, asyncio.current_task()
+        life.scopes.hold(life.gid, life.until)
         self._by_gid.setdefault(life.gid, {})[life] = block
 
     def block_of(self, life: LifeCycle) -> object:
@@ -40,7 +40,7 @@ class OpenTransactions:
             del shares[life]
             if not shares:
                 del self._by_gid[life.gid]
-        life.scopes.holder = None  # The task's context refers to the transaction, which would create a reference cycle.
+        life.scopes.release()
         life.scopes.notify()
 
     def follow(self, life: LifeCycle, work: Coroutine[object, object, None]) -> None:

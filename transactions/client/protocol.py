@@ -36,6 +36,7 @@ REMOTE_UNDO_WAIT_S = 5.0
 """How long a rollback waits for joined services to undo their changes. After this time, the outcome is reported as `ROLLING_BACK`."""
 SETTLE_AGE_MS_MAX = 30 * 24 * 3_600_000
 """The age up to which a missing record proves that a local transaction has not committed. It is half of a database's retention time."""
+COMMITTED = Verdict(Outcome.COMMITTED, ())
 
 
 class CommitProtocol:
@@ -60,7 +61,7 @@ class CommitProtocol:
             while True:
                 try:
                     await self._log.begin(life.gid, [], phases=registrar.phases, lasts=life.left, opening=await registrar.fetch_opening())
-                    registrar.is_in_log = True
+                    registrar.mark_in_log()
                     return
                 except DuplicateTransaction as duplicate:
                     if duplicate.outcome in (Outcome.COMMITTED, Outcome.MIXED) or life.left < pause_s + POLL_BACKOFF_S.after(pause_s):
@@ -68,7 +69,8 @@ class CommitProtocol:
                 await asyncio.sleep(pause_s)
                 pause_s = POLL_BACKOFF_S.after(pause_s)
         except BaseException as error:
-            registrar.is_in_log = not (isinstance(error, QuorateError) and error.definite)  # If so, the rollback releases the key.
+            if not (isinstance(error, QuorateError) and error.definite):
+                registrar.mark_in_log()  # The rollback then releases the key.
             life.span.end(error)
             await run_to_completion(self.roll_back(error_text(error)))
             raise
@@ -92,8 +94,7 @@ class CommitProtocol:
             await self.roll_back(reason)
             raise self.rollback_error(reason) from error
         if not registrar.is_in_log and not registrar.branches:
-            life.outcome = Outcome.COMMITTED  # The transaction is empty.
-            life.become(Status.COMMITTED)
+            life.finish(COMMITTED, commit=True)  # The transaction is empty.
             log.remember(gid, life.outcome)
             return
         life.become(Status.DECIDING)
@@ -107,7 +108,7 @@ class CommitProtocol:
                 ready = [*registrar.branches, *registrar.votes]
                 decision, reason = await log.decide(gid, commit=True, ready=ready, refused=registrar.refused, timeout=DECIDE_TIMEOUT_S)
             else:
-                registrar.is_in_log = True
+                registrar.mark_in_log()
                 decision, reason = await log.commit(gid, registrar.branches.values(), timeout=DECIDE_TIMEOUT_S, opening=registrar.opening)
         except QuorateError as error:
             life.become(Status.IN_DOUBT)
@@ -166,11 +167,11 @@ class CommitProtocol:
         except QuorateError as error:
             await self.roll_back(error_text(error))
             raise self.rollback_error(error_text(error)) from error
-        del self._registrar.branches[open_branch.id]  # This branch needs no phase two.
+        self._registrar.mark_finished(open_branch.id)
         await self._finish(commit=True)
 
     async def roll_back(self, reason: str) -> None:
-        self._life.outcome = Outcome.ROLLING_BACK
+        self._life.begin_rollback()
         await self._branches.abandon()
         recorded, gid, refused = "", self._life.gid, self._registrar.refused
         if self._registrar.is_in_log:
@@ -190,8 +191,7 @@ class CommitProtocol:
         Unless the decision is this process's own, it might have been made while a step was still running.
         """
         life, registrar, log = self._life, self._registrar, self._log
-        life.become(Status.COMMITTING if commit else Status.ROLLING_BACK)
-        life.outcome = Outcome.COMMITTED if commit else Outcome.ROLLING_BACK
+        life.decide(commit=commit)
         if self._observer is not None:
             self._observer.notify(TransactionEvent("commit" if commit else "rollback"))
         ordered, others = [], []
@@ -212,11 +212,12 @@ class CommitProtocol:
         leftovers = self._branches.leftovers()
         # The branches' tasks refer to this transaction, so the sessions would otherwise be kept alive by a reference cycle.
         self._branches.open.clear()
+        verdict = COMMITTED
         if self._results or not commit:
-            life.outcome, life.differences = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
+            verdict = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
         if leftovers:
-            life.outcome, life.differences = Outcome.MIXED, tuple(dict.fromkeys((*leftovers, *life.differences)))
-        life.become(Status.COMMITTED if commit else Status.ROLLED_BACK)
+            verdict = Verdict(Outcome.MIXED, tuple(dict.fromkeys((*leftovers, *verdict.differences))))
+        life.finish(verdict, commit=commit)
         if registrar.is_in_log:
             log.own_outcomes.pop(life.gid, None)
         else:

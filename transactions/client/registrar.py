@@ -4,11 +4,12 @@ Invariant: the first entry is sent on demand, so a transaction that one database
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.client.life_cycle import LifeCycle
 from quorate.transactions.client.participants import Participants
+from quorate.transactions.client.scopes import Effect
 from quorate.transactions.commands import LockConflict
 from quorate.transactions.log import Opening
 from quorate.transactions.records import Branch, Mode
@@ -26,8 +27,6 @@ class Registrar:
     """The database with `mode="local"`, if the transaction uses one. Its commit decides the transaction instead of the log."""
     before_last_call: tuple[str, ...] | None = None
     """The ids of the branches that were registered when this process last called another service, or None if it has called none."""
-    lock_s: float | None = None
-    """How long to wait for a global row lock, in seconds. None means that the database's own setting applies."""
 
     def __init__(self, life: LifeCycle, participants: Participants, phases: int = 2, label: str = "", idempotency_key: str = "") -> None:
         self.life = life
@@ -52,6 +51,22 @@ class Registrar:
     def can_be_decided_here(self) -> bool:
         """True if a local commit can decide the transaction, without the coordinator's log."""
         return not self.is_in_log and self.phases == 2
+
+    def mark_in_log(self) -> None:
+        self.is_in_log = True
+
+    def decide_by(self, database: ResourceManager) -> None:
+        self.local = database
+
+    def record_remote(self, *, written: Iterable[str] = (), votes: Iterable[str] = (), refused: Iterable[str] = ()) -> None:
+        """Records what other services of the transaction have reported."""
+        self.written_elsewhere.update(written)
+        self.votes.extend(votes)
+        self.refused.extend(refused)
+
+    def record_remote_write(self, service: str) -> None:
+        self.remote_writes.add(service)
+        self.life.scopes.record(Effect(f"a call to {service}"))
 
     async def fetch_opening(self) -> Opening | None:
         self.opening = self.opening or await self.life.log.opening(self.label, self.idempotency_key)
@@ -97,12 +112,23 @@ class Registrar:
         if self.local is not None:
             raise local_mode_error(self.local.name)
         self.is_in_log = True
-        return await life.log.lock(life.gid, branch, keys, lasts=lasts, phases=self.phases, timeout=life.left, opening=opening)
+        try:
+            answer = await life.log.lock(life.gid, branch, keys, lasts=lasts, phases=self.phases, timeout=life.left, opening=opening)
+        except asyncio.CancelledError:
+            self.branches[branch.id] = branch  # The locks may have been granted, so the rollback must release them.
+            raise
+        if isinstance(answer, int):
+            self.branches[branch.id] = branch
+        return answer
 
     async def store_result(self, branch: str, value: bytes) -> None:
         """Stores the encoded result of an action's function for its handlers. This process keeps a copy, in case the log is unreachable."""
         self.branches[branch] = self.branches[branch]._replace(details=value)
         await self.life.log.store_result(self.life.gid, branch, value, timeout=self.life.left)
+
+    def mark_finished(self, branch: str) -> None:
+        """Records that a branch needs no phase two."""
+        del self.branches[branch]
 
     def mark_no_effect(self, branch: str) -> None:
         """Records that a branch definitely had no effect, so there is nothing to compensate."""

@@ -210,6 +210,18 @@ class ScopeTree:
         self._stranded: dict[Effect, str] = {}
         """The writes of failed scopes that an enclosing savepoint can still undo."""
 
+    def hold(self, gid: str, until: float = 0.0) -> None:
+        """Notes that the calling task has entered the transaction's block."""
+        self.gid = gid
+        self.until = until
+        self.holder = asyncio.current_task()
+
+    def release(self) -> None:
+        self.holder = None  # The task's context refers to the transaction, which would create a reference cycle.
+
+    def mark_joined(self) -> None:
+        self.is_joined = True
+
     def enclosing(self) -> Iterator[Scope]:
         """Yields this transaction's scopes around the calling code, innermost first."""
         return (scope for scope in enclosing_scopes.get() if scope.tree is self)

@@ -98,7 +98,7 @@ class Transaction(TransactionContext):
             await admit_write("the transaction of another Coordinator", "use the Coordinator of that transaction")
         if outer is not None and isinstance(self._timeout, _Default):
             self._timeout = _Default(outer.life.left)
-        life.until = asyncio.get_running_loop().time() + self._timeout
+        life.set_timeout(self._timeout)
         await (self._begin() if outer is None else self._nest_in(outer.join().registrar))
         self._timer = asyncio.timeout_at(life.until)
         await self._timer.__aenter__()
@@ -108,19 +108,19 @@ class Transaction(TransactionContext):
 
     async def _begin(self) -> None:
         life, registrar = self._life, self._registrar
-        life.gid = life.log.new_gid()
+        life.begin()
         registrar.participants.transactions.add(life, self)
         life.become(Status.ACTIVE)
         if isolation.on_begin is not None:
             isolation.on_begin(self)
-        life.span = tracing.span("transaction", {"quorate.transaction.id": life.gid, "quorate.transaction.label": registrar.label})
+        life.trace(tracing.span("transaction", {"quorate.transaction.id": life.gid, "quorate.transaction.label": registrar.label}))
         try:
             if registrar.idempotency_key:
                 await self._protocol.take_idempotency_key()
         except BaseException:
             registrar.participants.transactions.remove(life)
             raise
-        life.ordinal = next(ORDINALS)
+        life.number(next(ORDINALS))
         current.set(self._host)
         life.span.activate()
         life.log.group_commit.open_count += 1
@@ -128,7 +128,7 @@ class Transaction(TransactionContext):
 
     async def _nest_in(self, outer: Registrar) -> None:
         """Makes the block a child of the outer transaction. An option that would change its meaning there is refused."""
-        self.gid = outer.life.gid
+        self._life.nest_in(outer.life)
         outer.life.scopes.admit()
         if self._registrar.idempotency_key:
             raise BadRequest(f"a nested block joins transaction {self.gid}, so only the outermost `begin` can have an idempotency key")
@@ -155,7 +155,7 @@ class Transaction(TransactionContext):
                     add_note(error, self._note)
                 return
             if error is not None and (self._life.scopes.holder is not asyncio.current_task() or current.get() is not self._host):
-                self._life.is_stale = True
+                self._life.mark_stale()
             await self._leave(kind, error, trace)
         finally:
             if self._life.outcome is not Outcome.COMMITTED:
@@ -284,7 +284,7 @@ class Transaction(TransactionContext):
             await self._branches.release_locks(is_finished=self._protocol.is_finished)
 
     async def _end(self, error: BaseException | None) -> None:
-        self._life.ended_by = asyncio.current_task()
+        self._life.end_block()
         try:
             await run_to_completion(self._conclude("" if error is None else f"{type(error).__name__}: {error_text(error)}"))
         except asyncio.CancelledError as cancellation:

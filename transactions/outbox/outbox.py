@@ -10,7 +10,6 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session, scoped_session
 
 from quorate import tracing
-from quorate._renamed import RenamedMembers
 from quorate.enclosing import must_be_awaited
 from quorate.errors import BadRequest, Unavailable
 from quorate.inputs.arguments import check_instance, check_number, check_text, require
@@ -42,7 +41,7 @@ It is cleared when the connection returns to the pool, by which time the transac
 """
 
 
-class Outbox(BackgroundService, RenamedMembers):
+class Outbox(BackgroundService):
     """A transactional outbox. Create it with `Database.outbox`.
 
     Messages are stored in a table as part of the caller's database transaction. After the commit, a relay publishes each message at least

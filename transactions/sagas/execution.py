@@ -64,7 +64,7 @@ class Execution(ActionHost):
         self._abandon = abandon
         self._outboxes = outboxes
         self._journal = Journal(log, run)
-        self.life.scopes.gid, self.life.scopes.holder = run.gid, asyncio.current_task()
+        self.life.scopes.hold(run.gid)
         self.life.become(Status.ACTIVE)
         self._is_in_operation = self._has_committed = self._was_cancelled = False
 
@@ -81,7 +81,7 @@ class Execution(ActionHost):
                 self._report(error)
             finally:
                 self.life.become(Status.COMMITTED if self._has_committed else Status.ABORTED)
-                self.life.scopes.holder = None
+                self.life.scopes.release()
                 if journal.unreported is not None:
                     self.participants.watch_steps(self.life.log, self.life.gid, [journal.unreported])
                     self.participants.late_steps.also_check(run.gid, journal.unreported.id, partial(self._is_given_up, journal.index))
@@ -201,7 +201,7 @@ class Execution(ActionHost):
             step = await attempt(self, journal, step, *self._call_of(action, step, journal.index)).run()
         if step.state == StepState.DONE:
             if "cancel" not in action.handlers:
-                self.life.last_step = action.name
+                self.life.mark_last_step(action.name)
         elif step.state != StepState.REFUSED and unpack_failure(step).needs_compensation:
             await self._compensate(action, step)
         return step

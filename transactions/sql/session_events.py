@@ -49,14 +49,14 @@ class SessionEvents:
         if self._life is not None:
             for call in self._calls("after_commit"):
                 self._life.scopes.append(self._life.commit_listeners, call, "a commit listener")
-            self._life.rollback_listeners += self._calls("after_rollback")
+            self._life.rollback_listeners.extend(self._calls("after_rollback"))
 
     async def on_ended(self, *, has_committed: bool) -> None:
         if self._life is None:
             for call in self._calls("after_commit" if has_committed else "after_rollback"):
                 await call_listener(call)
         elif not self._is_flushed:
-            self._life.rollback_listeners += self._calls("after_rollback")
+            self._life.rollback_listeners.extend(self._calls("after_rollback"))
 
     def _calls(self, name: str) -> list[Callable[[], Any]]:
         return [partial(self._session.run_sync, listener) for listener in listeners_of(self._session.sync_session, name)]

@@ -12,8 +12,10 @@ from typing import Any
 
 from sqlalchemy.engine import CursorResult, Dialect, Engine
 from sqlalchemy.orm import Session
-from sqlalchemy.util import await_only as await_only  # A "do_connect" listener has no connection whose `run_async` it could call.
-from sqlalchemy.util import greenlet_spawn as greenlet_spawn  # The public `run_sync` needs a connection that is already open.
+from sqlalchemy.util import (
+    await_only as await_only,  # A "do_connect" listener has no connection whose `run_async` it could call.
+    greenlet_spawn as greenlet_spawn,  # The public `run_sync` needs a connection that is already open.
+)
 
 
 class SoftClosing:

@@ -1,7 +1,6 @@
 """The Prometheus metrics of a node. They are listed in docs/reference/metrics.md, and a test checks that list against `METRICS`.
 
-Names follow the Prometheus conventions for base units and unit suffixes. Counters get the suffix `_total` when they are exported. A metric
-that was renamed since the previous release is also exported under its old name (`OLD_NAMES`).
+Names follow the Prometheus conventions for base units and unit suffixes. Counters get the suffix `_total` when they are exported.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sized
@@ -98,35 +97,16 @@ METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
 }
 """The kind and help text of each metric, keyed by its name without the prefix."""
 
-OLD_NAMES = {
-    "log_syncs": ("log_sync_count", 1),
-    "log_sync_seconds": ("log_sync_ns_sum", NS_PER_S),
-    "log_last_sync_seconds": ("log_sync_ns_last", NS_PER_S),
-    "log_records": ("log_record_count", 1),
-    "log_merged_records": ("log_merged_count", 1),
-    "log_rewritten_records": ("log_rewritten_count", 1),
-    "log_written_bytes": ("log_byte_count", 1),
-    "log_segments_begun": ("log_roll_count", 1),
-    "log_segment_stalls": ("log_roll_stall_count", 1),
-    "log_released_segments": ("log_released_count", 1),
-    "log_background_failures": ("log_background_failed_count", 1),
-    "log_refused_writes": ("log_refused_count", 1),
-    "peer_sent_bytes": ("peer_bytes_sent", 1),
-}
-"""The previous name of each renamed metric, and the factor that converts the new unit to the old one."""
 
 Reading = tuple[str, Mapping[str, str], float | Distribution]
 """One metric value, as a tuple of the metric's name without the prefix, its labels and its value."""
 
 
 def samples(readings: Iterable[Reading]) -> Iterator[Sample]:
-    """Converts readings to samples with a kind and help text. A renamed metric is yielded under both its new and its old name."""
+    """Converts readings to samples with a kind and help text."""
     for name, labels, value in readings:
         kind, text = METRICS[name]
         yield Sample(PREFIX + name, kind, text, labels, value)
-        if name in OLD_NAMES and not isinstance(value, Distribution):
-            old, factor = OLD_NAMES[name]
-            yield Sample(PREFIX + old, kind, f"the old name of {PREFIX}{name}", labels, round(value * factor))
 
 
 def request_readings(meters: RequestMeters) -> Iterator[Reading]:

@@ -20,9 +20,7 @@ from quorate.sync.bridge.wrappers import documented_like
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.sagas import Saga, SagaRun
-from quorate.transactions.outbox import outbox as aio
-from quorate.transactions.outbox import publisher as publishers
-from quorate.transactions.outbox import sagas
+from quorate.transactions.outbox import outbox as aio, publisher as publishers, sagas
 from quorate.transactions.outbox.administration import OutboxStatus
 from quorate.transactions.outbox.message import OutboxMessage
 from quorate.transactions.outbox.privileges import is_missing_privilege, with_privilege_advice

@@ -24,8 +24,7 @@ from quorate.sync.bridge.statements import GuardedBlock
 from quorate.sync.bridge.wrappers import Attribute, Handle, documented_like
 from quorate.transactions.client import joining, transaction
 from quorate.transactions.client.context import TransactionContext
-from quorate.transactions.client.current import current, open_transaction
-from quorate.transactions.client.current import detached as hiding_transaction
+from quorate.transactions.client.current import current, detached as hiding_transaction, open_transaction
 from quorate.transactions.client.fastapi_dependencies import refuse_threaded_dependency
 from quorate.transactions.client.host import TransactionHost
 from quorate.transactions.client.life_cycle import LifeCycle
@@ -91,7 +90,7 @@ class _WithDeadline(AbstractAsyncContextManager[TransactionContext]):
 
     async def __aenter__(self) -> TransactionContext:
         context = await self._inner.__aenter__()
-        self._timer = asyncio.get_running_loop().call_at(self._inner.until, self._on_deadline, context)
+        self._timer = asyncio.get_running_loop().call_at(self._inner._life.until, self._on_deadline, context)
         return context
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -100,9 +99,9 @@ class _WithDeadline(AbstractAsyncContextManager[TransactionContext]):
 
     @staticmethod
     def _on_deadline(context: TransactionContext) -> None:
-        if not context.is_closed:
+        if not context._life.is_closed:
             for unlock in state_of(context._life).unlockers:
-                context.log.spawn(unlock())
+                context._life.log.spawn(unlock())
 
 
 class _TransactionBlock[C: (transaction.Transaction, joining.JoinedTransaction)](Handle[C], GuardedBlock):
@@ -125,8 +124,8 @@ class _TransactionBlock[C: (transaction.Transaction, joining.JoinedTransaction)]
 
     def _leave(self, block: Block, error: BaseException | None) -> None:
         if error is not None and current.get() is not self._object._host:
-            self._object._life.is_stale = True
-        block.exit(error, on_interrupt=self._object.fail)  # An interrupted commit rolls back unless it has been decided.
+            self._object._life.mark_stale()
+        block.exit(error, on_interrupt=self._object._life.fail)  # An interrupted commit rolls back unless it has been decided.
         if block.is_inherited and error is None:
             raise self._inherited_error()
 

@@ -197,11 +197,11 @@ class _Response:
         if self._vote is None or self._transaction.joined is None:
             return step()
         outer, joined = current.get(), self._transaction.joined._object
-        joined._life.is_responding = True
+        joined._life.set_responding(True)
         current.set(self._current)
         try:
             return step()
         finally:
             self._current = current.get()
-            joined._life.is_responding = False
+            joined._life.set_responding(False)
             current.set(outer)

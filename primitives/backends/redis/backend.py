@@ -89,14 +89,6 @@ class RedisBackend(RedisConnector, Backend):
         at = redis.connection_pool.connection_kwargs
         return f"Redis at {at.get('path') or '{}:{}'.format(at.get('host', 'localhost'), at.get('port', 6379))}"
 
-    @property
-    def news(self) -> object:
-        """The object that wakes this backend's waiters. This name is kept for backward compatibility.
-
-        :meta private:
-        """
-        return self._notifications
-
     async def __aenter__(self) -> Self:
         return self
 

@@ -102,14 +102,6 @@ class ZooKeeperBackend(Backend):
         return self._pool.id
 
     @property
-    def sessions(self) -> object:
-        """The session pool of the running event loop. This name is kept for backward compatibility.
-
-        :meta private:
-        """
-        return self._pool
-
-    @property
     def _pool(self) -> ZooKeeperSessionPool:
         """The sessions of the running event loop."""
         return self._sessions.get()

@@ -8,7 +8,6 @@ from traceback import format_exception_only
 from types import TracebackType
 from typing import Protocol
 
-from quorate._renamed import RenamedMembers
 from quorate.backoff import Backoff
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.enclosing import admit_write
@@ -54,7 +53,7 @@ class JobSource(Protocol):
     _dead_letters: DeadLetters
 
 
-class Job(RenamedMembers):
+class Job:
     """A job that this process has taken from a `Queue`. Process it inside `async with job:`.
 
     If the `async with` block exits normally, the job is done. If the block raises an exception, the job is retried after a backoff or

@@ -18,8 +18,7 @@ from dns.message import Message, from_wire, make_response
 from dns.name import Name, from_text
 from dns.opcode import QUERY
 from dns.rcode import BADVERS, FORMERR, NOTIMP, NXDOMAIN, REFUSED, SERVFAIL
-from dns.rdataclass import ANY as ANY_CLASS
-from dns.rdataclass import IN
+from dns.rdataclass import ANY as ANY_CLASS, IN
 from dns.rdatatype import AAAA, ANY, SRV, A
 from dns.rdtypes.IN.SRV import SRV as Srv  # noqa: N811  # This is the record class, whereas SRV is the record type.
 from dns.rrset import RRset, from_rdata_list

@@ -11,9 +11,7 @@ from aiolimiter import AsyncLimiter
 from limits import RateLimitItemPerMinute
 from limits.storage import MemoryStorage
 from limits.strategies import FixedWindowRateLimiter, MovingWindowRateLimiter
-from pyrate_limiter import InMemoryBucket
-from pyrate_limiter import Limiter as PyrateLimiter
-from pyrate_limiter import Rate as PyrateRate
+from pyrate_limiter import InMemoryBucket, Limiter as PyrateLimiter, Rate as PyrateRate
 from throttled import Throttled, per_min
 
 from benchmarks.local.comparison import Comparison, Workload

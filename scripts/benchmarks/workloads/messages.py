@@ -102,7 +102,7 @@ async def compare(endpoints: str, run: Run) -> None:
         async def half() -> None:
             async with coordinator.begin() as tx:
                 await tx.send("half", BODY)
-                async with tx.work_on(memory):
+                async with tx._branches.work_on(memory):
                     pass
 
         loads = {"writes": write, "sent": send, "decided": decided, "alone": alone, "half": half}

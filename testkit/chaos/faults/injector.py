@@ -357,7 +357,3 @@ class FaultInjector:
             return await finish_in_thread(self._cluster.wait_leader, timeout_s=LEADER_S)
         except NotReady:
             raise Unavailable(f"no leader was elected within {LEADER_S:g} s; specify the nodes by name, or heal the cluster") from None
-
-
-Acts = FaultInjector
-"""The name of FaultInjector in release 0.1."""

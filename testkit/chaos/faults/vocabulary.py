@@ -17,8 +17,7 @@ from dataclasses import dataclass
 
 from quorate.inputs.values import folded
 from quorate.testkit import fault_names
-from quorate.testkit.chaos.faults import kinds as faults
-from quorate.testkit.chaos.faults import units
+from quorate.testkit.chaos.faults import kinds as faults, units
 from quorate.testkit.chaos.faults.arguments import Arguments
 from quorate.testkit.chaos.faults.kinds import FORGED, Fault, Mix, Names, NodeFault, NotAFault, PerLinkFault, format_share
 from quorate.units import format_duration

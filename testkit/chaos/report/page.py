@@ -21,9 +21,7 @@ from quorate.testkit.chaos.report.matrix import matrix
 from quorate.testkit.chaos.report.scale import LEFT, TITLE, WIDTH, Panel, Scale
 from quorate.testkit.checkers.verdict import Verdict
 from quorate.testkit.reports import formatting, svg
-from quorate.testkit.reports.page import KINDS, FindingView, finding_view
-from quorate.testkit.reports.page import PACKAGE as REPORTS
-from quorate.testkit.reports.page import SYMBOLS as ANSWER_SYMBOLS
+from quorate.testkit.reports.page import KINDS, PACKAGE as REPORTS, SYMBOLS as ANSWER_SYMBOLS, FindingView, finding_view
 from quorate.text import capitalized, counted
 from quorate.units import format_duration
 

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mappin
 from random import Random
 from typing import ClassVar, Protocol
 
-from quorate._renamed import RenamedMembers
 from quorate.cluster.local.directory import Settings
 from quorate.testkit.chaos.checks.verdict import ACKNOWLEDGED_MIN
 from quorate.testkit.chaos.record import FaultBand
@@ -26,7 +25,7 @@ class Clock(Protocol):
         """Returns the time since the start of the run."""
 
 
-class Workload(RenamedMembers, ABC):
+class Workload(ABC):
     """The base class of workloads, which define what the clients of a chaos run do and how their history is checked.
 
     A chaos run enters the workload with `async with` and can call `start` and `stop` several times. A subclass sets `models` and implements
@@ -108,7 +107,7 @@ class Workload(RenamedMembers, ABC):
             QuorateError: The node did not respond.
         """
 
-    async def clean_up(self) -> None:
+    async def clean_up(self) -> None:  # noqa: B027 - optional
         """Removes everything that the workload has stored in the cluster. The default implementation does nothing.
 
         The run calls this method once if `owns_cluster` is False, after it has healed the cluster and exited the workload. It also does so
@@ -119,7 +118,7 @@ class Workload(RenamedMembers, ABC):
             QuorateError: Something could not be removed. The message names what is left.
         """
 
-    async def inject_faults(self, duration_s: float, report_progress: Callable[[str], None]) -> None:
+    async def inject_faults(self, duration_s: float, report_progress: Callable[[str], None]) -> None:  # noqa: B027 - optional
         """Injects faults into the workload's own components, such as databases, while the scenario's faults are active.
 
         All of these faults must have ended when this method returns or is cancelled. The default implementation does nothing.
@@ -142,7 +141,7 @@ class Workload(RenamedMembers, ABC):
         return ()
 
 
-class ClientTasks(Workload, RenamedMembers):
+class ClientTasks(Workload):
     """A workload whose clients are asyncio tasks. Each task waits for the response to one request before it sends the next request."""
 
     stop_grace_s: ClassVar[float | None] = 2.0

@@ -4,8 +4,7 @@ from dataclasses import replace
 
 from quorate.protocols.core import Message, NodeId
 from quorate.protocols.fastpaxos import FastPaxosOptions, FastPromised, fastpaxos, messages
-from quorate.protocols.multipaxos import Promised
-from quorate.protocols.multipaxos import messages as classic
+from quorate.protocols.multipaxos import Promised, messages as classic
 from quorate.protocols.shared import reads
 from quorate.testkit.engine_simulator.engines.multipaxos_view import ALPHAS, MULTIPAXOS, MultiPaxosView, classic_options
 from quorate.testkit.engine_simulator.engines.view import Variant, names_of

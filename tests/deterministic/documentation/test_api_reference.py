@@ -8,7 +8,6 @@ from pkgutil import resolve_name
 
 import pytest
 
-from quorate._renamed import EXPORTS, MEMBERS
 from tests.support.paths import ROOT
 
 PUBLIC_MODULES = (
@@ -30,7 +29,7 @@ LISTED = [
 
 
 def exported(module: str) -> dict[str, object]:
-    names = set(import_module(module).__all__) - set(EXPORTS.get(module, ()))
+    names = import_module(module).__all__
     return {name: value for name in names if not inspect.ismodule(value := getattr(import_module(module), name))}
 
 
@@ -53,9 +52,8 @@ def undocumented(name: str) -> list[str]:
         return [name] if inspect.isfunction(value) and not value.__doc__ else []
     if not value.__module__.startswith("quorate"):  # The name is an alias of a built-in type.
         return []
-    old_names = {old for base in value.__mro__ for old in MEMBERS.get(base.__name__, ())}
     owners = value.__mro__ if name == "quorate.Client" else [value]  # The client inherits its operations from internal classes.
-    members = {key: each for owner in owners for key, each in vars(owner).items() if key[0] != "_" and key not in old_names}
+    members = {key: each for owner in owners for key, each in vars(owner).items() if key[0] != "_"}
     missing = [
         f"{name}.{key}"
         for key, each in members.items()

@@ -11,6 +11,7 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from quorate.errors import BadRequest, Refused, Unavailable, Uncertain
+from quorate.transactions.at import row_locks
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.records import Mode, began_ms, row_key
 from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, Operation, UndoingResource, Work
@@ -217,12 +218,12 @@ class SimulatedDatabase(DecidingResource, UndoingResource):
 
     async def write_with_undo(self, transaction: TransactionContext, key: Key, value: str) -> None:
         """Inserts a row in the steps that `ATDatabase.session` takes."""
-        await transaction.participants.open(self, transaction.log.id)
-        transaction.check_open()
-        branch = transaction.next_branch(self.name)
-        async with transaction.interruptible():
-            session = await self.begin(branch, timeout=transaction.left)
-            await transaction.lock(branch, self.name, [row_key(self.name, key.table, key[1:])], wait_s=1)
+        await transaction._registrar.participants.open(self, transaction._life.log.id)
+        transaction._life.check_open()
+        branch = transaction._branches.next_branch(self.name)
+        async with transaction._branches.interruptible():
+            session = await self.begin(branch, timeout=transaction._life.left)
+            await row_locks.lock(transaction._registrar, branch, self.name, [row_key(self.name, key.table, key[1:])], wait_s=1)
             await session.end("commit", _key(UNDO, branch), {key: value, _key(UNDO, branch): {key: None}})
 
     async def undo(self, branch: BranchId) -> str:

@@ -220,7 +220,7 @@ class Application(Actor):
     async def _write(self, transaction: Transaction, part: str) -> None:
         gid = transaction.gid
         if part in (XA, LOCAL):
-            async with transaction.work_on(self.databases["ledger" if part == XA else "shop"]) as session:
+            async with transaction._branches.work_on(self.databases["ledger" if part == XA else "shop"]) as session:
                 session.changes[Key(DATA, gid, part)] = WRITTEN
         elif part == AT:
             await self.databases["stock"].write_with_undo(transaction, Key(DATA, gid, part), WRITTEN)

@@ -152,7 +152,7 @@ def published_count_after_death(*, commits: bool) -> int:
         standby_process.spawn(standby.__aenter__())
 
         async def order() -> None:
-            async with tx, tx.begin(timeout=3) as deal, deal.work_on(database):
+            async with tx, tx.begin(timeout=3) as deal, deal._branches.work_on(database):
                 await deal.send("orders", 1)
 
         process.spawn(order())

@@ -136,7 +136,7 @@ class Bank:
         with suppress(QuorateError):  # `deal.outcome` is the outcome that the caller saw
             async with self.deal:
                 for database, amount in zip(self.caller.databases, (-AMOUNT, AMOUNT)):
-                    async with self.deal.work_on(database) as work:
+                    async with self.deal._branches.work_on(database) as work:
                         await work.write("account", await work.read("account") + amount)
 
     def run_until(self, condition: Callable[[], object]) -> None:

@@ -22,11 +22,11 @@ RATE = 60
 USE = f"""
 import asyncio, os, sys, time
 from contextlib import suppress
-from quorate import QuorateError, SharedLimiter, connect
+from quorate import QuorateError, DistributedRateLimiter, connect
 
 async def main():
     async with connect(sys.argv[1], timeout=30) as client:
-        limiter = SharedLimiter("their-api", rate="{RATE}/s", on=client, mode=sys.argv[2], timeout=30, fallback=False)
+        limiter = DistributedRateLimiter("their-api", rate="{RATE}/s", on=client, mode=sys.argv[2], timeout=30, fallback=False)
         while True:
             asked = time.monotonic()
             with suppress(QuorateError):

@@ -120,7 +120,7 @@ def test_secrets_are_not_written_to_a_terminal(cluster: LocalCluster, tmp_path: 
 def test_backups_work_with_release_0_2(cluster: LocalCluster, tmp_path: Path) -> None:
     older = install_older_release(tmp_path / "older", RELEASE_0_2)
     tour = start_with_a_user(cluster, tmp_path, older)
-    old_command = f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P -m quorate.cluster.cli.main"
+    old_command = f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P -m quorate.cli.main"
     tour.run(f"quorate put x 1 && quorate backup new && {old_command} backup old && {old_command} backup verify new", codes=[0])
 
     assert ["included", "omitted"] == [users_in(tour, file) for file in ("new", "old")]

@@ -61,7 +61,7 @@ async def test_the_page_shows_a_lock_with_its_waiter_and_an_unfinished_transacti
             ):
                 tasks.create_task(wait_for_the_lock())
                 async with tx.begin(timeout=300) as transaction:
-                    await transaction.announce()
+                    await transaction._registrar.announce()
                     locks = await line_about(cluster, "Locks", "2 held, ")
                     transactions = await line_about(cluster, "Transactions", "1 unfinished")
                 [_, invoice], _ = await list_wait_queues(backend_of(client))

@@ -97,7 +97,7 @@ async def test_release_0_2_works_beside_a_node_with_a_quota(tmp_path: Path) -> N
                 await client.transfer_leadership(to="n1")
             assert 21 == len(await fill(client))
         assert 0 == cluster.status("n2").quota_bytes
-        put = [sys.executable, "-m", "quorate.cluster.cli.main", "put", "small", "1", "--timeout", "2", "--endpoints", cluster.endpoints]
+        put = [sys.executable, "-m", "quorate.cli.main", "put", "small", "1", "--timeout", "2", "--endpoints", cluster.endpoints]
         refused = await asyncio.to_thread(subprocess.run, put, env=os.environ | older, cwd=tmp_path, capture_output=True, text=True)
         assert "error: the storage quota is exceeded" in refused.stderr
 

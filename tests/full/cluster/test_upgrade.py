@@ -245,7 +245,7 @@ def test_users_and_backups_work_before_the_finish_and_after_a_downgrade(tmp_path
         tour, tls = Tour(tmp_path), cluster.directory.certificates_path
         tour.environment |= {"QUORATE_ENDPOINTS": cluster.endpoints, "QUORATE_AUTHORITY": f"{tls}/authority.pem"}
         tour.environment["QUORATE_CERTIFICATE"] = f"{tls}/admin.pem"
-        old_restore = f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P -m quorate.cluster.cli.main restore"
+        old_restore = f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P -m quorate.cli.main restore"
         config = cluster.directory.config_path("n1")
         start(older)
         tour.run("quorate role allow ops operate", codes=[0])

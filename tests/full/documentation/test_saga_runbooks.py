@@ -173,7 +173,7 @@ async def test_sagas_are_refused_until_the_upgrade_is_finished_and_older_clients
 
         gid = await shop.start("a")
         assert "compensated" in await run(operator, f"{python} older.py")
-        assert "undecided" in await run(operator, f"{python} -m quorate.cluster.cli.main transactions show {gid}")
+        assert "undecided" in await run(operator, f"{python} -m quorate.cli.main transactions show {gid}")
         await run(operator, f"quorate --group {GROUP} snapshot n1")
         await asyncio.to_thread(operator.restart_each)
         await run(operator, "quorate sagas signal shop/checkout/a paid 1")

@@ -3,8 +3,6 @@
 import os
 import re
 import shlex
-import subprocess
-import sys
 from tempfile import TemporaryDirectory
 
 import pytest
@@ -58,20 +56,3 @@ def test_a_workload_prints_its_figures(command, monkeypatch):
     assert re.search(".*".join(OUTPUTS[command]), done.stdout, re.DOTALL), done.stdout
     if command.startswith("clients"):
         assert 20 == sum(map(int, re.findall(r"(\d+) watches", done.stdout)))
-
-
-@pytest.mark.parametrize(
-    ("command", "text"),
-    [
-        ("-m benchmarks.scale.keys --help", "Measures a three-node cluster that holds ten million keys"),
-        ("-m scripts.benchmarks.backups --help", "Measures how much a backup"),
-        ("scripts/transactions/outbox_speed.py --help", "latency of the outbox"),
-        ("-P scripts/benchmarks/security.py 0", "--rounds: must be at least 1"),
-        ("scripts/transactions/messages.py 4 0", "--secs: must be positive"),
-    ],
-)
-def test_an_earlier_command_reaches_its_workload(command, text):
-    environment = os.environ | ({"PYTHONPATH": "scripts"} if command.startswith("-m benchmarks") else {})
-    done = subprocess.run([sys.executable, *command.split()], cwd=ROOT, env=environment, capture_output=True, text=True)
-
-    assert text in done.stdout + done.stderr

@@ -105,7 +105,7 @@ async def test_workers_share_a_cluster_and_an_outbox_and_finish_the_branches_of_
                         raise LookupError
 
             async def is_finished(deal=deal) -> bool:
-                return await deal.log.show(deal.gid) is None
+                return await deal._life.log.show(deal.gid) is None
 
             await until(is_finished, "another worker finishes the branch")
         assert await has_ids("SELECT id FROM orders ORDER BY id", list(range(31)))

@@ -19,7 +19,6 @@ import pytest
 
 import quorate
 from quorate import BadRequest, QuorateError, sync
-from quorate._renamed import ARGUMENTS
 from quorate.sync.bridge.calls import shared_channel
 from tests.support.compatibility import listed_names
 from tests.support.sync_parity import public_members
@@ -142,10 +141,9 @@ def wrong_values(parameter, candidates):
 
 
 def parameters_of(function):
-    old_names = ARGUMENTS.get(function.__qualname__, ())
     parameters = inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.values()
     named = [each for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)]
-    return [each for each in named if each.name not in ("self", *TEST_HOOKS, *old_names)]
+    return [each for each in named if each.name not in ("self", *TEST_HOOKS)]
 
 
 def rows():

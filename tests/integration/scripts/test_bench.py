@@ -214,7 +214,3 @@ def test_all_systems_run_a_load_before_the_next_and_the_first_system_changes() -
     order = [f"{round_}{load}{system}" for round_, load, system in rounds.turns(1, "wr", "AB", warm_up=1)]
 
     assert ["-1wB", "-1wA", "-1rB", "-1rA", "0wA", "0wB", "0rA", "0rB"] == order
-
-
-def test_the_sustained_load_keeps_its_earlier_name() -> None:
-    assert options.parse(["--sustained", "5"]) == options.parse(["--soak", "5"])

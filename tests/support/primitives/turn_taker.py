@@ -17,7 +17,7 @@ TURN_COUNT = 4
 
 
 async def main(backend: str, port: str, name: str, permits: str, path: str) -> None:
-    place = quorate.RedisPlace(Redis(port=int(port))) if backend == "redis" else quorate.ZooKeeperPlace(f"127.0.0.1:{port}")
+    place = quorate.RedisBackend(Redis(port=int(port))) if backend == "redis" else quorate.ZooKeeperBackend(f"127.0.0.1:{port}")
     log, rng = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT), random.Random(1)
 
     async def take_turn(timeout: float | None) -> None:

@@ -75,7 +75,7 @@ class WebShop:
                 is_success = True
 
             async def is_finished() -> bool:
-                return await deal.log.show(deal.gid) is None
+                return await deal._life.log.show(deal.gid) is None
 
             await until(is_finished, "the service's branch is finished")
         else:

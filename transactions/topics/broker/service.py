@@ -23,8 +23,7 @@ from quorate.tasks import wait_until_set
 from quorate.transactions.commands import Decision, GetOutcome
 from quorate.transactions.coordinator.service import PARTICIPANT
 from quorate.transactions.encoding import stamped
-from quorate.transactions.records import GROUP as COORDINATOR
-from quorate.transactions.records import State
+from quorate.transactions.records import GROUP as COORDINATOR, State
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.broker import permissions
 from quorate.transactions.topics.broker.delivery import Consumer, Delivery, Process

@@ -14,7 +14,6 @@ from typing import Any, Protocol, cast
 from msgpack import Packer, packb, unpackb
 
 from quorate import tracing
-from quorate._renamed import RenamedMembers
 from quorate.cluster.client import Client, Subscription
 from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
 from quorate.enclosing import admit_write, must_be_awaited
@@ -97,7 +96,7 @@ class EnclosingTransaction(Protocol):
     def is_closed(self) -> bool: ...
 
 
-class TopicMessage(RenamedMembers):
+class TopicMessage:
     """One delivery of a message from a topic, as yielded by `Coordinator.messages`.
 
     Call `ack` after handling the message, or `nack` to have it redelivered.

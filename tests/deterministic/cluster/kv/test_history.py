@@ -1,8 +1,7 @@
 """The history returns complete revisions in order, starting from any retained revision."""
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from quorate.cluster.kv.history import SEGMENT_BYTES, SEGMENT_EVENTS, Event, History, event_size
 from quorate.cluster.kv.store import Store

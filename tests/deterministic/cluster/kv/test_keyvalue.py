@@ -3,8 +3,7 @@
 from random import Random
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import codes, commands, decoding

@@ -10,8 +10,7 @@ from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.errors import ChangeRefused, QuorateError
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
-from tests.deterministic.cluster.node.steps import GROUP as NEW_GROUP
-from tests.deterministic.cluster.node.steps import do, opened, versions
+from tests.deterministic.cluster.node.steps import GROUP as NEW_GROUP, do, opened, versions
 from tests.support.cluster.safeguards.campaign import Violation, check_agreement, faults, settings, stored, wait_until
 
 OLD_COMMAND = commands.encode(commands.put("key", "value"))

@@ -5,8 +5,7 @@ from types import NoneType
 
 import msgpack
 import pytest
-from hypothesis import example, given, settings
-from hypothesis import strategies as st
+from hypothesis import example, given, settings, strategies as st
 
 from quorate.cluster.wire.codec import Schema, UnionOf, decode, encode, pack_value, schema_of, unpack_value
 from quorate.protocols.core import TAGS, Configuration, Member, Message, Snapshot, message

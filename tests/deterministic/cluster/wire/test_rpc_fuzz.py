@@ -4,8 +4,7 @@ import asyncio
 
 import msgpack
 import pytest
-from hypothesis import HealthCheck, example, given, settings
-from hypothesis import strategies as st
+from hypothesis import HealthCheck, example, given, settings, strategies as st
 
 from quorate.cluster.wire.rpc import Method, ServerConnection, pack
 from quorate.errors import BadRequest, NotLeader, Uncertain, from_wire, to_wire

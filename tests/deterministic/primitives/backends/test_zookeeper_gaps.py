@@ -1,7 +1,6 @@
 """The record of the sequence numbers that are gone never claims a number that was not added."""
 
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from quorate.primitives.backends.zookeeper.gaps import Gaps
 

@@ -8,8 +8,7 @@ from random import Random
 from unittest.mock import patch
 
 from quorate import Barrier, BarrierBroken, Client, Counter, DeadLetter, Job, JobLost, Queue, QuorateError, Uncertain
-from quorate.cluster.kv_api.commands import Comparison
-from quorate.cluster.kv_api.commands import Operation as Write
+from quorate.cluster.kv_api.commands import Comparison, Operation as Write
 from quorate.cluster.kv_api.results import TxnResult
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.testkit.checkers.checks import check

@@ -4,8 +4,7 @@ from dataclasses import replace
 from random import Random
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 from msgpack import packb
 
 from quorate.primitives.gossip.format import FORMAT, MESSAGES, decode, encode, encode_value

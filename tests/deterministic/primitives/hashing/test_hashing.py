@@ -5,8 +5,7 @@ from math import ceil
 from random import Random
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from quorate import BadRequest, HashRing, Ketama, Maglev, Rendezvous, Unavailable, jump_hash
 

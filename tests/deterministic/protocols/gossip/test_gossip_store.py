@@ -4,8 +4,7 @@ from collections.abc import Sequence
 from random import Random
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from quorate.protocols.gossip.store import HASH_BYTES, LEAVES, TOMBSTONE_TTL_S, UPDATES_MAX, Cell, GossipStore
 

@@ -4,8 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from random import Random
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from quorate.protocols.core import Entry
 from quorate.protocols.shared import sessions

@@ -16,8 +16,7 @@ from quorate.testkit.chaos.checks.resource_growth import RULE
 from quorate.testkit.chaos.record import CLIENTS, PROXY, NodeExit, ResourceSample, RunRecord, RunVerdict
 from quorate.testkit.chaos.report import page
 from quorate.testkit.chaos.report.page import render
-from quorate.testkit.checkers.verdict import Validity as CheckAnswer
-from quorate.testkit.checkers.verdict import Verdict
+from quorate.testkit.checkers.verdict import Validity as CheckAnswer, Verdict
 from tests.support.testkit.chaos.made_records import evil, output, passed, violated
 from tests.support.testkit.checkers.html_checks import EVIL, faint, read
 

@@ -29,7 +29,7 @@ class Application:
         tx._participants.add_resource(self.database)
 
     async def write(self, transaction: TransactionContext) -> None:
-        async with transaction.work_on(self.database) as work:
+        async with transaction._branches.work_on(self.database) as work:
             await work.write(transaction.gid, 1)
 
     async def commit(self) -> TransactionContext:
@@ -39,7 +39,7 @@ class Application:
             await self.write(transaction)
         with pytest.raises(BadRequest, match="entered only once"):
             await transaction.__aenter__()
-        await transaction.abandon()
+        await transaction._branches.abandon()
         return transaction
 
     async def empty(self) -> TransactionContext:
@@ -68,14 +68,14 @@ class Application:
         with pytest.raises(Mixed):
             async with self.tx.begin() as transaction:
                 await self.email()
-                transaction.fail(LookupError())
+                transaction._life.fail(LookupError())
         return transaction
 
     async def refused_commit(self) -> TransactionContext:
         with pytest.raises(RolledBack):
             async with self.tx.begin() as transaction:
-                await transaction.announce()
-                await transaction.log.decide(transaction.gid, commit=False, timeout=1)
+                await transaction._registrar.announce()
+                await transaction._life.log.decide(transaction.gid, commit=False, timeout=1)
         return transaction
 
     async def lost_decision(self) -> TransactionContext:
@@ -86,7 +86,7 @@ class Application:
 
     async def concurrent_votes(self) -> TransactionContext:
         async with self.tx.begin() as transaction:
-            await transaction.announce()
+            await transaction._registrar.announce()
             async with self.tx.join(request_header(transaction._host)) as joined:
                 await self.write(joined)
                 assert 1 == len(set(await asyncio.gather(joined.vote(), joined.vote())))
@@ -119,7 +119,7 @@ class Application:
         async def child() -> None:
             async with self.tx.begin():
                 await asyncio.sleep(0.1)
-                transaction.fail(LookupError())
+                transaction._life.fail(LookupError())
 
         with pytest.raises(RolledBack):
             async with self.tx.begin() as transaction:

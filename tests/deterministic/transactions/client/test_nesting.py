@@ -28,7 +28,7 @@ async def in_a_joined_request(tx: Coordinator, block: Block) -> None:
             return await joined.vote()
 
     async with tx.begin() as caller:
-        await caller.announce()
+        await caller._registrar.announce()
         record_vote(caller._host, await asyncio.create_task(serve(request_header(caller._host)), context=Context()), "the service", 200)
 
 
@@ -76,7 +76,7 @@ def test_a_branch_of_the_returned_object_is_committed(published: Callable[..., l
     database = MemoryDatabase("one", server := Server({}))
 
     async def block(tx: Coordinator) -> None:
-        async with tx.begin() as deal, deal.work_on(database) as work:
+        async with tx.begin() as deal, deal._branches.work_on(database) as work:
             await work.write("row", 1)
 
     published(block, database=database)
@@ -101,6 +101,6 @@ def test_an_object_that_nobody_would_prepare_refuses_work(published: Callable[..
             await inner.send("orders", 1)
         async with inner:
             with pytest.raises(BadRequest, match="async with"):
-                await inner.register_action("email", b"")
+                await inner._branches.register_action("email", b"")
 
     assert published(block) == []

@@ -53,7 +53,7 @@ async def test_a_call_that_cannot_bind_is_refused_before_it_is_registered(shop, 
             with pytest.raises(BadRequest, match="meal"):
                 await book("12A")
 
-    assert (Outcome.ROLLED_BACK, {}, []) == (tx.outcome, tx.branches, shop.calls)
+    assert (Outcome.ROLLED_BACK, {}, []) == (tx.outcome, tx._registrar.branches, shop.calls)
 
 
 @simulated
@@ -74,7 +74,7 @@ async def test_a_decorator_may_supply_arguments(shop):
 async def test_a_step_without_a_compensation_does_not_run_in_a_transaction_that_has_failed(shop):
     with pytest.raises(RolledBack, match="no such customer"):
         async with shop.coordinator, shop.begin() as tx:
-            tx.fail(LookupError("no such customer"))
+            tx._life.fail(LookupError("no such customer"))
             await shop.email()
 
     assert (Outcome.ROLLED_BACK, []) == (tx.outcome, shop.calls)

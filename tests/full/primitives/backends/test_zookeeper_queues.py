@@ -11,8 +11,7 @@ from quorate import BadRequest, Busy, LockLost
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
 from quorate.primitives.backends.zookeeper.queue import SHORT_COUNT, folder_of
 from tests.contracts.backends import LONG_S, BackendContract, lock, name, start_waiter
-from tests.contracts.scaling import WAITERS_PER_PROCESS, Crowd, ScalingContract, semaphore
-from tests.contracts.scaling import lock as crowded_lock
+from tests.contracts.scaling import WAITERS_PER_PROCESS, Crowd, ScalingContract, lock as crowded_lock, semaphore
 from tests.support.databases import Server
 from tests.support.lock_servers import own_zookeeper
 from tests.support.primitives.backends import ZooKeeperWorld, entered

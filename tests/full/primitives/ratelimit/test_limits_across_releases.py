@@ -18,14 +18,14 @@ MODES = ("owner", "quota", "strict")
 KEYS = ("ada", "x" * 300)
 OLDER_CLIENT = f"""
 import asyncio, json, sys
-from quorate import SharedLimiter, connect
+from quorate import DistributedRateLimiter, connect
 from quorate.primitives.limiting import shared
 
 assert not hasattr(shared, "Contact"), shared.__file__
 
 async def main():
     async with connect(sys.argv[1], timeout={PATIENCE_S}) as client:
-        limiters = [SharedLimiter(mode, rate="10/h", on=client, mode=mode, timeout={PATIENCE_S}) for mode in {MODES}]
+        limiters = [DistributedRateLimiter(mode, rate="10/h", on=client, mode=mode, timeout={PATIENCE_S}) for mode in {MODES}]
         allowed = [sum([(await limiter.take(key)).allowed for _ in range(6)]) for limiter in limiters for key in {KEYS}]
         print(json.dumps([allowed, [limiter._share.parts for limiter in limiters]]))
 

@@ -11,7 +11,7 @@ from quorate import connect
 from quorate.cluster.etcd import api as etcd
 from quorate.cluster.http.samples import Distribution
 from quorate.cluster.kv.keyvalue_rpc import GAUGES
-from quorate.cluster.node.monitoring.metrics import METRICS, OLD_NAMES, PREFIX, group_readings, log_readings, samples
+from quorate.cluster.node.monitoring.metrics import METRICS, PREFIX, group_readings, log_readings, samples
 from quorate.cluster.storage.commit import Counters
 from quorate.protocols.core import Progress
 from quorate.transactions.coordinator import unfinished as transactions
@@ -44,7 +44,6 @@ def test_the_page_lists_every_metric() -> None:
     assert [*of_nodes, *of_services, decisions, *of_topics, published] == re.findall(
         r"^\| `(\w+)` \| (counter|gauge|histogram) \| (.*) \|$", page, re.MULTILINE
     )
-    assert [written(new) for new in OLD_NAMES] == re.findall(r"^\| `\w+` \| `(\w+)` \|$", page, re.MULTILINE)
     assert all(
         name in {*map(written, METRICS), *GAUGES, *(f"{PREFIX}{name}_bucket" for name in METRICS if METRICS[name][0] == "histogram")}
         for name in re.findall(r"quorate_\w+(?=[\[) ])", page)

@@ -259,7 +259,7 @@ async def test_a_compensation_waits_for_the_thread_of_its_step(tmp_path: Path, e
         elif ending == "cancellation":
             task.cancel()
         else:
-            await deal.log.decide(deal.gid, commit=False, timeout=PATIENCE_S)
+            await deal._life.log.decide(deal.gid, commit=False, timeout=PATIENCE_S)
         await until(lambda: task.cancelling() or "cancelled" in events, "the step is interrupted")
         await tx.outcome(deal.gid)  # A round trip, during which a premature rollback would proceed.
         assert (["started"], Outcome.UNDECIDED) == (events, deal.outcome)

@@ -45,13 +45,13 @@ async def test_a_call_that_cannot_be_logged_rolls_back_the_transaction_even_if_i
 async def test_a_transaction_is_announced_only_once_its_first_entry_is_in_the_log(tmp_path: Path) -> None:
     async with Coordinator(data=tmp_path, service="shop") as tx:
         async with tx.begin() as deal, tx.begin():
-            first = asyncio.create_task(deal.announce())
+            first = asyncio.create_task(deal._registrar.announce())
             await asyncio.sleep(0)
-            await deal.announce()
+            await deal._registrar.announce()
 
             assert first.done()
-            assert 1 == deal.log.group_commit.open_count
-        assert 0 == deal.log.group_commit.open_count
+            assert 1 == deal._life.log.group_commit.open_count
+        assert 0 == deal._life.log.group_commit.open_count
 
 
 async def test_a_second_embedded_coordinator_on_one_directory_recommends_a_cluster(tmp_path: Path) -> None:

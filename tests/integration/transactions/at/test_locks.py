@@ -141,7 +141,7 @@ async def test_two_processes_that_undo_the_same_branch_do_not_deadlock(shop: Sho
             async with shop.tx.begin(timeout=PATIENCE_S) as deal:
                 async with shop.database.session() as session:
                     await run(session, "DELETE FROM item")
-                branch = BranchId(deal.log.id, deal.gid, "shop.1")
+                branch = BranchId(deal._life.log.id, deal.gid, "shop.1")
                 assert ["", ""] == await asyncio.gather(database.undo(branch), database.undo(branch))
                 raise Stop
 
@@ -167,6 +167,6 @@ async def test_two_names_for_one_database_share_their_global_locks(shop: Shop) -
                 with pytest.raises(Refused, match="item 1 is locked"):
                     await asyncio.create_task(change_in(other), context=Context())
                 older_key = row_key(holder.name, "item", ["1" if shop.kind == "postgresql" else 1])
-                assert await deal.log.taken("0" * 32, [older_key], timeout=PATIENCE_S), "older releases lock by the name alone"
+                assert await deal._life.log.taken("0" * 32, [older_key], timeout=PATIENCE_S), "older releases lock by the name alone"
 
     assert [(12,)] == await shop.rows("SELECT n FROM item WHERE id = 1")

@@ -80,7 +80,7 @@ async def test_changes_of_a_called_service_are_undone_before_the_callers(shop: S
                 async with shop.database.session() as session:
                     await run(session, "UPDATE item SET n = n + 1")
                 answer = await asyncio.get_running_loop().create_task(serve(request_header(deal._host)), context=Context())
-                deal.votes.extend(answer.partition("voted=")[2].split(","))
+                deal._registrar.votes.extend(answer.partition("voted=")[2].split(","))
                 if not commit:
                     raise Stop
         except Stop:

@@ -191,7 +191,7 @@ async def late(shop: Shop) -> object:
         assert isinstance(database, ATDatabase)
         with pytest.raises(Stop):
             async with shop.tx.begin() as deal:
-                branch = deal.next_branch("shop")
+                branch = deal._branches.next_branch("shop")
                 raise Stop
         assert "" == await database.undo(branch)
         work = await database.work(branch, timeout=PATIENCE_S, check_free=no_check)

@@ -142,7 +142,7 @@ async def test_a_try_phase_that_fails_after_the_end_of_the_block_prevents_the_co
     @stock.action
     async def reserve(session) -> None:
         started.set()
-        await until(lambda: tx.is_closed, "the block has ended")
+        await until(lambda: tx._life.is_closed, "the block has ended")
         raise LookupError("out of stock")
 
     @reserve.cancel

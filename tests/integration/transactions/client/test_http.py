@@ -159,7 +159,7 @@ async def test_a_request_that_is_left_by_closing_its_generator_leaves_nothing_op
             yield
 
     async with world.shop_tx.begin(timeout=10 * PATIENCE_S) as deal:  # The rollback must not wait for the deadline.
-        await deal.announce()
+        await deal._registrar.announce()
         handling = handle(request_header(deal._host))
         await anext(handling)
         await handling.aclose()

@@ -31,7 +31,7 @@ async def test_the_messages_of_every_service_are_published(tmp_path: Path) -> No
                     await joined.send("events", body)
 
         async def has_finished() -> bool:
-            return await tx.log.show(tx.gid) is None
+            return await tx._life.log.show(tx.gid) is None
 
         await until(has_finished, "every branch has finished")
         await shop.send("events", "end")
@@ -120,7 +120,7 @@ async def test_the_steps_after_the_last_request_are_compensated_during_an_outage
                         await book("second")
                     await order("third")
                     for method in "decide", "look_up":
-                        monkeypatch.setattr(tx.log, method, unavailable)
+                        monkeypatch.setattr(tx._life.log, method, unavailable)
                     raise LookupError
 
             assert (Outcome.ROLLING_BACK, ["third"]) == (tx.outcome, compensated)

@@ -90,7 +90,6 @@ async def is_blocked(other: Shop, *, by: Shop) -> bool:
     async def write() -> bool:
         try:
             async with other.coordinator.begin() as tx:
-                tx.lock_s = 0
                 await other.take()
         except Refused as refusal:
             assert "main: stock 1 is locked" in refusal.message

@@ -16,8 +16,7 @@ from quorate.transactions.coordinator import callbacks
 from quorate.transactions.coordinator.callbacks import CALLS_MAX, Callbacks, ResponseKind
 from quorate.transactions.records import Branch, Mode, pack
 from quorate.transactions.resources import DecidingResource
-from tests.support.transactions.memory_database import MemoryDatabase
-from tests.support.transactions.memory_database import Server as MemoryServer
+from tests.support.transactions.memory_database import MemoryDatabase, Server as MemoryServer
 from tests.support.waiting import PATIENCE_S, until
 
 GID = "0" * 32

@@ -38,7 +38,7 @@ async def write_in_a_service(shop: Shop, deal: transaction.Transaction) -> None:
             await write(shop)
             await joined.vote()
 
-    await deal.announce()
+    await deal._registrar.announce()
     await asyncio.create_task(serve(request_header(deal._host)), context=Context())
 
 
@@ -81,7 +81,7 @@ async def test_a_pending_undo_is_reported_as_rolling_back(shop: Shop, final: Out
             with pytest.raises(RollingBack, match=r"shop\.1 has not been undone yet \(database shop cannot be reached\)") as error:
                 async with shop.tx.begin() as deal:
                     await write(shop)
-                    deal.fail(Stop())
+                    deal._life.fail(Stop())
             assert (Outcome.ROLLING_BACK, deal.gid) == (deal.outcome, error.value.gid)
             if final is Outcome.MIXED:
                 await shop.execute(BYPASS)

@@ -9,8 +9,7 @@ from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
-from quorate.transactions.sql import asyncpg_internals
-from quorate.transactions.sql import sqlalchemy_internals as internals
+from quorate.transactions.sql import asyncpg_internals, sqlalchemy_internals as internals
 from quorate.transactions.sql.cursors import BufferedCursor
 from tests.support.databases import Server
 

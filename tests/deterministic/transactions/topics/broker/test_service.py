@@ -13,8 +13,7 @@ from quorate.cluster.node.services import HostingNode, NoSettings
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.transactions.topics.broker.delivery import FIRST_CHECK_AFTER_MS, HEARTBEAT_TIMEOUT_MS
-from quorate.transactions.topics.broker.service import GROUP as TOPICS
-from quorate.transactions.topics.broker.service import TopicsService
+from quorate.transactions.topics.broker.service import GROUP as TOPICS, TopicsService
 from quorate.transactions.topics.operations import Operation
 from tests.support.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
 

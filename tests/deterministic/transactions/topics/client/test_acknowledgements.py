@@ -27,7 +27,7 @@ def test_an_acknowledgement_in_a_transaction_takes_effect_only_if_it_commits(end
                     if ending == "exception":
                         raise KeyError
                     if ending == "failure at the commit":
-                        transaction.fail(KeyError())
+                        transaction._life.fail(KeyError())
             return (await anext(messages)).body
 
     assert next_body == simulate(work)

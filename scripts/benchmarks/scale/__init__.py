@@ -1,1 +1,0 @@
-"""Links to forwarder.py, which keep the earlier commands of four workloads working."""

@@ -1,1 +1,0 @@
-../benchmarks/forwarder.py
