@@ -6,8 +6,6 @@
 
 x-environment: &environment
   QUORATE_SERVICES__ETCD__LISTEN: 0.0.0.0:2379
-  # Only a rolling upgrade from 0.3 needs the routes. That release forwards to client addresses, which work only outside the containers.
-  QUORATE_SERVICES__ETCD__ROUTES: '{"n1": "n1:7001", "n2": "n2:7001", "n3": "n3:7001"}'
 
 # Clients such as Patroni connect to the addresses in the member list, so each node advertises its published port.
 services:

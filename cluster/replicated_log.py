@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
+from quorate.errors import BadRequest
 from quorate.protocols.core import MembershipChange
 
 DEFAULT_GROUP = "default"
@@ -64,6 +65,10 @@ COMMANDS_VERSION = max(FORMATS)
 A feature must compare the log's version with the version that introduced the feature, never with this constant.
 """
 
+OLDEST_RELEASE, OLDEST_PROTOCOL_VERSION = "0.6.0", 10
+"""The oldest release whose nodes and clients work with this one, and its protocol version. Stored data of every release stays readable."""
+WAY_FORWARD = f"upgrade to {OLDEST_RELEASE} first, one node at a time, or stop all nodes and start them with this release"
+
 FIRST_COMMANDS_VERSION = 1
 """The command version of a cluster that has never finished an upgrade, and of a node that has not learned its cluster's version yet."""
 
@@ -77,6 +82,11 @@ COMMAND_BYTES_MAX = 2 * 1_048_576
 """The maximum size of a command. It is large enough for a put of the largest allowed value plus the session header, and is well below the
 frame size limit.
 """
+
+
+def client_is_too_old() -> BadRequest:
+    """Returns the refusal of a request in a form that only clients before `OLDEST_RELEASE` send."""
+    return BadRequest(f"this client is older than Quorate {OLDEST_RELEASE}, which the cluster requires; upgrade the client's program")
 
 
 class Consistency(IntEnum):

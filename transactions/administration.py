@@ -87,7 +87,7 @@ class Administration(CoordinatorLog):
 
     async def run_of(self, gid_or_key: str, *, timeout: float = CALL_TIMEOUT_S) -> Run | None:
         """Returns the run of a durable saga, or None. A run can outlast its transaction, and is in no report until it is decided."""
-        with suppress(UnknownRun, BadRequest):  # Older releases refuse the query.
+        with suppress(UnknownRun, BadRequest):  # A cluster that predates durable sagas refuses the query.
             return await SagaLog(self, timeout).get(gid_or_key)
         return None
 
@@ -100,7 +100,7 @@ class Administration(CoordinatorLog):
     async def with_action(self, name: str, *, limit: int, timeout: float = CALL_TIMEOUT_S) -> dict[str, Outcome]:
         """Searches all unfinished transactions and runs for those that may still need the action, and returns their outcomes by gid."""
         gids: list[str] = []
-        with suppress(BadRequest):  # Older releases have no runs. Runs come first, because a run turns into a transaction.
+        with suppress(BadRequest):  # A cluster can predate runs. They come first, because a run turns into a transaction.
             states = set(RunState) - {RunState.FINISHING, RunState.ROLLING_BACK, RunState.ENDED}
             gids += (run.gid for run in await SagaLog(self, timeout).select(states, action=name, limit=limit))
         async for each in self.unfinished(timeout=timeout):
@@ -198,9 +198,8 @@ class Administration(CoordinatorLog):
     async def _reassign(self, branches: set[tuple[str, str]], old: str, new: str, timeout: float) -> set[tuple[str, str]]:
         gids, reassigned = sorted({gid for gid, _ in branches}), set[tuple[str, str]]()
         for start in range(0, len(gids), REASSIGNED_MAX):
-            reply = await self.call_if_supported("transactions_reassign", gids[start : start + REASSIGNED_MAX], old, new, timeout=timeout)
-            if not isinstance(reply, list):
-                raise own_refusal("the coordinator's leader runs an older release, which cannot reassign branches; upgrade the nodes first")
+            reply = await self.call_leader("transactions_reassign", gids[start : start + REASSIGNED_MAX], old, new, timeout=timeout)
+            assert isinstance(reply, list), reply
             reassigned.update(map(tuple, reply))
         return reassigned
 

@@ -22,7 +22,7 @@ TIMEOUT_S_MAX = 5.0
 PAUSE_S = 5.0
 """How long commands are sent separately after a batch has been refused.
 
-A leader refuses batches if it runs an older release, if an upgrade is unfinished, or if it is short of storage.
+A leader refuses batches if an upgrade is unfinished, or if it is short of storage.
 """
 OPEN_MIN = 5
 """The minimum number of open transactions that is required for group commit to be used.

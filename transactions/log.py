@@ -115,7 +115,7 @@ class CoordinatorLog:
         self._recorded_count: int | None = None
         """The count for `Start` from the last heartbeat, or None if the cluster does not accept that command yet."""
         self.version = 0
-        """The version of the coordinator's commands at the last heartbeat, or 0 if the leader's release does not report it."""
+        """The version of the coordinator's commands at the last heartbeat, or 0 before the first."""
         self._stale_at = 0.0
         self.own_outcomes: OrderedDict[str, Outcome | Callable[[], Awaitable[Outcome]]] = OrderedDict()
         """The outcomes of this process's recent transactions. For one that is in doubt, the value is a function that settles it."""
@@ -303,9 +303,7 @@ class CoordinatorLog:
 
     def work(self, capabilities: Iterable[str]) -> Subscription:
         """Subscribes to the leader's commit and rollback orders. Each notification is [gid, commit, branch]."""
-        # The names that exceed a request's limit share its last element. An older leader ignores that element, so the databases and the
-        # names that older releases register come first.
-        names = sorted(capabilities, key=lambda each: (each.startswith("action:"), "@" in each, each))
+        names = sorted(capabilities)  # Those that exceed a request's limit share its last element.
         if rest := names[CLIENT_ELEMENTS_MAX - 1 :]:
             names[-len(rest) :] = ["\0".join(rest)]
         return self._client.subscribe("transactions_work", self.worker, names, end="transactions_leave", timeout=CALL_TIMEOUT_S)
@@ -313,22 +311,15 @@ class CoordinatorLog:
     async def alive(self) -> bool:
         """Sends a heartbeat to the leader, and learns its time. Returns False if this process must subscribe again."""
         loop = asyncio.get_running_loop()
-        match await self.call_if_supported("transactions_heartbeat", self.worker, urgent=True):
-            case [is_registered, int(now_ms), int() | None as recorded_count, *later]:
-                self._ahead_ms, self._recorded_count = now_ms - int(loop.time() * 1000), recorded_count
-                self.version = later[0] if later and isinstance(later[0], int) else 0
-            case _:
-                self._recorded_count = None
-                is_registered = await self._client.call(
-                    "transactions_alive", self.worker, timeout=CALL_TIMEOUT_S, repeatable=True, urgent=True
-                )
+        reply = await self.call_leader("transactions_heartbeat", self.worker, urgent=True)
+        is_registered, now_ms, self._recorded_count, self.version, *_ = reply
+        self._ahead_ms = now_ms - int(loop.time() * 1000)
         self._stale_at = loop.time() + STALE_AFTER_S
         return bool(is_registered)
 
     async def claim(self, claims: Claims, *, checks: bool, timeout: float = CALL_TIMEOUT_S) -> Claims:
         """Replaces this process's claims. With `checks`, returns the colliding claims of another process instead, if there are any."""
-        collisions = await self.call_if_supported("transactions_claim", self.worker, packb(claims), checks, timeout=timeout)
-        return collisions if isinstance(collisions, dict) else {}
+        return await self.call_leader("transactions_claim", self.worker, packb(claims), checks, timeout=timeout) or {}
 
     async def unfinished_report(self, gid: str, limit: int, timeout: float) -> StatusReport:
         reply = await self._client.call("transactions_unfinished", gid, limit, timeout=timeout, read_only=True)
@@ -342,20 +333,12 @@ class CoordinatorLog:
 
         The second item has the exceptions: the gids of the runs of durable sagas whose rows would otherwise be old enough to be deleted.
         """
-        match await self.call_if_supported("transactions_horizon_except_runs", ROW_RETENTION_MS):
-            case [int(time_ms), str(gids)]:
-                return time_ms, frozenset(gids.split())
-        horizon_ms = await self.call_if_supported("transactions_horizon")
-        return horizon_ms if isinstance(horizon_ms, int) else 0, frozenset()
+        time_ms, gids = await self.call_leader("transactions_horizon_except_runs", ROW_RETENTION_MS)
+        return time_ms, frozenset(gids.split())
 
-    async def call_if_supported(self, method: str, *params: object, timeout: float = CALL_TIMEOUT_S, urgent: bool = False) -> object:
-        """Calls an idempotent method of the leader. Returns None if the leader runs an older release that lacks the method."""
-        try:
-            return await self._client.call(method, *params, timeout=timeout, repeatable=True, urgent=urgent)
-        except BadRequest as error:
-            if repr(method) not in error.message:  # Those releases have no error code for an unknown method, but they quote its name.
-                raise
-            return None
+    async def call_leader(self, method: str, *params: object, timeout: float = CALL_TIMEOUT_S, urgent: bool = False) -> Any:
+        """Calls an idempotent method of the leader."""
+        return await self._client.call(method, *params, timeout=timeout, repeatable=True, urgent=urgent)
 
     async def failed(self, gid: str, branch: str, error: str) -> None:
         """Reports why a branch could not be finished, so that operators can see the error."""

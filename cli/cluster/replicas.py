@@ -110,7 +110,7 @@ async def _check(invocation: Invocation, client: "Client", group: str) -> "Repli
     try:
         await client.group(group).members()
         return await check_replicas(client, group, timeout=invocation.timeout)
-    except (Unavailable, Uncertain, NotLeader, BadRequest) as error:  # A leader of an older release does not have the method.
+    except (Unavailable, Uncertain, NotLeader, BadRequest) as error:
         return ReplicaReport(group, "incomplete", problems={"the leader": error.message})
 
 

@@ -11,7 +11,7 @@ from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.cluster.founding import founding_problem
-from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.replicated_log import DEFAULT_GROUP, OLDEST_PROTOCOL_VERSION, OLDEST_RELEASE
 from quorate.errors import ChangeRefused, Unavailable
 
 if TYPE_CHECKING:
@@ -102,9 +102,9 @@ def advise(members: "Mapping[str, NodeIdentity | None]") -> Advice:
         )
     if too_old := named(TOO_OLD):
         text = (
-            f"Not finished. The release on {', '.join(too_old)} does not allow a rolling upgrade. Stop all nodes and copy their "
-            "data directories in case you need to roll back. Then install this release on all nodes, start them, and run "
-            "`quorate upgrade finish`."
+            f"Not finished. The release on {', '.join(too_old)} does not allow a rolling upgrade. Upgrade to {OLDEST_RELEASE} "
+            "first, or stop all nodes and copy their data directories in case you need to roll back. Then install this release on "
+            "all nodes, start them, and run `quorate upgrade finish`."
         )
         return Advice("stop_all", list(members), text)
     if names := _rejected(members):
@@ -190,7 +190,7 @@ async def _identities(client: "Client") -> "dict[str, NodeIdentity | None]":
 
 
 def _state(identity: "NodeIdentity | None") -> str:
-    from quorate.cluster.peers.hello import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
+    from quorate.cluster.peers.hello import PROTOCOL_VERSION
 
     if identity is None:
         return SILENT

@@ -1,7 +1,6 @@
 """`quorate user`, `quorate role` and `quorate access`: the commands for access control."""
 
 import codecs
-import re
 import sys
 from collections.abc import Awaitable, Callable
 from getpass import getpass
@@ -93,8 +92,8 @@ def _administer[T](invocation: Invocation, work: "Callable[[AccessAdministration
             access = await AccessAdministration.begin(client.group(DEFAULT_GROUP), timeout=invocation.timeout)
         except Forbidden as refusal:
             # The first request needs only `operate`, but the later requests need `administer`, so report `administer` as the missing
-            # permission. Nodes of older releases use the wording "may not" in this error.
-            raise Forbidden(re.sub(rf"(is not allowed to|may not) {Verb.OPERATE}", rf"\1 {Verb.ADMINISTER}", refusal.message)) from None
+            # permission.
+            raise Forbidden(refusal.message.replace(f"allowed to {Verb.OPERATE}", f"allowed to {Verb.ADMINISTER}")) from None
         return await work(access)
 
     return invocation.with_client(working)

@@ -5,6 +5,7 @@ from collections import Counter
 from quorate.cluster.client.affiliation import OTHER_CLUSTER
 from quorate.cluster.client.network import Endpoint, Network
 from quorate.cluster.client.status import NodeStatus
+from quorate.cluster.replicated_log import OLDEST_PROTOCOL_VERSION, OLDEST_RELEASE, WAY_FORWARD
 
 COMPARE_MS = 250
 """How long a new client waits for a majority of its endpoints to name the same cluster. One that is down must not delay it further."""
@@ -12,7 +13,10 @@ UNCOMPARED = "the other endpoints have not responded yet"
 
 
 def admits(network: Network, endpoint: Endpoint, status: NodeStatus, *, knows_leader: bool) -> bool:
-    """Returns True if requests may be sent to the node that has reported this status. Disconnects from a node of another cluster."""
+    """Returns True if requests may be sent to the node that has reported this status. Disconnects from any node that is unfit."""
+    if status.protocol < OLDEST_PROTOCOL_VERSION:
+        network.reject(endpoint, f"runs a release before {OLDEST_RELEASE}, which this client does not support; {WAY_FORWARD}")
+        return False
     affiliation, id = network.affiliation, status.cluster_id
     if not affiliation.is_settled and knows_leader and id and (doubt := _doubt_about(network, endpoint, id)):
         endpoint.is_responsive, endpoint.problem, endpoint.awaits_comparison = False, doubt, doubt is UNCOMPARED

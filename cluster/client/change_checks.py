@@ -62,9 +62,7 @@ def _fault_of(status: NodeStatus, statuses: Mapping[str, NodeStatus]) -> str:
 
 
 def _quota_problem(new: NodeStatus, voters: list[NodeStatus]) -> str:
-    # An older release reports only the size that includes the history, which the cluster would trim to make room.
-    sizes = [each.data_bytes for each in voters if each.data_bytes is not None] or [each.store_bytes for each in voters]
-    data_bytes = max(sizes, default=0)
+    data_bytes = max((each.data_bytes or 0 for each in voters), default=0)
     if not 0 < new.quota_bytes <= data_bytes or any(0 < each.quota_bytes <= new.quota_bytes for each in voters):
         return ""
     return (

@@ -100,10 +100,6 @@ class Connection(Stream):
         self._open_batches: dict[WritingSession, OpenBatch] = {}
         self._sent_batches: dict[int, int] = {}
         """The number of writes in each batch that has no response yet, keyed by the batch's request ID."""
-        self.accepts_batches = False
-        """True once the node has reported a protocol version that includes write batches."""
-        self.protocol = 0
-        """The newest protocol version of the node, or 0 until the node has reported its status."""
         self.batch_count_max = WRITE_COUNT_MAX
         self._last_id = IGNORED_ID
         self._is_write_paused = False

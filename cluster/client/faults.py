@@ -69,7 +69,7 @@ class FaultPeriod:
 
 @dataclass(frozen=True, slots=True)
 class NodeFaultReport(FaultReport):
-    """A node's whole response, which adds what the dashboard draws. Earlier releases omit these fields."""
+    """A node's whole response, which adds what the dashboard draws."""
 
     links: tuple[LinkFault, ...] = ()
     periods: tuple[FaultPeriod, ...] = ()

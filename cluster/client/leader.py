@@ -17,7 +17,7 @@ from quorate.cluster.client.network import Endpoint, Network
 from quorate.cluster.client.relays import Relays
 from quorate.cluster.client.scheduling import Waiters, backoff_ms
 from quorate.cluster.client.status import NodeStatus, decode_status
-from quorate.cluster.wire.batches import BATCH_PROTOCOL_VERSION, LONG_COUNT_MAX, LONG_PROTOCOL_VERSION
+from quorate.cluster.wire.batches import LONG_COUNT_MAX
 from quorate.errors import Forbidden, NotLeader, QuorateError, Unavailable, recreated
 
 STATUS_MS_MAX = 2000
@@ -282,9 +282,7 @@ class Leader:
     def learn(self, endpoint: Endpoint, connection: Connection, status: NodeStatus) -> None:
         """Updates the client's view of the cluster from a node's status."""
         endpoint.has_answered = True
-        connection.protocol = status.protocol
-        connection.accepts_batches = status.protocol >= BATCH_PROTOCOL_VERSION
-        if status.protocol >= LONG_PROTOCOL_VERSION and status.upgrade_finished:  # Until then, the node would split a long batch.
+        if status.upgrade_finished:  # Until then, the node might split a long batch.
             connection.batch_count_max = LONG_COUNT_MAX
         group = status.groups.get(self._group)
         if not admits(self._network, endpoint, status, knows_leader=bool(group and group.leader)):

@@ -51,7 +51,6 @@ LOGIN_MS_MAX = 5000
 """The time added to the connection timeout for the TLS handshake and the login. A busy node queues handshakes and logins, and timing out
 early would only add to its load.
 """
-CANNOT_RELAY = "runs an earlier release, which cannot relay"
 AVOID_MS = 1000
 """How long the client avoids a node that appears to be partitioned. This applies only to reads that any node can serve."""
 SUSPECT_MS = 10_000
@@ -419,8 +418,6 @@ class Network:
     async def _relay(self, connection: Connection, member: str, login: tuple[str, str]) -> None:
         try:
             await connection.call("relay", (member, *login), self.timing.now_ms() + LOGIN_MS_MAX)
-        except BadRequest:
-            raise Unavailable(f"the node {CANNOT_RELAY}") from None
         except ConnectionLost as error:
             raise Unavailable(error.message) from None
 

@@ -14,9 +14,9 @@ from typing import Protocol
 from quorate.backoff import Backoff
 from quorate.clock import sleep
 from quorate.cluster.client.connection import Connection, ExtraConnection
-from quorate.cluster.client.network import CANNOT_RELAY, Endpoint, Network
+from quorate.cluster.client.network import Endpoint, Network
 from quorate.cluster.client.status import NodeStatus
-from quorate.errors import BadRequest, QuorateError
+from quorate.errors import QuorateError
 
 HEAD_START_MS = 250
 """How long a direct attempt may hang before a relay is tried beside it. RFC 8305 recommends this delay between two paths."""
@@ -210,8 +210,6 @@ class Relays:
         self._network.begin_sweeping()
         try:
             await relay.connection.call("can_relay", (member,), self._timing.now_ms() + CHECK_MS_MAX)
-        except BadRequest:
-            return f"{relay.name} {CANNOT_RELAY}"
         except QuorateError as error:
             return error.message if error.definite else f"{relay.name} did not respond"
         return ""

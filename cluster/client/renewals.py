@@ -14,8 +14,7 @@ from quorate.cluster.client.attempts import ConnectionLost, DeadlinePassed, NotS
 from quorate.cluster.client.connection import Connection
 from quorate.cluster.client.network import SWEEP_MS
 from quorate.cluster.client.requests import Requests
-from quorate.cluster.kv_api.codes import RENEWAL_PROTOCOL_VERSION
-from quorate.errors import BadRequest, LeaseNotFound, NotLeader, Overloaded, QuorateError, Unavailable, Uncertain
+from quorate.errors import LeaseNotFound, NotLeader, Overloaded, QuorateError, Unavailable, Uncertain
 
 PATIENCE_DIVISOR, PATIENCE_MS_MAX = 4, 1_000
 """A renewal tries the next connection after a quarter of its remaining time, or after the default election timeout if that is shorter."""
@@ -119,7 +118,7 @@ class Renewal:
             if is_idle and connection.in_flight <= FLUSHED_COUNT_MAX:
                 connection.flush()
         elif None not in self._tried and not self._is_waiting_for_leader():
-            self._spawn(self._ask_leader(*self._ownership), _Attempt(None, now_ms))
+            self._spawn(self._ask_leader(), _Attempt(None, now_ms))
         elif may_forward and (connection := self._next_congested()) is not None:
             self._bypassed += (connection,)
             self._spawn(self._ask_beside(connection), _Attempt(connection, now_ms))
@@ -138,11 +137,9 @@ class Renewal:
     def _next_connection(self) -> Connection | None:
         """Returns the best connection that has not been tried, or None if the last resort is better."""
         leader, network, silent = self._requests.leader.connection, self._requests.network, None
-        if leader is not None and leader.protocol < RENEWAL_PROTOCOL_VERSION:
-            return None
         for step in range(1 + len(network.endpoints)):
             connection = network.any_connection() if step else leader
-            if connection is None or connection in self._tried or connection.protocol < RENEWAL_PROTOCOL_VERSION:
+            if connection is None or connection in self._tried:
                 continue
             if connection.is_open and not connection.is_congested:
                 if not connection.is_silent:
@@ -154,8 +151,7 @@ class Renewal:
         """Returns a connection whose backlog has not been passed. The last resort passes that of the leader."""
         excluded = self._requests.leader.connection, *self._bypassed
         responsive = [each.connection for each in self._requests.network.endpoints if each.is_responsive and each.connection]
-        usable = [each for each in responsive if each.protocol >= RENEWAL_PROTOCOL_VERSION and each not in excluded]
-        return next((each for each in usable if each.is_congested), None)
+        return next((each for each in responsive if each.is_congested and each not in excluded), None)
 
     def _is_waiting_for_leader(self) -> bool:
         """Returns True if the last resort would only repeat a request that is in flight."""
@@ -187,13 +183,9 @@ class Renewal:
             raise NotSent
         return await requests.send(spare, "keep_alive", self._parameters(False), self._deadline_ms)
 
-    async def _ask_leader(self, *ownership: int) -> object:
+    async def _ask_leader(self) -> object:
         requests = self._requests
         try:
-            return await requests.to_leader("keep_alive", (requests.group, self._id, *ownership), self._deadline_ms, is_urgent=True)
-        except BadRequest:
-            if not ownership:
-                raise
-            return await self._ask_leader()  # A node of an earlier release takes no serial number and nonce.
+            return await requests.to_leader("keep_alive", (requests.group, self._id, *self._ownership), self._deadline_ms, is_urgent=True)
         except DeadlinePassed, ConnectionLost, NotSent:
             raise requests.timeout_error() from None

@@ -189,13 +189,13 @@ class NodeStatus:
     reports_faults: bool = False
     """True if the node can list injected faults, because it has the setting `faults.admin` or `faults.proxy`."""
     election_timeout_ms: int = 0
-    """The node's election timeout in milliseconds, or 0 if its release does not report it."""
+    """The node's election timeout in milliseconds."""
     peers: tuple[PeerStatus, ...] = ()
-    """The node's links to the other members. The tuple is empty if the node's release does not report them."""
+    """The node's links to the other members."""
     data_bytes: int | None = None
-    """The part of `store_bytes` that is not history, or `None` if the node's release does not report it."""
+    """The part of `store_bytes` that is not history, or `None` if it is unknown."""
     build: str = ""
-    """The build that the node runs, `"compiled"` or `"interpreted"`. It is empty if the node's release does not report it."""
+    """The build that the node runs, `"compiled"` or `"interpreted"`."""
     founder_count: int = 0
     """The number of nodes, including this one, that would create a new cluster if they lost their disks. It is 0 with `join = true`."""
 
@@ -239,7 +239,7 @@ class NodeIdentity:
     upgrade_finished: bool = False
     """True if the node can no longer be downgraded to an earlier release."""
     oldest_protocol: int = 0
-    """The oldest protocol version that the node accepts from its peers, or 0 if its release does not report it."""
+    """The oldest protocol version that the node accepts from its peers."""
 
 
 def decode_status(body: object) -> NodeStatus:

@@ -49,7 +49,7 @@ def tolerance(voters: Voters) -> int:
 
 
 def broken_links(statuses: "Iterable[NodeStatus]") -> dict[Link, list[str]]:
-    """Returns the broken links between these nodes, with what each end reports. One end suffices, because older releases report nothing."""
+    """Returns the broken links between these nodes, with what each end reports. One end suffices."""
     nodes = {status.node: status for status in statuses}
     found: dict[Link, list[str]] = {}
     for name, status in sorted(nodes.items()):

@@ -11,8 +11,6 @@ client polls its status only while they are missing, and moves its watches to an
 import asyncio
 from collections import deque
 from collections.abc import Iterable
-from contextlib import suppress
-from functools import partial
 from itertools import repeat
 from types import TracebackType
 from weakref import WeakValueDictionary
@@ -34,12 +32,10 @@ it once the caller has read the buffered events.
 """
 BUFFER_BYTES_MAX = 16 << 20
 """The maximum size of the events that are buffered for a slow caller."""
-HEARTBEAT_PROTOCOL_VERSION = 10
-"""The protocol version from which a node sends heartbeats to its watchers."""
 STATUS_POLL_MS = 1_500
 """The interval for polling the status of a node that sends no heartbeats, and the time by which a heartbeat may be late."""
 POLL_MS_PER_CLIENT, POLL_MS_MAX = 2, 10_000
-"""A node of an earlier release sends no heartbeats. The interval grows with its clients, so that 5,000 send 500 polls per second."""
+"""Until its first heartbeat, a node is polled at an interval that grows with its clients, so that 5,000 send 500 polls per second."""
 WATCHES_PER_TURN = 100
 """The number of watches that a client starts on one node before it turns to the next node. Watches on the same connection share their
 notifications and heartbeats, whereas the many watches of a large client should not all burden one node.
@@ -82,8 +78,6 @@ class Watch:
         """The last revision that may have been received only in part."""
         self._seen = 0
         """The number of events received for revision `_partial`."""
-        self._skip = 0
-        """The number of duplicate events to skip after resuming on an older node, which resends all of revision `_partial`."""
         self._events: deque[WatchEvent] = deque()
         self._sizes: deque[int] = deque()
         """The number of bytes that reading each buffered event frees. The last event of a batch accounts for the whole batch."""
@@ -175,10 +169,7 @@ class Watch:
             if event.revision <= self.revision:
                 continue
             if event.revision != self._partial:
-                self._partial, self._seen, self._skip = event.revision, 0, 0
-            if self._skip:
-                self._skip -= 1
-                continue
+                self._partial, self._seen = event.revision, 0
             self._seen += 1
             unseen.append(event)
         return tuple(unseen)
@@ -224,13 +215,8 @@ class Watch:
     async def _request(self, deadline_ms: int | None) -> int:
         """Sends the watch request, and returns the first revision that the watch will see."""
         request = commands.watch(self._start, self._end, from_revision=self.revision + 1, previous=self._previous)
-        subscribe = partial(self._watches.subscribe, self, avoid=self._lost, deadline_ms=deadline_ms)
-        if self._seen and self._partial > self.revision:
-            self._skip = 0
-            with suppress(BadRequest):  # An older node cannot skip events.
-                return (await subscribe(commands.encode((*request, self._seen))))[1]
-        self._skip = self._seen
-        return (await subscribe(commands.encode(request)))[1]
+        known = (self._seen,) if self._seen and self._partial > self.revision else ()
+        return (await self._watches.subscribe(self, commands.encode((*request, *known)), avoid=self._lost, deadline_ms=deadline_ms))[1]
 
 
 class Watches:
@@ -310,9 +296,8 @@ class Watches:
         watch.connection = connection
         # Register the watch first, because events can arrive in the same packet as the response.
         self._active[id] = watch
-        wants_heartbeats = (True,) if connection.protocol >= HEARTBEAT_PROTOCOL_VERSION else ()
         try:
-            first = await self._requests.send(connection, "watch", (self._requests.group, id, request, *wants_heartbeats), deadline_ms)
+            first = await self._requests.send(connection, "watch", (self._requests.group, id, request, True), deadline_ms)
         except BaseException as error:
             was_moved = watch.connection is not connection
             self.unsubscribe(watch)
@@ -324,7 +309,6 @@ class Watches:
             raise ProtocolError(f'the response to a "watch" request must be a revision number, got {first!r:.100}')
         if len(self._active) > 1 and connection.is_open and connection not in self._sharing:
             self._sharing.add(connection)
-            # An older node refuses this request, and keeps sending a notification for each watch.
             connection.notify("watch_share", (self._requests.group,))
         if not self._is_polling:
             self._is_polling = True

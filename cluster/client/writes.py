@@ -57,7 +57,7 @@ class Writes:
             session.skip()
         sequence = session.begin()
         try:
-            if connection.accepts_batches and type(session) is Session and len(command) <= BATCHED_BYTES_MAX:
+            if type(session) is Session and len(command) <= BATCHED_BYTES_MAX:
                 reply = await connection.write(self._group, session, sequence, command, deadline_ms)
             else:
                 reply = await connection.call("propose", (self._group, session.envelope(sequence, command)), deadline_ms)

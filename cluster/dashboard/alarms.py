@@ -67,9 +67,8 @@ RUNBOOKS_BY_UNREADY_REASON = {
     "no leader": Runbook.NO_LEADER,
     "catching up": Runbook.BEHIND,
     "to be promoted": Runbook.BEHIND,
-    "entries behind": Runbook.BEHIND,
 }
-"""Maps a phrase in the /ready response to the runbook for that problem. Some phrases are sent only by nodes that run an older release."""
+"""Maps a phrase in the /ready response to the runbook for that problem."""
 
 
 class Alarm(NamedTuple):

@@ -42,7 +42,7 @@ async def query_members(node: HostingNode, members: Iterable[Member]) -> tuple[V
             except (OSError, QuorateError) as error:
                 view.problem = _summarize(error, member.client_address)
                 return
-            with suppress(TimeoutError, QuorateError, TypeError, ValueError):  # Older releases do not have this method.
+            with suppress(TimeoutError, QuorateError, TypeError, ValueError):  # The page is useful without the activity.
                 activities[member.name] = Activity.decode(await call(METHOD))
             if view.reported.reports_faults:
                 with suppress(TimeoutError, QuorateError):  # `View.faults` names a node whose report is missing.
@@ -74,8 +74,7 @@ def _ways(node: HostingNode, member: Member | MemberStatus, connections: ExitSta
         return call
 
     for address in (member.peer_address, ""):
-        if tunnel := node.peers.tunnel_to(member.name, address=address):
-            yield through(tunnel)
+        yield through(node.peers.tunnel_to(member.name, address=address))
     yield at_client_address()
 
 

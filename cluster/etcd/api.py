@@ -71,7 +71,6 @@ class EtcdApi:
         group: str,
         address: str,
         progress_interval_s: float,
-        routes: Mapping[str, str],
         *,
         uses_common_names: bool = False,
         uses_leader_lease: bool = False,
@@ -80,7 +79,6 @@ class EtcdApi:
         self._group_name = group
         self._address = address
         self._progress_interval_s = progress_interval_s
-        self._routes = routes
         self._uses_leader_lease = uses_leader_lease
         guard = self._guard = Guard(node, lambda: self._usable_group().client, uses_common_names) if node.access is not None else None
         self._requires_users = node.access is not None and node.access.is_required
@@ -214,7 +212,7 @@ class EtcdApi:
         if version < _COMMANDS_VERSION:
             raise RpcError(Code.UNAVAILABLE, f"etcd's API cannot be used yet, because {UNFINISHED_UPGRADE}")
         if self._group is None:
-            self._group = Group(self._node, replica, self._tasks, self._routes, uses_leader_lease=self._uses_leader_lease)
+            self._group = Group(self._node, replica, self._tasks, uses_leader_lease=self._uses_leader_lease)
             self._set_up_handlers(self._group)
             replica.on_configuration.append(self._on_configuration)
             self._on_configuration()

@@ -10,7 +10,7 @@ The common cases, a read while there is a leader and a write on the leader, need
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
 from heapq import heappop, heappush
@@ -90,16 +90,13 @@ def require(call: Call, needs: Iterable[Permission]) -> None:
 class Group:
     """The key-value group that the etcd port serves."""
 
-    def __init__(
-        self, node: HostingNode, replica: Replica, tasks: BackgroundTasks, routes: Mapping[str, str], *, uses_leader_lease: bool
-    ) -> None:
+    def __init__(self, node: HostingNode, replica: Replica, tasks: BackgroundTasks, *, uses_leader_lease: bool) -> None:
         self.node = node
         self.replica = replica
         self.machine = machine_of(replica)
         self.tasks = tasks
         self._uses_leader_lease = uses_leader_lease
         """True if the leader answers reads without asking the other nodes while its lease is valid."""
-        self._routes = routes
         self._client: Client | None = None
         self._header = pb.ResponseHeader()
         self._cluster_id = ""
@@ -117,7 +114,7 @@ class Group:
     def client(self) -> Client:
         """This node's client of the group. It has all permissions, so a request must be authorized before it is forwarded."""
         if self._client is None:
-            self._client = MemberClient(self.node, self.replica.group, self._routes, REQUEST_S)
+            self._client = MemberClient(self.node, self.replica.group, REQUEST_S)
         return self._client
 
     async def ask_leader(self, method: str, *params: object) -> object:

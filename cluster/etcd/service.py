@@ -36,7 +36,6 @@ class EtcdSettings(BaseModel):
     leader_lease_reads: bool = Field(default=False, description="whether the leader answers reads from its lease, which relies on clocks")
     user_from_common_name: bool = Field(default=False, description="whether the common name of a client certificate names a user")
     allow_tls_1_2: bool = Field(default=False, description="whether the port accepts TLS 1.2 as well as 1.3")
-    routes: dict[str, str] = Field(default={}, description="the host:port at which this node reaches the client port of each member")
 
     @field_validator("listen")
     @classmethod
@@ -53,13 +52,6 @@ class EtcdSettings(BaseModel):
         from quorate.cluster.config.settings import checked_dialable  # The `quorate` command imports this module at startup.
 
         return address and checked_dialable(address)
-
-    @field_validator("routes")
-    @classmethod
-    def _check_routes(cls, routes: dict[str, str]) -> dict[str, str]:
-        from quorate.cluster.config.settings import checked_dialable
-
-        return {name: checked_dialable(address) for name, address in routes.items()}
 
     @field_validator("group")
     @classmethod
@@ -97,7 +89,6 @@ class EtcdService(Service):
             settings.group,
             address,
             settings.progress_interval_s,
-            settings.routes,
             uses_common_names=settings.user_from_common_name,
             uses_leader_lease=settings.leader_lease_reads,
         )

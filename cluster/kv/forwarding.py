@@ -15,7 +15,6 @@ from quorate.backoff import Backoff
 from quorate.clock import Clock
 from quorate.cluster.kv.leases import Renewal
 from quorate.cluster.kv.watch_rpc import machine_of
-from quorate.cluster.kv_api.codes import RENEWAL_PROTOCOL_VERSION
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.tunnel import Tunnel
 from quorate.cluster.replica.replica import call_locally
@@ -43,7 +42,6 @@ Grant = Sequence[int]
 """A lease's ID and the log index of its grant, optionally followed by the serial number and the nonce of its owner's renewal. The index
 lets a follower check the owner without being up to date.
 """
-NO_GRANT = (0, 0)
 Result = bool | int | None
 """True if the lease is renewed, None if the leader waits for a log entry about it, and False if it needs an ordinary keep-alive. An owner
 can also get the result of `shortened_ttl_ms`.
@@ -165,15 +163,14 @@ class Forwarder:
             return self._deliver(batch, results, waiting)
         tunnel = await self._tunnel_to(leader)
         batches, answered_count = list(islice(_batches(waiting, CLIENT_ELEMENTS_MAX), BATCHES_MAX)), 0
-        if tunnel is None:
-            return sum(self._deliver(batch, (), waiting) for batch in batches)
-        responses = [tunnel.call("keep_all_alive", self._parameters(replica, leader, batch)) for batch in batches]
+        is_enforced = enforces_access(node)
+        responses = [tunnel.call("keep_all_alive", (replica.group, _grants(batch), _is_idle(batch), is_enforced)) for batch in batches]
         try:
             async with asyncio.timeout(timeout_s):
                 for batch, response in zip(batches, responses, strict=True):
                     try:
                         results = await response
-                    except BadRequest, Forbidden:  # An ordinary keep-alive needs neither this method nor a node's permissions.
+                    except BadRequest, Forbidden:  # An ordinary keep-alive needs no node's permissions.
                         results = ()
                     answered_count += self._deliver(batch, results, waiting)
         except TimeoutError:
@@ -183,12 +180,6 @@ class Forwarder:
             for response in responses:
                 response.cancel()
         return answered_count
-
-    def _parameters(self, replica: "Replica", leader: str, batch: list[_Request]) -> tuple[object, ...]:
-        if (link := self._node.peers.links.get(leader)) is not None and link.protocol >= RENEWAL_PROTOCOL_VERSION:
-            return replica.group, _grants(batch), _is_idle(batch), enforces_access(self._node)
-        # An earlier release would not look for a second owner.
-        return replica.group, [grant if len(grant) == len(NO_GRANT) else NO_GRANT for grant in _grants(batch)]
 
     def _deliver(self, batch: list[_Request], results: Any, waiting: deque[_Request]) -> int:
         """Answers a batch from the front of the queue, and returns the number of answers. A request that is pending is queued again."""
@@ -203,16 +194,14 @@ class Forwarder:
                 answered_count += 1
         return answered_count
 
-    async def _tunnel_to(self, member: str) -> Tunnel | None:
-        """Returns the tunnel that all groups share, or None if the member's release has no tunnels."""
+    async def _tunnel_to(self, member: str) -> Tunnel:
+        """Returns the tunnel that all groups share."""
         async with self._opening[member]:
             if (tunnel := self._tunnels.get(member)) is not None and tunnel.is_open:
                 return tunnel
-            if (connect := self._node.peers.tunnel_to(member)) is None:
-                return None
             is_closed = asyncio.Event()
             tunnel = Tunnel(is_closed.set)
-            await connect(tunnel)
+            await self._node.peers.tunnel_to(member)(tunnel)
             if not tunnel.is_open:
                 raise Unavailable(f"{member} has closed the tunnel")
             self._tunnels[member] = tunnel

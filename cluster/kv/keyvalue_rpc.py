@@ -94,7 +94,7 @@ class KeyValueService(Service):
                 ExtendedTypes((str, int), int, int, bool),
                 lambda group, id, *_: permissions_to_use_lease(self.node.replica(group), id),
             ),
-            "keep_all_alive": Method(self._keep_all_alive, ExtendedTypes((str, list), bool, bool), (Permission(Verb.ADMINISTER),)),
+            "keep_all_alive": Method(self._keep_all_alive, (str, list, bool, bool), (Permission(Verb.ADMINISTER),)),
             "lease_remaining": Method(self._lease_remaining, (str, int), self._needs_to_read_lease),
             "watch": Method(
                 self._for_watches(GroupWatches.watch),
@@ -181,16 +181,15 @@ class KeyValueService(Service):
         self._forwarder.forward(replica, [grant], partial(_answer_forwarded, connection, id, replica, found.ttl_ms), is_idle=is_idle)
 
     def _keep_all_alive(
-        self, connection: ServerConnection, id: int, group: str, grants: list[Grant], is_idle: bool | None = None, is_enforced: bool = True
+        self, connection: ServerConnection, id: int, group: str, grants: list[Grant], is_idle: bool, is_enforced: bool
     ) -> None:
-        """Serves a batch of renewals. Only a node of an earlier release omits `is_idle`, and its tunnel carries other requests too."""
-        if is_idle is not None:
-            connection._give_priority()
+        """Serves a batch of renewals, on a tunnel that carries nothing else."""
+        connection._give_priority()
         if not is_enforced and enforces_access(self.node):
             raise Forbidden(f"{connection.member} does not require authentication, so it cannot forward renewals to {self.node.name}")
         if {*map(type, grants)} - {list} or {*map(len, grants)} & {0, 1, 3} or {*map(type, chain.from_iterable(grants))} - {int}:
             raise BadRequest(f"each renewal must be a list of two or four integers, got {grants!r:.100}")
-        renew_grants(self.node.replica(group), self.node.clock, grants, bool(is_idle), connection, id)
+        renew_grants(self.node.replica(group), self.node.clock, grants, is_idle, connection, id)
 
     def _lease_remaining(self, connection: ServerConnection, id: int, group: str, lease: int) -> None:
         self._keep_alives_of(group).remaining(connection, id, lease)

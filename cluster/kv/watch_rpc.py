@@ -16,7 +16,7 @@ from quorate.cluster.kv.watches import BYTES_PER_SCANNED_CHANGE, DELIVERY_COST, 
 from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.kv_api.limits import INTEGER_MAX, Refusal, checked_bound, checked_number, decoded
 from quorate.cluster.kv_api.results import FutureRevision
-from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.replicated_log import Consistency, client_is_too_old
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError, to_wire
 from quorate.protocols.core import HearsPrimary
@@ -66,13 +66,14 @@ class GroupWatches:
         self._may_roll_back = isinstance(replica.core, HearsPrimary)
         replica.on_applied.append(self._report_urgent_progress)
 
-    def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes, wants_heartbeats: bool = False) -> None:
+    def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes, is_supported: bool = False) -> None:
         """Starts a watch. The response contains the first revision that the watch will see, and the events follow as notifications."""
+        if not is_supported:
+            raise client_is_too_old()
         start, end, from_revision, previous, known_count = parse_watch_request(request)
         if not 0 <= watch_id <= INTEGER_MAX:
             raise BadRequest(f"watch ID must be from 0 to 2**63 - 1, got {watch_id}")
         client = self._client(connection)
-        client.wants_heartbeats = wants_heartbeats
         if watch_id in client.pending or watch_id in client.watchers:
             raise BadRequest(f"watch ID {watch_id} is already in use on this connection")
         needed_revision = from_revision if known_count else from_revision - 1
@@ -137,7 +138,7 @@ class GroupWatches:
         if self.hub.watchers and is_ready():
             tick_count = min(1 + len(self._clients) // HEARTBEATS_PER_TICK, HEARTBEAT_TICKS_MAX)
             for connection, client in due:
-                if client.watchers and client.wants_heartbeats and connection.takes_more:
+                if client.watchers and connection.takes_more:
                     client.heartbeat_tick = self._heartbeat_tick + tick_count
                     connection.notify("watch_heartbeat", [self._replica.group, round(tick_count * PROGRESS_S * 1000)])
 
@@ -162,7 +163,7 @@ class _ConnectionWatches(Sink):
         super().__init__(hub, connection)
         self.pending: dict[int, _PendingWatch] = {}
         """The watches that are waiting for their read barrier, keyed by watch ID."""
-        self.shares_batches = self.wants_heartbeats = False
+        self.shares_batches = False
         self.heartbeat_tick = 0
         """The tick at which the connection's next heartbeat is due."""
         self._connection = connection

@@ -124,7 +124,3 @@ def with_error_text(result: bytes) -> bytes:
         return result
     status, _, number, code, fields = unpackb(result)
     return refusal(status, StoredMessage[code].format(**fields), number, code, fields)
-
-
-RENEWAL_PROTOCOL_VERSION: Final = 10
-"""The protocol version from which a node forwards renewals."""

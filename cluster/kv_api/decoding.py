@@ -101,16 +101,6 @@ def decode_range(data: bytes) -> RangeResult:
     return _range(*_array(data))
 
 
-def decode_selection(data: bytes) -> RangeResult:
-    """Decodes the result of a SELECT query. A node of an older release does not know that query, and its error does not say so."""
-    try:
-        return decode_range(data)
-    except BadRequest as error:
-        if "unknown operation" not in error.message:
-            raise
-    raise BadRequest("this node cannot sort or filter a range, because it runs an older release; install the newer release on all nodes")
-
-
 def _range(_: Any, revision: Any, total: Any, more: Any, pairs: Any, *__: object) -> RangeResult:
     return RangeResult(revision, total, more, _pairs(pairs))
 

@@ -20,14 +20,13 @@ from quorate.cluster.node.divergence.quarantine import Quarantine, QuarantineSta
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.service_groups import ServiceGroups
 from quorate.cluster.node.services import make_machine
-from quorate.cluster.peers.hello import SLEEP_PROTOCOL_VERSION
 from quorate.cluster.peers.peers import GroupTransport, PeerNetwork
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.life_cycle import ReplicaState
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshotting import ReplicaSnapshots, SnapshotResources
 from quorate.cluster.replica.turns import TurnScheduler
-from quorate.cluster.replicated_log import DEFAULT_GROUP, FORMATS, OWN_GROUP
+from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import LogFailed
 from quorate.cluster.storage.journal import WriteAheadLog
@@ -102,10 +101,9 @@ class GroupHost:
 
     def _report_sleep(self) -> None:
         reports, links = self._sleep_reports, self._network.links
-        # A member with an older release sends no reports, so a sleeping leader would not notice its return.
-        if self._config.timing.idle_groups_sleep and FORMATS[self._network.identity.commands_version].protocol >= SLEEP_PROTOCOL_VERSION:
+        if self._config.timing.idle_groups_sleep:
             reports.examine()
-        reports.report([peer for peer, link in links.items() if link.is_up and link.protocol >= SLEEP_PROTOCOL_VERSION])
+        reports.report([peer for peer, link in links.items() if link.is_up])
 
     async def host(self, initial: Configuration, recovered: Recovered) -> None:
         """Starts all groups. The default group starts from the given configuration and recovered state, and every other group from its own

@@ -1,10 +1,7 @@
 """The client through which a node passes calls from its etcd and HTTP ports to the other members.
 
-It reaches each member through a tunnel to the peer port (peers/peers.py), so the nodes need no access to each other's client ports. Only a
-member of an earlier release is reached at its client port.
+It reaches each member through a tunnel to the peer port (peers/peers.py), so the nodes need no access to each other's client ports.
 """
-
-from collections.abc import Mapping
 
 from quorate.cluster.client.client import Client
 from quorate.cluster.client.network import Endpoint
@@ -17,8 +14,8 @@ from quorate.errors import Unavailable
 class MemberClient(Client):
     """A client whose endpoints are the members that the node knows. It identifies them by name, because client addresses can be equal."""
 
-    def __init__(self, node: HostingNode, group: str, routes: Mapping[str, str], timeout_s: float, *, exactly_once: bool = True) -> None:
-        self._replicas, self._routes = (node.replica(DEFAULT_GROUP), node.replica(group)), routes
+    def __init__(self, node: HostingNode, group: str, timeout_s: float, *, exactly_once: bool = True) -> None:
+        self._replicas = node.replica(DEFAULT_GROUP), node.replica(group)
         if not (addresses := self._addresses()):
             raise Unavailable(f"{node.name} does not know the members of the cluster yet")
         super().__init__(
@@ -32,7 +29,7 @@ class MemberClient(Client):
 
     def _addresses(self) -> dict[str, str]:
         members = (member for replica in self._replicas for member in replica.core.configuration.members)
-        return {each.name: self._routes.get(each.name) or each.client_address or each.peer_address for each in members}
+        return {each.name: each.client_address or each.peer_address for each in members}
 
     def _follow_members(self) -> None:
         former, self._network.endpoints = {each.name: each for each in self._network.endpoints}, []

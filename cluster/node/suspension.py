@@ -24,9 +24,6 @@ ASK_INTERVAL_S = 0.5
 READY_POLL_S = 0.5
 BLOCKED = "the rebuild of this node is blocked"
 CONNECT = "Start each node that is down, and repair the network path to the others"
-OLDER_LEADER = (
-    "If their leader runs an older release, upgrade it, or move this data directory away, restart this node and replace the member"
-)
 NO_MAJORITY = "If no intact majority is left, stop all nodes and run `quorate recover DIR...` on their data directories"
 
 
@@ -102,7 +99,7 @@ class Suspension:
         facts = [f"cannot reach {name} at {links[name].addresses[0]} ({failure})" for name, failure in failures.items()]
         if reached := sorted(links.keys() - failures.keys()):
             facts.append(f"reaches {', '.join(reached)}, but finds no leader with a majority there")
-        advice = CONNECT if failures else f"`quorate status` shows why. {OLDER_LEADER}"
+        advice = CONNECT if failures else "`quorate status` shows why"
         return f"No leader has responded: this node {'; it '.join(facts) or 'knows no other node'}. {advice}. {NO_MAJORITY}"
 
     def _report(self, obstacle: str) -> None:

@@ -83,10 +83,7 @@ def describe_state(view: View) -> str:
     total = len(view.nodes)
     if unreached := view.unreached_leader:
         name, followers = unreached
-        advice = (
-            healing_advice(view)
-            or f"Check {name}, and the network paths to its client port and its peer port. Nodes of 0.5.0 cannot relay requests."
-        )
+        advice = healing_advice(view) or f"Check {name}, and the network paths to its client port and its peer port."
         return (
             f"{name} is the leader according to {', '.join(followers)}, but it is not reachable from here, directly or through another "
             f"node. {advice}"
@@ -126,9 +123,6 @@ def describe_state(view: View) -> str:
     for name in view.cut_off:
         if name not in behind and name not in view.stalled:
             text += f" {name} is responding, but has no contact with the leader."
-    older = [node.name for node in view.participating if node.reported and node.reported.protocol and not node.reported.peers]
-    if len(unchecked := sorted(voters.working.intersection(older) - {leader.name})) > 1:
-        text += f" This assumes working links between {', '.join(unchecked)}, whose older release does not report them."
     if outside := [node.name for node in view.nodes if members and node.name not in members and node.reported]:
         text += f" Not a member: {', '.join(outside)} (`quorate member add {outside[0]}{_client_option(view, outside[0])}`)."
     return f"{text} {_remedy(view) if view.answering < total else healing_advice(view)}".rstrip()

@@ -16,8 +16,6 @@ from quorate.cluster.wire.rpc import NOTIFICATION, pack
 from quorate.errors import ProtocolError
 from quorate.protocols.core import NodeId
 
-CLOCK_PROTOCOL_VERSION = 8
-"""The peer protocol that introduced the frame. An older peer would close the connection."""
 INTERVAL_S = 2.0
 """The interval between comparisons, each of which costs two small frames for each peer."""
 RAISE_MS, CLEAR_MS = 1_000, 800
@@ -42,7 +40,7 @@ class ClockComparison:
     async def keep_comparing(self) -> None:
         while True:
             await asyncio.sleep(INTERVAL_S)
-            peers = dict.fromkeys(name for name, hello in self._network.hellos().items() if hello.protocol >= CLOCK_PROTOCOL_VERSION)
+            peers = dict.fromkeys(self._network.hellos())
             for peer in self._compared:
                 if peer not in peers:
                     self._alarms.clear(AlarmKind.CLOCK_SKEW, subject=peer)

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from quorate.cluster.peers.hello import ANY_NODE, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Hello, Welcome
-from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
+from quorate.cluster.peers.hello import ANY_NODE, PROTOCOL_VERSION, Hello, Welcome
+from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS, OLDEST_PROTOCOL_VERSION, OLDEST_RELEASE, WAY_FORWARD
 from quorate.cluster.security.tls.node import NodeTls
 from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR, supersedes
 from quorate.errors import BadRequest
@@ -142,7 +142,9 @@ class PeerIdentity:
         if highest in ours and highest in theirs:
             return highest
         remedy = "their releases cannot run in one cluster; run `quorate upgrade status` from the newer release"
-        if highest < ours.start and ours.start > OLDEST_PROTOCOL_VERSION:
+        if highest < OLDEST_PROTOCOL_VERSION:
+            remedy = f"{peer} runs a release before {OLDEST_RELEASE}; {WAY_FORWARD}"
+        elif highest < ours.start:
             remedy = f"the cluster of {self.node} has finished its upgrade, so install the same release on {peer}. {_leftover_advice(peer)}"
         raise BadRequest(f"{peer} speaks peer protocol {_versions(theirs)}, {self.node} speaks {_versions(ours)}: {remedy}")
 

@@ -13,27 +13,7 @@ from quorate.errors import ProtocolError
 from quorate.protocols.core import NodeId
 
 PROTOCOL_VERSION = FORMATS[COMMANDS_VERSION].protocol
-"""The version of the peer protocol.
-
-- Version 2 added the engine name to `Hello`.
-- Version 3 added each group's configuration to `Hello`, and introduced coalesced heartbeats.
-- Version 4 added the term in which each of those configurations was proposed.
-- Version 5 added command versions to logs.
-- Version 6 added a range of versions, the cluster id and the client address to `Hello`.
-- Version 7 has the same messages as version 6. The leader uses it to determine which commands a member can apply.
-- Version 8 added the history of the sender's log to `Hello`, the log's position to messages, and pings (clone_detection.py).
-  It also added the frames that report clocks (clocks.py) and slow disks (node/disk/stalls.py), and tunnels (peers.py).
-- Version 9 added the reports of sleeping groups (protocols/shared/sleeping.py).
-- Version 10 added progress reports on links, relayed client connections and forwarded lease renewals.
-- Version 11 added `Welcome.declines_founding`, and stands for command version 7.
-"""
-OLDEST_PROTOCOL_VERSION = 6
-"""The oldest protocol version from which a rolling upgrade is possible (node/upgrade.py)."""
-
-POSITION_PROTOCOL_VERSION = TUNNEL_PROTOCOL_VERSION = 8
-SLEEP_PROTOCOL_VERSION = 9
-RELAY_PROTOCOL_VERSION = 10
-DELIVERY_PROTOCOL_VERSION = 10
+"""The version of the peer protocol. Version 11 added `Welcome.declines_founding`, and stands for command version 7."""
 
 ANY_NODE = ""
 """The `destination` of a `Hello` that is sent only to find out which node is at an address."""
@@ -41,7 +21,7 @@ ANY_NODE = ""
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The message with which a node introduces itself on a peer connection. Earlier releases omit fields that have default values."""
+    """The message with which a node introduces itself on a peer connection. A field with a default value may be absent."""
 
     protocol: int
     """The newest protocol version that the sender supports."""
@@ -73,15 +53,13 @@ class Hello:
     client_address: str = ""
     """The client address of the sender. If it is set, the sender's addresses replace those recorded in the membership (addresses.py)."""
     quota_bytes: int = 0
-    """The sender's own storage quota. The value is 0 if the sender has no quota, or if the sender runs a release that does not send this
-    field.
-    """
+    """The sender's own storage quota, or 0 if it has none."""
     history: bytes = b""
     """The encoded history of the sender's log (clone_detection.py). It is empty in a query, which is not followed by messages."""
     lease_ms: int = 0
-    """The sender's `timing.lease_ms`, or 0 if its release does not send this field."""
+    """The sender's `timing.lease_ms`."""
     priority: int = -1
-    """The sender's top-level election `priority`, or -1 if its release does not send this field."""
+    """The sender's top-level election `priority`."""
 
     @property
     def protocols(self) -> range:
@@ -118,7 +96,7 @@ class Welcome:
     replaces: str = ""
     """In the leader's response to a suspended node, the storage id that the node may replace (node/suspension.py)."""
     declines_founding: bool = False
-    """True if the responding node would not take part in a new cluster (bootstrap.py). Earlier versions always appear to."""
+    """True if the responding node would not take part in a new cluster (bootstrap.py). Protocol 10 always appears to."""
 
 
 def to_row(message: Hello | Welcome) -> list[object]:

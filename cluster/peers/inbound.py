@@ -11,7 +11,7 @@ from quorate.cluster.peers.delivery import REPORT_S
 from quorate.cluster.peers.dialing import HELLO_S_MAX, PEER_TIMEOUT_S
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import unpack_heartbeats
-from quorate.cluster.peers.hello import ANY_NODE, DELIVERY_PROTOCOL_VERSION, Hello, from_row, to_row
+from quorate.cluster.peers.hello import ANY_NODE, Hello, from_row, to_row
 from quorate.cluster.peers.rivals import Pings, are_rivals
 from quorate.cluster.storage.high_water import Mark, decode_marks
 from quorate.cluster.storage.storage_ids import is_former
@@ -97,7 +97,7 @@ class PeerInbound(Stream):
             asyncio.get_running_loop().call_soon(self._continue_reading)
 
     def _report_soon(self) -> None:
-        if self._report_timer is None and self.hello is not None and self.hello.protocol >= DELIVERY_PROTOCOL_VERSION:
+        if self._report_timer is None and self.hello is not None:
             self._report_timer = asyncio.get_running_loop().call_later(REPORT_S, self._report)
 
     def _report(self) -> None:
@@ -215,7 +215,7 @@ class PeerInbound(Stream):
 
     def measure_round_trip(self) -> float:
         """Returns the round-trip time in seconds that the previous call has measured, or 0, and begins another measurement."""
-        if self.is_open and self.hello is not None and self.hello.protocol >= DELIVERY_PROTOCOL_VERSION:
+        if self.is_open and self.hello is not None:
             self._pings.measure(self)
         return self._pings.round_trip_s
 

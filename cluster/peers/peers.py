@@ -29,9 +29,6 @@ from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message
 from quorate.cluster.peers.hello import (
     ANY_NODE,
-    DELIVERY_PROTOCOL_VERSION,
-    POSITION_PROTOCOL_VERSION,
-    TUNNEL_PROTOCOL_VERSION,
     Hello,
     Welcome,
 )
@@ -63,8 +60,6 @@ HANDSHAKE_ROUND_TRIPS: Final = 3
 """The round trips of TCP, TLS and `Hello`."""
 HANDSHAKE_WAIT_S_MAX: Final = 20.0
 """The most extra time that a handshake gets on a slow link. It bounds the effect of a measurement that included a pause of the peer."""
-SLOW_DISK_PROTOCOL: Final = 8
-"""The first peer protocol with the notification "slow_disk". An older peer would close the connection."""
 UNANSWERED_MAX: Final = 2
 """The number of unanswered probes above which an open link counts as broken. Unlike a time, a count ignores pauses of this process."""
 NONMEMBERS_MAX: Final = 64
@@ -98,8 +93,6 @@ class PeerLink:
         self.dropped_count = 0
         self.unanswered_count = 0
         """The number of probes that were sent on this connection since the peer last answered one (clocks.py)."""
-        self.protocol = 0
-        """The protocol version of the latest connection."""
         self.announced_mark = b""
         self.refusal = ""
         """The reason why the last handshake was rejected by either side, or an empty string if it was not rejected."""
@@ -251,10 +244,9 @@ class PeerLink:
         try:
             self._network.identity.check_welcome(self.peer, welcome)
             self.refusal, self.unanswered_count = "", 0
-            self._stream, self.protocol, self.announced_mark, was_up = stream, welcome.protocol, b"", True
-            if welcome.protocol >= DELIVERY_PROTOCOL_VERSION:
-                self.delivery = Delivery(self, stream.send, network.patience_s)
-                stream.on_reverse_frame = partial(self._on_reverse_frame, welcome.storage)
+            self._stream, self.announced_mark, was_up = stream, b"", True
+            self.delivery = Delivery(self, stream.send, network.patience_s)
+            stream.on_reverse_frame = partial(self._on_reverse_frame, welcome.storage)
             self._network.on_link(self.peer, True)
             self._network.on_reported_addresses(welcome.connected)
             await stream.ended
@@ -498,13 +490,12 @@ class PeerNetwork:
         for link in self.links.values():
             link.dial_now()
 
-    def tunnel_to(self, peer: NodeId, *, address: str = "") -> Callable[[asyncio.Protocol], Awaitable[None]] | None:
-        """Returns a function that connects a protocol to a peer or to this node, or None if the peer's release has no tunnels.
+    def tunnel_to(self, peer: NodeId, *, address: str = "") -> Callable[[asyncio.Protocol], Awaitable[None]]:
+        """Returns a function that connects a protocol to a peer or to this node.
 
         A tunnel to a peer takes the path of the open link, unless an `address` is given.
         """
-        link = self.links.get(peer)
-        return None if link and 0 < link.protocol < TUNNEL_PROTOCOL_VERSION else partial(self._open_tunnel, peer, address)
+        return partial(self._open_tunnel, peer, address)
 
     async def _open_tunnel(self, peer: NodeId, address: str, protocol: asyncio.Protocol) -> None:
         if peer == self.identity.node and self._server is not None and self._server.sockets:
@@ -554,9 +545,6 @@ class PeerNetwork:
         if message.is_heartbeat and self.coalesces:
             link.heartbeats.add(group, message)
             return
-        if link.protocol < POSITION_PROTOCOL_VERSION:
-            link.send(pack_message(group, message), group, message)
-            return
         if message is not self._last_message or group != self._last_group:
             self._last_frame = pack_message(group, message, self.log_sequence())
             self._last_message, self._last_group = message, group
@@ -570,7 +558,7 @@ class PeerNetwork:
     def exchange_marks(self, own: bytes) -> None:
         """Announces this node's high-water mark, and passes the latest positions of the peers to the clone detector."""
         for link in self.links.values():
-            if link.is_up and link.protocol >= POSITION_PROTOCOL_VERSION and link.announced_mark != own:
+            if link.is_up and link.announced_mark != own:
                 link.announced_mark = own
                 link.send(pack((NOTIFICATION, "mark", (own,))))
         for connection in self.inbound:
@@ -583,9 +571,9 @@ class PeerNetwork:
                 link.send(pack((NOTIFICATION, "low_disk", ())))
 
     def notify_slow_disk(self, delay_ms: int, *, only: NodeId | None = None) -> None:
-        """Reports the delay of this node's disk to the peers that understand the report (stalls.py)."""
-        for peer, hello in self.hellos().items():
-            if only in (None, peer) and hello.protocol >= SLOW_DISK_PROTOCOL and self.is_up(peer):
+        """Reports the delay of this node's disk to the peers (stalls.py)."""
+        for peer in self.hellos():
+            if only in (None, peer) and self.is_up(peer):
                 self.links[peer].send(pack((NOTIFICATION, "slow_disk", (delay_ms,))))
 
     def on_hello(self, hello: Hello) -> None:

@@ -26,8 +26,6 @@ BATCH: Final = 8
 """The type code of a batch in the log. It continues the numbering in sessions.py and replica/group_machine.py."""
 BATCH_COMMANDS_VERSION: Final = 3
 """The command version from which a log may contain batches."""
-BATCH_PROTOCOL_VERSION: Final = 7
-"""The protocol version from which a node serves `propose_batch`."""
 MERGED: Final = 9
 """The type code of a merged entry in the log."""
 MERGED_COMMANDS_VERSION: Final = 4
@@ -37,8 +35,8 @@ WRITE_COUNT_MAX: Final = 32
 """The maximum number of writes of any kind in a batch, which bounds the time for which its entry holds up the log."""
 LONG_COUNT_MAX, LONG_PUT_BYTES_MAX = 128, 1 << 10
 """A long batch continues with plain puts of at most this size, up to this number of writes. Applying them takes about a millisecond."""
-LONG_COMMANDS_VERSION, LONG_PROTOCOL_VERSION = 5, 9
-"""The command version from which a log may contain long batches, and the protocol version from which a node decodes them."""
+LONG_COMMANDS_VERSION: Final = 5
+"""The command version from which a log may contain long batches."""
 BATCHED_BYTES_MAX: Final = 16 << 10
 """The maximum size of a command in a batch. The cost of a larger command depends mostly on its size, so batching would not reduce it."""
 

@@ -26,7 +26,6 @@ CLOSING_ID: Final = -1
 """The ID of the error response that tells a client why its connection is being closed. No request uses this ID."""
 DRAINED_ID = -2
 """The ID of the response with which a stopping node promises that no unanswered request of the connection has had or will have any effect.
-Clients of earlier releases ignore it.
 """
 
 CLIENT_FRAME_MAX: Final = 4 << 20

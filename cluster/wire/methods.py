@@ -59,7 +59,7 @@ def mistake_in(method: Method) -> str:
 
 
 class ExtendedTypes(tuple[type, ...]):
-    """The parameter types of a method that has gained parameters. Clients of earlier releases omit some or all of the added ones."""
+    """The parameter types of a method whose last parameters are optional."""
 
     older: list[tuple[type, ...]]
 

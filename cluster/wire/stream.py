@@ -33,7 +33,7 @@ data it would mistake many small frames for one oversized frame.
 BYTES_PER_S_MIN: Final = 8 << 10
 """The rate below which a transfer counts as stalled, 64 kbit/s. Above it, no timeout of a connection ends a transfer."""
 BUSY_ID: Final = -3
-"""The ID of a response to no request, with which a node reports that the client's requests wait for their turn. Older clients ignore it."""
+"""The ID of a response to no request, with which a node reports that the client's requests wait for their turn."""
 TLS_RECORD: Final = b"\x16\x03"
 """The first bytes of a TLS handshake (RFC 8446, section 5.1). No valid frame starts with them."""
 UNEXPECTED_TLS: Final = 'the remote end is using TLS, but this node has tls.mode = "off"'

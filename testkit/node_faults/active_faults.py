@@ -36,10 +36,7 @@ async def query_proxy(address: str) -> NodeFaultReport:
     try:
         async with asyncio.timeout(PROXY_TIMEOUT_S):
             transactions, links = await _get(address, "/faults"), (await _get(address, "/links"))["links"]
-            try:
-                history = await _get(address, "/faults/history")
-            except json.JSONDecodeError:  # The proxy of an earlier release does not have this route.
-                history = []
+            history = await _get(address, "/faults/history")
         return NodeFaultReport(
             active=tuple(link_faults(transactions, links)),
             checked=(LINK,),

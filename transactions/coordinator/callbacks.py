@@ -244,7 +244,7 @@ class NodeClients:
     def log(self) -> Administration:
         """Returns the client of the coordinator's log. Raises Unavailable while this node does not know the cluster's members."""
         if self._log is None:
-            client = MemberClient(self._node, GROUP, {}, TIMEOUT_S, exactly_once=False)
+            client = MemberClient(self._node, GROUP, TIMEOUT_S, exactly_once=False)
             self._node.start(_keep_open(client))
             self._log = Administration(client)
         return self._log

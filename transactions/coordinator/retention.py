@@ -29,7 +29,7 @@ async def horizon_except_runs(node: HostingNode, log: "Replica", machine: Coordi
 
     A run can last for years, and would stop the cleanup of every database. Ended runs are listed too, because an attempt might be late.
     """
-    horizon_ms = await cleanup_horizon_ms(node, log, machine, with_runs=False)
+    horizon_ms = await _horizon_ms(node, log, machine)
     first_young, old = f"{horizon_ms - age_ms:012x}", list[str]()
     for gids in slices([*machine.runs.unfinished, *machine.runs.ended]):
         old += (gid for gid in gids if gid < first_young)
@@ -38,7 +38,7 @@ async def horizon_except_runs(node: HostingNode, log: "Replica", machine: Coordi
     return began_ms(old[LISTED_MAX]) + age_ms if len(old) > LISTED_MAX else horizon_ms, " ".join(old[:LISTED_MAX])
 
 
-async def cleanup_horizon_ms(node: HostingNode, log: "Replica", machine: CoordinatorMachine, *, with_runs: bool = True) -> int:
+async def _horizon_ms(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> int:
     """Returns a Unix time that has certainly passed, and before which no transaction began that is unfinished or has held messages."""
     if node.unix_ms() - machine.outcomes.clock.wall_ms >= TICK_INTERVAL_MS:  # Otherwise the clock of an idle log would not advance.
         await _tick(node, log)
@@ -47,7 +47,7 @@ async def cleanup_horizon_ms(node: HostingNode, log: "Replica", machine: Coordin
     await log.barrier(timeout=CALL_TIMEOUT_S)
     assert isinstance(topics.machine, TopicsMachine), topics.machine
     transactions = machine.unfinished.keys() - machine.runs.unfinished.keys()
-    oldest = [began_ms(min(gids)) for gids in (transactions, machine.runs.unfinished if with_runs else (), topics.machine.held) if gids]
+    oldest = [began_ms(min(gids)) for gids in (transactions, topics.machine.held) if gids]
     return min([machine.outcomes.clock.past_ms, *oldest])
 
 

@@ -18,7 +18,7 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.replica.admission import Unpaced
 from quorate.cluster.replica.group_machine import GroupMachine
-from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.replicated_log import Consistency, client_is_too_old
 from quorate.cluster.wire.permissions import ANY_USER, OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded, Unavailable
@@ -29,7 +29,7 @@ from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker
 from quorate.transactions.coordinator.groups import GroupWorker, expire, finish_prepared, roll_back_unknown
 from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction, is_batch
 from quorate.transactions.coordinator.reassignment import reassign
-from quorate.transactions.coordinator.retention import cleanup_horizon_ms, expire_idempotency_keys, horizon_except_runs
+from quorate.transactions.coordinator.retention import expire_idempotency_keys, horizon_except_runs
 from quorate.transactions.coordinator.sagas import summary
 from quorate.transactions.coordinator.sagas.service import SagaLeader
 from quorate.transactions.coordinator.settings import TransactionsSettings
@@ -107,7 +107,6 @@ class TransactionsService(Service):
             "transactions_alive": Method(self._alive, (str,), PARTICIPANT),
             "transactions_heartbeat": Method(self._heartbeat, (str,), PARTICIPANT),
             "transactions_claim": Method(self._claim, (str, bytes, bool), PARTICIPANT),
-            "transactions_horizon": Method(self._horizon, (), PARTICIPANT),
             "transactions_horizon_except_runs": Method(self._horizon_except_runs, (int,), PARTICIPANT),
             "transactions_failed": Method(self._failed, (str, str, str), PARTICIPANT),
             "transactions_unfinished": Method(self._unfinished, (str, int), READER),
@@ -202,8 +201,7 @@ class TransactionsService(Service):
         connection.reply(id, None)
 
     def _alive(self, connection: ServerConnection, id: int, worker_id: str) -> None:
-        """Handles the heartbeat of a process that runs an older release."""
-        connection.reply(id, self._leading().on_heartbeat(worker_id, self.node.clock.now_ms()))
+        raise client_is_too_old()
 
     def _heartbeat(self, connection: ServerConnection, id: int, worker_id: str) -> None:
         """Responds with whether the process is registered, the time, the count for `Start` if that is allowed, and the log's version."""
@@ -220,9 +218,6 @@ class TransactionsService(Service):
     def _claim(self, connection: ServerConnection, id: int, worker_id: str, claims: bytes, checks: bool) -> None:
         self._leading()
         connection.reply(id, self._claims.claim(worker_id, claims, self.node.clock.now_ms(), checks=checks))
-
-    def _horizon(self, connection: ServerConnection, id: int) -> None:
-        self.node.answer(connection, id, cleanup_horizon_ms(self.node, self.node.replica(GROUP), self._leading().machine))
 
     def _horizon_except_runs(self, connection: ServerConnection, id: int, age_ms: int) -> None:
         self.node.answer(connection, id, horizon_except_runs(self.node, self.node.replica(GROUP), self._leading().machine, age_ms))

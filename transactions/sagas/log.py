@@ -2,7 +2,6 @@
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import Any
 
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError
 from quorate.text import storable
@@ -15,7 +14,7 @@ from quorate.transactions.sagas.records import STRICT_VERSION, WORKFLOW_VERSION,
 from quorate.transactions.sagas.status import SagaSummary
 
 UNKNOWN_REQUESTS = ("not a command of the coordinator: KeyError", "not a query of the coordinator")
-"""How a coordinator without durable sagas begins its refusals. Older releases have no error code for them."""
+"""How a coordinator whose log predates a command begins its refusal."""
 
 
 class SagaLog:
@@ -76,8 +75,8 @@ class SagaLog:
         return found
 
     async def summaries(self) -> list[SagaSummary]:
-        rows: Any = await self.log.call_if_supported("transactions_sagas", timeout=self._timeout)
-        return list(map(SagaSummary._make, rows or ()))
+        rows = await self.log.call_leader("transactions_sagas", timeout=self._timeout)
+        return list(map(SagaSummary._make, rows))
 
     async def signal(self, command: commands.SignalCommand, is_equal: Callable[[bytes, bytes], bool] = bytes.__eq__) -> None:
         """Raises Closed unless the run has the signal afterwards."""
@@ -104,14 +103,12 @@ class SagaLog:
     async def poll(self, runner: str, sagas: Iterable[str], free_count: int, executing: Iterable[str]) -> PollResult:
         """Each of `sagas` is a `Run.saga`, followed by `=` and its limit if it has one."""
         parameters = runner, " ".join(sagas), free_count, " ".join(executing)
-        match await self.log.call_if_supported("transactions_poll_runs", *parameters, urgent=True):
-            case [list(offers), list(revoked), bool(has_backlog), *_]:
-                return PollResult(offers, revoked, has_backlog)
-        return PollResult([], [], False)
+        offers, revoked, has_backlog, *_ = await self.log.call_leader("transactions_poll_runs", *parameters, urgent=True)
+        return PollResult(offers, revoked, has_backlog)
 
     async def watch(self, gid: str) -> bool:
         """Returns True if the run is not settled yet, and the leader will notify this process when it is."""
-        return bool(await self.log.call_if_supported("transactions_watch_run", self.log.worker, gid))
+        return bool(await self.log.call_leader("transactions_watch_run", self.log.worker, gid))
 
 
 async def _if_supported[R: Record](request: Awaitable[R], feature: str = "durable sagas") -> R:

@@ -10,7 +10,7 @@ from quorate.cluster.client.operations.base import LINEARIZABLE, Operations
 from quorate.cluster.client.transaction import KeyValueTransaction
 from quorate.cluster.client.watches import Watch
 from quorate.cluster.kv_api import commands, decoding
-from quorate.cluster.kv_api.codes import PUT, SELECT
+from quorate.cluster.kv_api.codes import PUT
 from quorate.cluster.kv_api.commands import Comparison, Operation, SortKey, Text, bounds, to_bytes
 from quorate.cluster.kv_api.decoding import decode_get, decode_put
 from quorate.cluster.kv_api.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -185,8 +185,7 @@ class KeyOperations(Operations):
             min_create_revision=min_create_revision,
             max_create_revision=max_create_revision,
         )
-        decode = decoding.decode_selection if query[0] == SELECT else decoding.decode_range
-        return decode(await self._read(query, consistency, timeout))
+        return decoding.decode_range(await self._read(query, consistency, timeout))
 
     async def scan(
         self,

@@ -38,7 +38,7 @@ HUNG_CHECKS = 20
 FASTER_FACTOR = 5
 """How many times shorter the delay of a peer must be for this node to leave the work to that peer."""
 CONSENT_MS, OBJECTION_MS = 0, 2**31
-"""The delays that stand for the answers to a report. An older release takes them for a fast and a hung disk."""
+"""The delays that stand for the answers to a report."""
 
 
 class StallDetector:

@@ -13,8 +13,6 @@ from quorate.cluster.peers.peers import PeerNetwork
 from quorate.errors import QuorateError, Unavailable
 from quorate.protocols.core import Message, NodeId, Snapshot, UrgentMessage, message
 
-FIRST_PROTOCOL = 8
-"""The peer protocol that introduced these messages. An older peer would close the connection."""
 REPEAT_S = 0.5
 SILENT_COUNT_MAX = 10
 """The number of consecutive repetitions without any response after which a call fails."""
@@ -128,10 +126,8 @@ class PeerCalls:
     def _obstacle(self, to: NodeId) -> str:
         if to == self._node.name:
             return ""
-        hello = self._network.hellos().get(to)
-        if hello is None or not self._network.is_up(to):
-            return f"{to} is not connected to {self._node.name}"
-        return f"{to} runs an older release" if hello.protocol < FIRST_PROTOCOL else ""
+        is_connected = to in self._network.hellos() and self._network.is_up(to)
+        return "" if is_connected else f"{to} is not connected to {self._node.name}"
 
     def _send(self, group: str, to: NodeId, message: Message) -> None:
         if to == self._node.name:

@@ -13,7 +13,7 @@ from functools import partial
 from quorate.cluster.node.relays.serving import RelayedClients, describe_client
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.dialing import say_hello
-from quorate.cluster.peers.hello import ANY_NODE, RELAY_PROTOCOL_VERSION
+from quorate.cluster.peers.hello import ANY_NODE
 from quorate.cluster.peers.tunnel import Tunnel
 from quorate.cluster.security.access.control import ConnectedCaller
 from quorate.cluster.wire.draining import STOPPING, wait_while
@@ -145,9 +145,7 @@ class Relay:
             raise Unavailable(f"{name} relays only to members, and knows no member {member!r:.70}")
         if not peers.is_up(member):
             raise Unavailable(f"{name} is not connected to {member}")
-        if peers.links[member].protocol < RELAY_PROTOCOL_VERSION or (tunnel := peers.tunnel_to(member)) is None:
-            raise Unavailable(f"{member} runs an earlier release, which does not accept relayed connections")
-        return tunnel
+        return peers.tunnel_to(member)
 
     @asynccontextmanager
     async def _connected(self, member: str) -> AsyncIterator[Tunnel]:

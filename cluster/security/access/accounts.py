@@ -12,7 +12,7 @@ from typing import NamedTuple
 from msgpack import Unpacker, packb, unpackb
 from msgpack.exceptions import UnpackException
 
-from quorate.cluster.security.access.changes import ALL_VERBS, NAME, Change, grant_of
+from quorate.cluster.security.access.changes import NAME, Change, grant_of
 from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.security.access.secrets import DIGEST_BYTES, SALT_BYTES
 from quorate.cluster.security.access.signed_tokens import KEY_BYTES, KEYS_MAX, SigningKey
@@ -234,9 +234,7 @@ class Accounts(ExtendedMachine):
             name: (user.roles, len(user.tokens), bool(user.password), user.connections_max, user.rate_max)
             for name, user in self.users.items()
         }
-        if query == ALL_VERBS:
-            return packb((users, self.roles))
-        return packb((users, {name: [each for each in grants if each.verb is not Verb.COMPACT] for name, grants in self.roles.items()}))
+        return packb((users, self.roles))
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
         version, keys = (SNAPSHOT_WITH_KEYS_VERSION, [self.signing_keys]) if self.signing_keys else (SNAPSHOT_VERSION, [])

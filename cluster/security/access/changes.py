@@ -9,7 +9,7 @@ from quorate.cluster.wire.permissions import Verb
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 """The pattern for a user or role name."""
 ALL_VERBS = b"all"
-"""The query whose result includes grants of `compact`. Clients of earlier releases cannot decode those, and send an empty query."""
+"""The query for all users and roles. A node of 0.6.0 omits grants of `compact` from the result of any other query."""
 
 
 class Change(StrEnum):

@@ -10,8 +10,7 @@ A waiter avoids reads and watches where it can:
 
 - A contender with `timeout=0` reads first, and writes no key if the lock is held.
 - The reply to a contender's write contains the first few keys of the queue, which may show that the lock is free.
-- The leader notifies a waiter when the waiter acquires the lock. Nodes that run older versions send no notifications, and the waiter then
-  falls back to watching.
+- The leader notifies a waiter when the waiter acquires the lock. If the leader refuses to do so, the waiter watches the queue.
 - If the holder of an exclusive lock had to wait, it announces its release to the leader. The next waiter then acquires the lock before the
   release is committed. This is safe because that waiter's key is committed and the previous holder never resumes. At worst, the released
   key delays other waiters until it is deleted.

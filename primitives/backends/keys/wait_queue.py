@@ -4,7 +4,6 @@ A key with an empty value is treated as having left its queue, because clients o
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
 
@@ -12,7 +11,7 @@ from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.cluster.replicated_log import Consistency
-from quorate.errors import BadRequest, Compacted
+from quorate.errors import Compacted
 from quorate.primitives.backends.interface import DESCRIBE, PREFIX, Contender, LockRequest, QueueState
 from quorate.primitives.backends.keys.handover.leader import state_of
 from quorate.primitives.backends.keys.store import KeyStore, read_range
@@ -59,11 +58,10 @@ async def describe(store: KeyStore, prefix: bytes, key: bytes = b"") -> QueueSta
     """Returns the current state of a wait queue, from the point of view of the contender that owns `key`."""
     found = await store.range(prefix=prefix, limit=SAMPLE_COUNT)
     if found.more:
-        with suppress(BadRequest):  # The node runs an older release.
-            reply = await store.call(DESCRIBE, store.group_name, prefix, key, read_only=True)
-            assert isinstance(reply, list | tuple), reply
-            if (state := QueueState(*reply)).revision >= found.revision:
-                return state
+        reply = await store.call(DESCRIBE, store.group_name, prefix, key, read_only=True)
+        assert isinstance(reply, list | tuple), reply
+        if (state := QueueState(*reply)).revision >= found.revision:
+            return state
         found = await read_queue(store, prefix)
     return state_of(in_order(found), found.revision, key)
 

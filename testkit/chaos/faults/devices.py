@@ -151,7 +151,7 @@ class DeviceInjector(Injector):
 
     async def save_effects(self, injection: Injection, name: str) -> None:
         """Reads what a node has counted for a fault so far, because another fault may be about to end the node's process."""
-        with suppress(Unavailable, BadRequest):  # A node of an earlier release refuses the request.
+        with suppress(Unavailable):
             process = await finish_in_thread(self._cluster.process, name)
             if process.state == "running" and process == self._before.get((injection.id, name)):
                 self._saved[injection.id, name] = await self._node_faults.effects(name, by=injection.id)

@@ -91,7 +91,6 @@ class Partition(LinkFault):
     def payload(self) -> Settings:
         if len(self.groups) == 2:
             left, right = self.groups
-            # Proxies from earlier releases know a two-way partition only by the name "halves".
             return {"shape": {"kind": "halves", "left": [*left], "right": [*right]}}
         pairs = [(one, other) for one in self.groups for other in self.groups if one is not other]
         return {"links": [f"{','.join(one)}>{','.join(other)}" for one, other in pairs], "cut": True}

@@ -80,12 +80,7 @@ class ProxyClient:
 
     async def probe(self) -> Document:
         """Tests every link that has no fault, without ending any fault."""
-        try:
-            return await self._document("POST", "/probe")
-        except Unavailable:
-            if await self.faults():
-                raise
-            return await self.heal()  # A proxy of an earlier release probes only after it has healed everything.
+        return await self._document("POST", "/probe")
 
     async def links(self) -> dict[str, LinkView]:
         response = await self._document("GET", "/links")

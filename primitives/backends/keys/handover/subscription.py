@@ -53,8 +53,7 @@ class TurnSubscription:
     async def wait_for_turn(self, key: bytes, revision: int) -> int | None:
         """Waits until the contender whose key was written at `revision` acquires the lock, and returns its fencing token.
 
-        Returns DELETED if the key has left the queue. Returns None if the node refused the subscription, as nodes that run older versions
-        do.
+        Returns DELETED if the key has left the queue. Returns None if the node refused the subscription, for example because it is full.
         """
         self._has_waited = True
         self._waiting[key] = revision

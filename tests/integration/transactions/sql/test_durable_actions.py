@@ -196,7 +196,7 @@ async def test_a_mistake_commits_nothing_and_its_run_holds_back_the_cleanup_of_o
         assert message in (status := await stuck(run)).reason
         clock = bank.coordinator._cluster._node.replica(GROUP).machine.outcomes.clock
         clock.earliest_ms = clock.earliest_before_ms = 2**44
-        assert began_ms(status.gid) == await bank.coordinator._opened().call_if_supported("transactions_horizon")
+        assert began_ms(status.gid) == await bank.coordinator._opened().call_leader("transactions_horizon")
     assert 100 == await ledger.balance()
 
 

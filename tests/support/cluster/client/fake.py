@@ -14,9 +14,11 @@ from msgpack import unpackb
 from quorate.cluster.client import Client
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.watches import Batch, Sink, Watcher, WatchHub
+from quorate.cluster.peers.hello import PROTOCOL_VERSION
 from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.wire.batches import decode_batch
 from quorate.cluster.wire.rpc import ExtendedTypes, Method, ServerConnection
-from quorate.errors import BadRequest, LeaseNotFound, NotLeader, QuorateError, Unavailable, to_wire
+from quorate.errors import LeaseNotFound, NotLeader, QuorateError, Unavailable, to_wire
 from quorate.protocols.core import Entry, Kind
 from quorate.protocols.shared.sessions import IN_SESSION, PLAIN, Sessions
 from tests.support.clocks import VirtualClock, spin
@@ -24,6 +26,13 @@ from tests.support.ports import reserved_port
 
 STEPS_MAX = 3_000
 """Steps of 10 ms that `finish` lets pass: half a minute of the client's time."""
+
+
+def _split_batch(connection: ServerConnection, id: int, group: str, data: bytes) -> None:
+    """Serves each write of a batch as a request of its own, as a real node may."""
+    connection.reply(id, None)
+    for write_id, envelope in enumerate(decode_batch(data).envelopes(), id + 1):
+        connection.dispatch(write_id, "propose", [group, envelope])
 
 
 class FakeNode:
@@ -52,10 +61,10 @@ class FakeNode:
         self.followers: dict[tuple[ServerConnection, int], str] = {}
         """The subscriptions to a service, each with its connection and the client's ID for it."""
         self.lags = False
-        self.skips_events = True
         self.sent_event_count = 0
         self.is_ready = True
         self.client_count = 1
+        self.protocol = PROTOCOL_VERSION
 
     @property
     def address(self) -> str:
@@ -73,11 +82,13 @@ class FakeNode:
             "identity": Method(self._wrap("identity", self._identity), ()),
             "propose": Method(self._wrap("propose", self._propose), (str, bytes)),
             "query": Method(self._wrap("query", self._query), (str, int, bytes)),
-            "keep_alive": Method(self._wrap("keep_alive", self._keep_alive), ExtendedTypes((str, int), int, int)),
+            "keep_alive": Method(self._wrap("keep_alive", self._keep_alive), ExtendedTypes((str, int), int, int, bool)),
             "reconfigure": Method(self._wrap("reconfigure", self._reconfigure), (str, list)),
             "transfer": Method(self._wrap("transfer", self._transfer), (str, str)),
             "snapshot": Method(self._wrap("snapshot", self._snapshot), (str,)),
-            "watch": Method(self._wrap("watch", self._watch), (str, int, bytes)),
+            "watch": Method(self._wrap("watch", self._watch), (str, int, bytes, bool)),
+            "watch_share": Method(lambda connection, id, group: None, (str,)),
+            "propose_batch": Method(_split_batch, (str, bytes)),
             "unwatch": Method(self._wrap("unwatch", self._unwatch), (str, int)),
             "follow": Method(self._wrap("follow", self._follow), (int, str)),
             "unfollow": Method(self._wrap("unfollow", self._unfollow), (int,)),
@@ -159,7 +170,7 @@ class FakeNode:
             "free_number": cluster.free_number,
         }
         status = {"node": self.name, "cluster": self.cluster_id, "ready": self.is_ready, "client_count": self.client_count}
-        connection.reply(id, status | {"groups": {"default": group}})
+        connection.reply(id, status | {"protocol": self.protocol, "groups": {"default": group}})
 
     def _identity(self, connection: ServerConnection, id: int) -> None:
         connection.reply(id, {"node": self.name, "cluster": self.cluster_id, "storage": self.storage, "protocol": 1, "engine": "raft"})
@@ -200,10 +211,8 @@ class FakeNode:
     def _snapshot(self, connection: ServerConnection, id: int, group: str) -> None:
         connection.reply(id, {"id": f"s-{self.name}", "index": self.cluster.index, "term": self.cluster.term, "size": 10})
 
-    def _watch(self, connection: ServerConnection, id: int, group: str, watch: int, request: bytes) -> None:
+    def _watch(self, connection: ServerConnection, id: int, group: str, watch: int, request: bytes, is_supported: bool) -> None:
         start, end, from_revision, previous, *known = unpackb(request)
-        if known and not self.skips_events:
-            raise BadRequest("a watch request must be [start, end, from_revision, previous]")
         sink, watcher = _Sink(self, connection), Watcher(watch, start, end, previous=previous)
         sink.watch(watcher, from_revision, *known)
         self.watchers[connection, watch] = sink
